@@ -10,9 +10,10 @@ import (
 type Entry struct {
 	Index uint64
 	Term  uint64
-	// Time is the group's elapsed time in milliseconds. It is never lower than in the previous entry.
+	// Time is the group's elapsed time (its replicated clock, which never jumps) in milliseconds. It is never lower than in the
+	// previous entry.
 	Time int64
-	// Timeline interprets elapsed times. It is the same on all replicas at this entry.
+	// Timeline converts elapsed times to ages and wall-clock times. It is the same on all replicas at this entry.
 	Timeline *clustertime.Timeline
 	// Data is the command. The slice is valid until Apply returns, and must not be modified. The state can refer to a part of
 	// Data with a storage.Pointer.
@@ -22,9 +23,9 @@ type Entry struct {
 // StateMachine is the replicated state of a group. Its methods are never called concurrently. State keys that begin
 // with a zero byte are reserved for this package.
 type StateMachine interface {
-	// Apply executes a command. It is called on every replica, in log order, for each command that is not void (see ErrVoid).
-	// Apply must be deterministic, and may write only to b. The result is returned to the proposer. After a restart, commands
-	// whose writes were not yet durable are applied again.
+	// Apply executes a command. It is called on every replica, in log order, except for void commands, which every replica skips
+	// (see ErrVoid). Apply must be deterministic, and may write only to b. The result is returned to the proposer. After a
+	// restart, commands whose writes were not yet durable are applied again.
 	Apply(b *storage.Batch, e Entry) any
 
 	// Applied is called once the entry at index is visible to readers of the state. The entry is durable in a quorum's
@@ -38,7 +39,7 @@ type StateMachine interface {
 
 // Leadership is a replica's view of its group's leader.
 type Leadership struct {
-	// Leader is true if this replica is the leader, and has applied everything that was committed before the current epoch.
+	// Leader is true if this replica is the leader, and has applied everything that was committed before the current Epoch began.
 	Leader bool
 	// Term is the current Raft term.
 	Term uint64
@@ -51,7 +52,7 @@ type Leadership struct {
 	LeaderNode string
 }
 
-// Member is a replica in the group's latest configuration.
+// Member is a replica in the group's latest configuration (Raft's list of replicas).
 type Member = membership.Member
 
 // Report is the latest status that this node has received from a member.
@@ -64,16 +65,16 @@ type Report struct {
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // last index in the member's log
-	Damaged   bool   // see Status.Damaged
+	Damaged   bool   // the replica has lost data and does not serve
 
 	FeatureLevel uint32 // the highest feature level that the member supports
 
 	Transfer   Transfer
 	Comparison ComparisonStatus
 
-	// For this node's own replica, only Group.Survey sets the next three fields.
-	CaughtUp bool   // see Group.CaughtUp
-	Problem  string // see Status.Problem
+	// In the Report of this node's own replica, CaughtUp, Problem and Size are set only if the Report comes from Group.Survey.
+	CaughtUp bool   // the replica can stand in for any other; see Group.CaughtUp
+	Problem  string // the damage, or why the replica has stopped; otherwise ""
 	Size     int64  // disk space of the replica in bytes, or 0 if unknown
 
 	// Links describes the connections from the member's node to the other members, by name. It is nil if the member runs an
@@ -97,8 +98,8 @@ func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.D
 // Status describes this node's replica of a group, for operators and metrics.
 type Status struct {
 	Leadership
-	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until reseeded),
-	// "dormant" (see Group.Dormant), "removed", "failed" or "closed".
+	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until it is copied
+	// anew), "dormant" (only other members store the group), "removed", "failed" or "closed".
 	State         string
 	Replica       string
 	LastIndex     uint64
@@ -109,7 +110,7 @@ type Status struct {
 	SnapshotIndex uint64
 	Proposals     int // queued or in flight
 	ProposalBytes int
-	Suspended     bool  // the watchdog has disconnected this replica
+	Suspended     bool  // the watchdog has disconnected this replica, for example because its disk stalls
 	Installed     int64 // snapshots installed from a leader since the group was opened
 
 	Damaged bool   // the replica has lost data and does not serve; State shows whether the replica still votes

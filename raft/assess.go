@@ -19,10 +19,10 @@ import (
 var ErrNoData = errors.New("the data directory holds no data of a cluster")
 
 // Assessment describes a data directory and the other members, so that an operator can decide whether to recover the cluster from
-// that directory.
+// that directory. The recovery can also use imports: copies of groups that were exported from the directories of other members.
 type Assessment struct {
 	Interrupted bool   // an earlier recovery has not finished
-	Excluded    string // why the directory may not serve, or ""; see Node.Excluded
+	Excluded    string // why the directory may never serve again (its node was removed or fenced), or ""
 	Damaged     bool   // a replica in this directory is damaged, even if an import replaces it
 	// Merged means that the recovery depends on several directories, because there are imports or because not every member stores
 	// every group.
@@ -62,15 +62,17 @@ type MemberAssessment struct {
 	Name           string
 	Err            error    // why there is no response, or nil
 	Exported       bool     // an import comes from this member
-	OtherFormation bool     // the member belongs to another formation
+	OtherFormation bool     // the member belongs to another formation (lifetime of the cluster)
 	Removed        bool     // the member reports that this directory's node was removed, and reports nothing about data
 	HasData        bool     // the member has log entries of this formation
 	Newer          []uint32 // the groups in which the member has more entries than this directory
 }
 
 // Assess reads a data directory that no Node is using, and requests the status of the other members. The requests have no effect
-// on the members. Assess uses the fields Store, Peers, Dial, RPCTimeout and Fatal of cfg. The result covers the given groups, and
-// every other group that an inventory or a member mentions. imports are the inventories of RecoveryConfig.Imports.
+// on the members. Assess uses the fields Store, Peers, Dial, RPCTimeout and Fatal of cfg.
+//
+// imports has an Inventory (a description of the exported replicas) for each of RecoveryConfig.Imports. The result covers the
+// given groups, and every other group that an inventory or a member mentions.
 func Assess(ctx context.Context, cfg Config, groups []uint32, imports []Inventory) (Assessment, error) {
 	n, err := newNode(cfg.withDefaults())
 	if err != nil {
@@ -112,7 +114,8 @@ func Assess(ctx context.Context, cfg Config, groups []uint32, imports []Inventor
 	return a, context.Cause(ctx)
 }
 
-// mergeRefusalReason returns why the survivors' copies must not be merged now, or "".
+// mergeRefusalReason returns why the copies from several directories must not be merged now, or "". survivors describes this
+// directory, followed by the imports.
 func mergeRefusalReason(survivors membership.Inventories, responses []*membership.NodeStatus) string {
 	own := survivors[0]
 	listed, wasListed := own.Roster.Node(own.Node())
@@ -174,8 +177,8 @@ func assessReplica(survivors membership.Inventories, id uint32) ReplicaAssessmen
 	return r
 }
 
-// compare checks the members' responses against this directory's record. It completes a.Members and a.Replicas, and sets
-// a.RefusalReason if a recovery is unsafe or unnecessary.
+// compare checks the members' responses against rec, this directory's record of its membership. It completes a.Members and
+// a.Replicas, and sets a.RefusalReason if a recovery is unsafe or unnecessary.
 func (a *Assessment) compare(self string, rec journal.Record, responses []*membership.NodeStatus) {
 	own := rec.Membership
 	listed, _ := rec.Roster.Node(self)
@@ -192,8 +195,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 			m.OtherFormation = true
 			switch {
 			case own.Succeeds(theirs):
-				// This directory was recovered from the member's formation. That earlier formation matters only if it still has a
-				// leader.
+				// An earlier recovery has moved this directory out of the member's formation. That is a reason to refuse only if
+				// the member's formation still has a leader.
 				if s.Serving {
 					original = append(original, name)
 				}
@@ -256,7 +259,7 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 }
 
 // hasQuorum reports whether the intact replicas of the responding members form a quorum. If usable is set, the replica in this
-// directory counts too. The replica with the longest log defines the voters.
+// directory counts too. The list of voters is taken from the replica with the longest log.
 func (r ReplicaAssessment) hasQuorum(usable bool, responses []*membership.NodeStatus) bool {
 	var intact, voters []string
 	var last uint64

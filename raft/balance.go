@@ -15,19 +15,20 @@ import (
 
 // The balancer spreads the groups' leaders over the nodes. Each group has an assigned leader: the node in Roster.Leaders, or else
 // placement.DefaultLeader. If that node is unavailable, the group goes to the voter that leads the fewest groups. So if all
-// groups have the same voters, the nodes' counts differ by at most one. For example, nodes a, b and c each lead two of six
-// groups. If c fails, group 2 goes to a, and group 5 goes to b.
+// groups have the same voters, no node leads more than one group more than another. For example, nodes a, b and c each lead two
+// of six groups. If c fails, group 2 goes to a, and group 5 goes to b.
 //
-// Only the current leader transfers leadership, and normally only after the preferred replica has been live, caught up and below
-// its disk limit for BalanceStable. The exceptions are:
-//   - A leader that is stalled, is isolated (see membership/stall.go) or has a full disk hands over without that wait. Such a
-//     node is never chosen.
-//   - A drained or leaving node, or a replica whose state differs (see compare.go), also hands over at once. Such a node is
-//     chosen only if no other voter can lead.
-//   - RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks checks.
+// Only the current leader transfers leadership, and normally only after the preferred replica has been stable (live, caught up
+// and below its disk limit) for BalanceStable. The exceptions are:
+//   - A leader hands over without that wait if it is stalled (work that other nodes send to it makes no progress), is isolated
+//     (has no router connection to a quorum of the voters), or has a full disk. Such a node is never chosen.
+//   - A drained or leaving node, or a replica whose state differs from the other replicas' (see compare.go), also hands over at
+//     once. Such a node is chosen only if no other voter can lead.
+//   - An operator's request to rebalance (RosterChange.Rebalance) suspends the waits for rebalanceChecks checks. It also suspends
+//     the penalty, during which the balancer avoids a node that recently stalled as leader.
 //   - A leader that is sending a snapshot waits until the follower has caught up, unless the leader must hand over.
 
-// rebalanceChecks is the number of checks for which a request to rebalance lasts.
+// rebalanceChecks is the number of calls of balancer.check for which a request to rebalance lasts.
 const rebalanceChecks = 10
 
 // preferredLeader returns the eligible voter that should lead a group, or false if no voter is eligible. groups holds the sorted
@@ -41,8 +42,9 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	if eligible[assignedLeader(group)] {
 		return assignedLeader(group), true
 	}
-	// The assigned leader is unavailable. The leaders of all groups must choose substitutes consistently without coordination. So
-	// count the groups assigned to each node, and replay the choices of the displaced groups with lower IDs.
+	// The assigned leader is unavailable, so choose the voter that leads the fewest groups. Other groups may need a substitute
+	// too, and their leaders choose without coordination. So that they do not all pick the same node, first repeat the choices of
+	// the affected groups with lower IDs, and include those in the counts.
 	leads := map[string]int{}
 	for _, id := range groups {
 		leads[assignedLeader(id)]++
@@ -66,14 +68,14 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	return leastLoaded(voters), true
 }
 
-// shouldLead reports whether node may lead the group even when other voters are able to. That rules out, for example, a drained
-// or leaving node, and a replica whose state differs.
+// shouldLead reports whether node is a normal candidate to lead the group, rather than a last resort. It is false, for example,
+// for a drained or leaving node, and for a replica whose state differs.
 func (g *Group) shouldLead(node string) bool {
 	differs := slices.ContainsFunc(g.reportsOrSurvey(), func(r Report) bool { return r.Node == node && r.Comparison.Differs })
 	return membership.ShouldLead(g.node.roster.current(), g.id, node) && !differs
 }
 
-// preferredNodes filters nodes by shouldLead. If no node passes, it returns all nodes.
+// preferredNodes returns the nodes for which shouldLead is true, or all nodes if there is no such node.
 func (g *Group) preferredNodes(nodes []string) []string {
 	preferred := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !g.shouldLead(node) })
 	if len(preferred) == 0 {
@@ -109,7 +111,7 @@ type balancer struct {
 	since map[string]time.Time // when each node became eligible to lead
 	tried time.Time            // the time of the last transfer attempt
 
-	rebalanced uint64 // the latest Roster.Rebalanced seen
+	rebalanced uint64 // the latest Roster.Rebalanced seen; a change means a new request to rebalance
 	urgent     int    // the number of checks for which that request to rebalance still applies
 }
 
@@ -128,23 +130,26 @@ func (b *balancer) check() {
 		b.urgent = rebalanceChecks
 	}
 	inst := g.instance()
-	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // a witness hands over without the balancer
+	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // A damaged leader hands over by itself; see damage.go.
 		b.since = nil
 		return
 	}
 	stalls := g.stallReports()
 	voters, fit := b.findFitVoters(inst, stalls)
 	if inst.replaceStalledLeader(stalls, voters, fit) || !g.Leadership().Leader {
-		// The leader has tried to hand over, or has no epoch. The candidates must prove to be stable again.
+		// The leader has tried to hand over, or does not accept proposals at present. Restart every candidate's wait for
+		// BalanceStable.
 		b.since = nil
 		return
 	}
 	eligible := map[string]bool{}
 	for _, node := range g.preferredNodes(slices.Collect(maps.Keys(b.since))) {
-		eligible[node] = true // includes nodes that are not stable yet, to avoid an extra transfer to a third node
+		// Include nodes that are not stable yet. Otherwise the leadership could move to a substitute now, and again once the
+		// preferred node is stable.
+		eligible[node] = true
 	}
 	stable := g.cfg.BalanceStable
-	// findFitVoters omits this leader from b.since if the leader is isolated, or if its disk is full and another voter is fit.
+	// serves is false if this leader cannot serve clients: it is isolated, or its disk is full and another voter could lead.
 	_, serves := b.since[self]
 	if home := roster.Leaders[g.id]; eligible[self] && home != "" && !slices.Contains(voters, home) {
 		return // the assigned leader is not a voter yet, so any transfer would have to be repeated later
@@ -153,14 +158,14 @@ func (b *balancer) check() {
 		if b.urgent > 0 {
 			b.urgent = rebalanceChecks // the request to rebalance takes effect after the snapshot transfer
 		}
-		return // the next leader would only return the leadership; see snapshot_source.go
+		return // A new leader would hand the leadership back, because only this node can resume the snapshot transfer.
 	}
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. In both cases, do not wait for a stable successor.
 		stable = 0
 	} else if g.status.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
-		// Do not move the leader soon after a handover. And if this node is eligible although shouldLead is false, then
-		// shouldLead is false for every candidate, so a transfer would gain nothing.
+		// Do not move the leader soon after a handover. Also stay if this node leads as a last resort (eligible although
+		// shouldLead is false): every other candidate is then a last resort too, so a transfer would gain nothing.
 		return
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)
@@ -168,8 +173,8 @@ func (b *balancer) check() {
 		return
 	}
 	if s := g.node.peers.Get(to).Last; stable > 0 && s != nil && s.SyncTime > g.cfg.StallLimit/2 {
-		// The target's disk is slow. If only that disk is slow, the new leader would slow down the group. If all disks are slow,
-		// an election is a long outage.
+		// Do not transfer to a node with a slow disk. If only that disk is slow, the new leader would slow down the group. If all
+		// disks are slow, the election would be a long outage.
 		return
 	}
 	b.tried = time.Now()
@@ -191,8 +196,8 @@ func (b *balancer) check() {
 	}
 }
 
-// findFitVoters returns all voters, and the voters that are fit to lead. A fit voter is not isolated. A fit follower is also
-// live, intact and caught up, and has free disk space.
+// findFitVoters returns all voters, and the voters that are fit to lead. To be fit, a voter must not be isolated. A follower must
+// also be live, intact and caught up, and have free disk space.
 //
 // findFitVoters also updates b.since to hold the fit voters, except for:
 //   - a follower that has more stalls or more unreachable members than this leader, or that stalled recently;
@@ -204,14 +209,14 @@ func (b *balancer) findFitVoters(inst *instance, stalls membership.StallReports)
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	// A node's score is the number of senders (see Group.senders) that have a stall with the node, so lower is better.
+	// The senders are the nodes that send work to the group's leader. A node's score is the number of senders whose work at that
+	// node is stalled, so lower is better.
 	senders := b.group.senders(voters)
 	own := stalls.Score(b.group.node.Name(), senders, membership.Suspected)
 	last := b.group.status.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)
-		// An isolated node has no router connection to a quorum of the voters.
 		if !eligible || stalls.Isolated(r.Node, voters) {
 			continue
 		}

@@ -16,16 +16,18 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// This file keeps a group's elapsed time. See package clustertime for the model.
+// This file keeps a group's elapsed time, a replicated clock that never goes back or jumps, and the group's timeline, which
+// records the jumps of the wall clock relative to elapsed time. See package clustertime for the model.
 //
 // Each replica estimates elapsed time as the time of the last applied command plus the monotonic time since then. The estimate is
-// a lower bound, and is too low after a restart, so replicas at the same position adopt each other's highest estimate. Elapsed
-// time therefore survives leader changes and rolling restarts, even if an idle group writes nothing.
+// a lower bound, and is too low after a restart, so replicas that have applied the same commands adopt each other's highest
+// estimate. Elapsed time therefore survives leader changes and rolling restarts, even if an idle group writes nothing.
 //
 // The leader stamps commands with its estimate, and compares the estimate with the quorum's wall clock every reportInterval. A
 // difference of up to clustertime.Tolerance (1 s) is drift, and the leader just corrects the estimate. A larger difference is a
-// jump, which the leader replicates as a new timeline in a clock entry. While a jump is pending, the leader repeats the entry, so
-// that a restart of all nodes does not restart the wait.
+// jump, which the leader replicates as a new timeline in a log entry called a clock entry. The jump is pending until it has
+// lasted for ClockJumpDelay, and only then takes effect. Meanwhile the leader repeats the entry to record how much time has
+// elapsed, so that a restart of all nodes does not restart the wait.
 //
 // For example, after an outage of three hours, the new leader records a pending jump of three hours. With the default
 // ClockJumpDelay, an idle group then writes a clock entry every 10 s, and the jump takes effect after 5 minutes.
@@ -44,8 +46,8 @@ const (
 // elapsedClock is a replica's estimate of the group's elapsed time, in milliseconds.
 type elapsedClock struct {
 	mu      sync.Mutex
-	pos     position  // the position of the last applied command
-	base    int64     // the estimate at the instant in since
+	pos     position  // identifies the last applied command, and holds its time
+	base    int64     // the estimate when it was last set or corrected
 	since   time.Time // when base was set, on the monotonic clock
 	floor   int64     // the estimate never falls below this
 	leading bool      // this replica stamps commands, and so ignores other replicas' estimates
@@ -86,7 +88,7 @@ func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 }
 
 // lead makes this replica the source of elapsed time. It returns the time of the last command; all later commands get a higher
-// time. In a group without commands, elapsed time starts at wall.
+// time. In a group without commands, elapsed time starts at the wall-clock time in the parameter wall.
 func (c *elapsedClock) lead(wall int64) (last int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -119,12 +121,15 @@ type groupClock struct {
 	elapsed  elapsedClock
 	timeline atomic.Pointer[clustertime.Timeline] // the timeline of the last applied clock entry
 	writing  atomic.Bool                          // a clock entry is in flight
-	opening  atomic.Bool                          // the epoch is not announced yet, because there may be downtime to record
+	// A new epoch (a period in which this leader accepts proposals) is not announced yet, because the time without a leader may
+	// first have to be recorded as a jump.
+	opening atomic.Bool
 
-	mu       sync.Mutex // serializes check
-	epoch    uint64     // the leadership epoch that agreed and watching belong to
-	agreed   int64      // the latest elapsed time at which the wall clocks matched the timeline
-	watching bool       // the downtime before this epoch has been recorded, so any further jump is a step of the clocks
+	mu     sync.Mutex // serializes check
+	epoch  uint64     // the epoch that the next two fields belong to
+	agreed int64      // the latest elapsed time at which the wall clocks matched the timeline
+	// The downtime before this epoch has been recorded, so any further jump means that the wall clocks were really changed.
+	watching bool
 }
 
 // Now returns the group's elapsed time in milliseconds. On the leader it is the time that a command proposed now would
@@ -150,7 +155,7 @@ func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 	c.mu.Unlock()
 	c.check()
 	if !c.writing.Load() {
-		c.opening.Store(false) // otherwise opening is cleared when the clock entry completes
+		c.opening.Store(false) // If a clock entry is in flight, its completion clears c.opening instead.
 	}
 	return epoch
 }
@@ -165,7 +170,8 @@ func (c *groupClock) check() {
 	if c.epoch == 0 || c.epoch != g.proposer.currentEpoch() || c.writing.Load() {
 		return
 	}
-	// This goroutine can be paused while reading the wall clocks, so read elapsed time both before and after.
+	// This goroutine can be paused while reading the wall clocks, and the pause must not look like a jump. So read elapsed time
+	// both before and after.
 	before := g.Now()
 	reached, notPassed, ok := g.quorumWall()
 	if !ok {
@@ -173,8 +179,9 @@ func (c *groupClock) check() {
 	}
 	now := g.Now()
 	timeline := g.Timeline()
-	// If the voters' clocks disagree, the quorum's time is a range. Take the value in the range that is closest to the time that
-	// expiry uses, so that only a quorum can cause a jump or sustain a forward jump.
+	// skew is how far the quorum's wall clock is ahead of the timeline. If the voters' clocks disagree, the quorum's time is only
+	// known to lie between reached and notPassed (see quorumRange). Take the value in that range that is closest to the time that
+	// message expiry uses. Then a minority of wrong clocks can neither cause a jump nor keep a forward jump pending.
 	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, before))
 	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()
@@ -192,8 +199,8 @@ func (c *groupClock) check() {
 		// A difference within the tolerance is drift, and needs no entry.
 		c.elapsed.slew(jump)
 	}
-	// c.agreed becomes Jump.After of the next jump. Do not advance c.agreed while the clocks disagree, because that jump may
-	// already have begun.
+	// The next jump is recorded as having happened after c.agreed. Do not advance c.agreed while the voters' clocks disagree,
+	// because that jump may already have begun.
 	if notPassed-reached <= clustertime.Tolerance {
 		c.agreed = now
 	}
@@ -292,8 +299,9 @@ func (n *Node) peerClock(m Member, own int64) (int64, bool) {
 	if p.Last == nil || p.Last.Self != membership.DirectoryOf(m.Replica) {
 		return 0, false
 	}
-	// The peer read its clock at some point during the round trip, and rounded down. Of the possible values, take the closest to
-	// this node's clock. Taking the midpoint would turn asymmetric latency into drift, and delays would end early.
+	// The peer read its clock at some point during the round trip, and rounded down, so its clock is now between earliest and
+	// latest. Take the value that is closest to this node's clock. With asymmetric latency the midpoint would be wrong, the
+	// leader would correct that error as drift, and delays measured in elapsed time would end early.
 	earliest := p.Last.Clock + time.Since(p.Received).Milliseconds()
 	latest := p.Last.Clock + time.Since(p.Requested).Milliseconds() + 1
 	isUsable := p.Live && p.Received.Sub(p.Requested) <= maxClockRoundTrip

@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// commitHistory samples the commit index over time, to decide whether a replica is caught up. Status reports lag, so under steady
-// load no replica would ever appear to reach the current commit index. A replica therefore counts as caught up if it has reported
-// the entries that were committed lag ago. For example, with the default lag of 600 ms and 1,000 entries per second, a replica
-// may be about 600 entries behind.
+// commitHistory samples the commit index over time, to decide whether a replica is caught up. A replica's status report is always
+// slightly old, so under steady load no replica would ever appear to reach the current commit index. A replica therefore counts
+// as caught up if it has the entries that were committed a short time ago, namely commitHistory.lag. For example, with the
+// default lag of 600 ms and 1,000 entries per second, a replica may be about 600 entries behind.
 type commitHistory struct {
 	lag time.Duration // the allowed lag
 
@@ -57,7 +57,7 @@ func (inst *instance) caughtUpIndex() uint64 {
 
 // catchUpState records how far a replica has caught up with the leader. The fields are atomic and independent of each other.
 type catchUpState struct {
-	reached        atomic.Bool   // see Group.CaughtUp
+	reached        atomic.Bool   // the replica has caught up, and has not fallen behind since
 	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex; written by instance.manageMembers
 }
 
@@ -65,8 +65,8 @@ type catchUpState struct {
 // next node (G12). The replica must be intact and running. It must also have reached the leader's commit index as a voter (see
 // isKnownVoter) at some point since it was opened or last fell behind.
 //
-// A replica falls behind when it refuses entries for lack of disk space, needs a snapshot, or is reseeded. Ordinary lag, which
-// the leader can make up from the log, does not count as falling behind.
+// A replica falls behind when it refuses entries for lack of disk space, needs a snapshot, or is reseeded (discarded and copied
+// anew). Ordinary lag, which the leader can make up from the log, does not count as falling behind.
 func (g *Group) CaughtUp() bool {
 	if g.Err() != nil || g.isDamaged() {
 		return false
@@ -92,17 +92,19 @@ func (g *Group) CaughtUp() bool {
 }
 
 // isKnownVoter reports whether this replica is a voter in the committed configuration, and in the latest configuration of every
-// live voter. The second condition matters because a promotion can commit before some voter has the entry. Until the entry
-// arrives, that voter neither asks this replica for a vote nor votes for this replica. The node's previous replica cannot help in
-// an election either, because the leader removed it before the promotion; see membership.GroupView.NextStep.
+// live voter. The second condition matters because this replica's promotion to voter can commit before some other voter has
+// received the entry. Until the entry arrives, that voter neither asks this replica for a vote nor votes for this replica. Nor
+// can the group count on a replica that this one replaces, because the leader removes the old replica before the promotion; see
+// membership.GroupView.NextStep.
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
 	_, _, committed := g.fsm.current()
 	usesPlacement := g.node.roster.current().Placement != nil
 	for _, gs := range g.peerReplicas() {
 		if usesPlacement && !gs.CaughtUp {
-			// Do not wait for this peer, which may be behind for lack of disk space. Only further moves of replicas can fix that.
-			// Until then, the peer's own node reports that it is not ready.
+			// Ignore a peer that is not caught up, if shards are placed on only some members. The peer may be behind for lack of
+			// disk space, which only further moves of replicas can fix, so waiting for the peer could block the fix. Meanwhile
+			// the peer's own node reports that it is not ready.
 			continue
 		}
 		if committed.hasVoter(gs.Replica) && len(gs.Voters) > 0 && !slices.Contains(gs.Voters, self) {

@@ -16,7 +16,7 @@ import (
 // Checksums cannot reveal that a replica has computed a different state than the other replicas. So the replicas compare hashes
 // of their states, in rounds:
 //
-//  1. The leader proposes a comparison without hashes.
+//  1. The leader proposes a log entry, called a comparison, that has no hashes yet.
 //  2. Each replica that applies the comparison hashes its state as of that entry, in the background, and reports the hash in its
 //     status.
 //  3. The leader proposes the comparison again, with the hashes and the verdict, which lists the replicas that differ. The leader
@@ -26,8 +26,8 @@ import (
 // while hashing. A missing hash is not a mismatch: the leader starts another round.
 //
 // The verdict is replicated state, and so survives restarts. The verdict names replicas by ID, so a new copy on the same node is
-// not affected. A replica that differs avoids leading, but still votes and keeps its data. Reseeding such a replica, as after
-// damage, would let two nodes with a new bug erase the only correct copy.
+// not affected. A replica that differs avoids leading, but still votes and keeps its data. It is not discarded and copied anew
+// like a damaged replica, because two nodes with the same new bug could then outvote and erase the only correct copy.
 
 // comparisonKey is the state key of the latest comparison, which is stored as JSON.
 var comparisonKey = []byte{0, 3}
@@ -41,8 +41,9 @@ const (
 
 // comparison is the replicated record of a round. It is immutable.
 type comparison struct {
-	Round   int64             // the elapsed time at which the round began; 0 before the first round
-	Request uint64            `json:",omitempty"` // the value of Roster.Compare that the round answers
+	Round int64 // the elapsed time at which the round began; 0 before the first round
+	// Roster.Compare, which each request by an operator raises, as of the start of the round.
+	Request uint64            `json:",omitempty"`
 	Hashes  map[string]string `json:",omitempty"` // by replica; empty until the verdict
 
 	// The latest verdict. A new round carries over the previous verdict until the leader reaches a new verdict.
@@ -50,9 +51,10 @@ type comparison struct {
 	Differs  []string `json:",omitempty"` // the IDs of the replicas that differ, sorted
 }
 
-// minorityReplicas returns the replicas whose hash lacks a majority. A replica in differedBefore has only half a vote, so that a
-// correct replica is not marked as different while the third replica is down: the correct hash wins by 1 to 0.5, where equal
-// votes would tie and mark both replicas. A replica in differedBefore that has no hash still counts as different.
+// minorityReplicas returns the replicas whose hash lacks a majority. differedBefore lists the replicas that differed in the
+// previous verdict. Such a replica still counts as different if it has no hash, and otherwise has only half a vote. The half vote
+// matters when one of three replicas is down and another has differed: the correct hash wins by 1 to 0.5, whereas equal votes
+// would tie and mark both replicas as different.
 func minorityReplicas(hashes map[string]string, differedBefore []string) (differs []string) {
 	votes, total := map[string]int{}, 0
 	for replica, hash := range hashes {
@@ -111,14 +113,14 @@ func (c *comparer) set(data []byte) error {
 	return nil
 }
 
-// applied is called after a comparison has been written to the state, and before the next entry is applied. If the comparison
-// starts a round, applied begins to hash the state.
+// comparer.applied is called after a comparison has been written to the state, and before the next entry is applied. If the
+// comparison starts a round, the method begins to hash the state.
 func (c *comparer) applied() {
 	g := c.group
 	c.mu.Lock()
 	startsRound := len(c.latest.Hashes) == 0
 	c.mu.Unlock()
-	isOffline := g.instance() == nil // as when Recover applies the log
+	isOffline := g.instance() == nil // Raft is not running, for example while Recover applies the log
 	if !startsRound || isOffline {
 		return
 	}
@@ -188,7 +190,8 @@ func (c *comparer) check() {
 	followsStart := seen.restarted && hasSchedule
 	needsRepeat := (seen.interrupted || followsStart) && age >= hashStartTimeout
 	isScheduled := hasSchedule && age >= g.cfg.CompareInterval
-	// Hashing pins obsolete files, so a full disk would interrupt every round.
+	// Start no automatic round while a disk is full. Hashing keeps obsolete files from being deleted, so a node with a full disk
+	// would interrupt the hashing every time.
 	isDue := (needsRepeat || isScheduled) && !seen.fullDisk
 	isRequested := request > latest.Request
 	hasNewHashes := !maps.Equal(seen.hashes, latest.Hashes)
@@ -212,7 +215,7 @@ type roundSurvey struct {
 	hashing     bool              // some replica is hashing
 	awaitsHash  bool              // some replica has not reported a hash
 	interrupted bool              // some replica has passed the round's entry without getting a hash
-	restarted   bool              // some replica has forgotten a hash that is recorded
+	restarted   bool              // some replica no longer knows the hash that the round records for it
 }
 
 func surveyRound(round comparison, reports []Report) roundSurvey {

@@ -32,11 +32,12 @@ type Config struct {
 	// this node. If no other node is listed, a single-node cluster forms. That happens at once without a Listener, and otherwise
 	// after a few seconds in which no member of an existing cluster has polled this node.
 	//
-	// After formation the Roster decides who is a member. Peers then only provides addresses (see Node.Roster), and further nodes
-	// to ask for a newer Roster.
+	// After formation the Roster (the replicated member list) decides who is a member. Peers then only provides addresses (see
+	// Node.Roster), and further nodes to ask for a newer Roster.
 	Peers []Peer
 	// Replicas is the number of members that store each group other than group 0: 3, 5, or 0 for all members. The setting applies
-	// to a new or restored cluster, and must be the same on all founders. To change the number later, use RosterChange.Replicas.
+	// to a new or restored cluster, and must be the same on all nodes that form the cluster. To change the number later, use
+	// RosterChange.Replicas.
 	Replicas int
 	// Shards is the highest ID of the groups that this node opens, or 0 if not known in advance. The node does not form or join a
 	// cluster with nodes that have a different value.
@@ -50,11 +51,11 @@ type Config struct {
 	// VerifyName, if not nil, returns an error unless the peer of an accepted connection is entitled to the node name that the
 	// peer claims. Without VerifyName, a removed node could pose as a member. See also ErrUnlisted.
 	VerifyName func(c net.Conn, node string) error
-	// Admit, if not nil, is called for each accepted connection that comes from a member and has a valid preamble. Listener
-	// should limit the number of connections that have not been admitted.
+	// Admit, if not nil, is called for each accepted connection that comes from a member and begins with a valid handshake.
+	// Listener should limit the number of open connections for which Admit has not been called yet.
 	Admit func(net.Conn)
-	// Authenticated means that Listener and Admit verify the names of nodes. A recovered cluster can then fence this node even if
-	// this node cannot connect to that cluster.
+	// Authenticated means that Listener and Admit verify the names of nodes. This node then trusts incoming requests, so a
+	// recovered cluster can fence this node (stop it for good) even if this node cannot connect to that cluster.
 	Authenticated bool
 	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
 	Dial func(ctx context.Context, to Peer) (net.Conn, error)
@@ -77,14 +78,14 @@ type Config struct {
 	MaxInFlight      int // commands per group submitted to Raft and not completed; default 2
 	MaxProposalBytes int // bytes per group, queued or in flight; default 8 MiB
 
-	// A small volume lowers SnapshotBytes, TrailingBytes and TrailingMin; see logLimits.
+	// The next four fields control log truncation. On a small disk volume, Group.logLimits lowers all but TrailingMax.
 	SnapshotBytes int64  // log growth that triggers a snapshot; default 64 MiB
-	TrailingBytes int64  // log retained before a snapshot, for lagging followers; default 64 MiB
-	TrailingMin   uint64 // minimum entries retained before a snapshot; default 64
-	TrailingMax   uint64 // maximum entries retained before a snapshot; default 8192
+	TrailingBytes int64  // log kept behind the latest snapshot, for lagging followers; default 64 MiB
+	TrailingMin   uint64 // minimum entries kept behind the latest snapshot; default 64
+	TrailingMax   uint64 // maximum entries kept behind the latest snapshot; default 8192
 
-	// TransferRate limits a snapshot transfer to this many bytes per second above the rate at which the log grows. The default is
-	// 64 MiB.
+	// TransferRate limits the speed of a snapshot transfer, in bytes per second. The rate at which the log grows is added to the
+	// limit. The default is 64 MiB.
 	TransferRate int64
 	// TransferIdle is the idle timeout after which a snapshot transfer resumes on a new stream. The default is 10 s.
 	TransferIdle time.Duration
@@ -99,8 +100,8 @@ type Config struct {
 	// CompareInterval is how often the replicas' states are compared. If zero, only RosterChange.Compare starts a comparison.
 	CompareInterval time.Duration
 
-	// NoBalance disables the balancer, so an elected leader stays in place even if it is stalled. A leader still hands over for
-	// other reasons, for example when it closes, or so that a snapshot transfer can resume.
+	// NoBalance disables the balancer, which spreads the leaders over the nodes and replaces stalled leaders. A leader still
+	// hands over for other reasons, for example when it closes, or so that a snapshot transfer can resume.
 	NoBalance       bool
 	BalanceInterval time.Duration // how often the balancer runs; default 1 s
 	BalanceStable   time.Duration // how long a replica must be live and caught up to be made leader; default 10 s

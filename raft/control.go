@@ -16,16 +16,18 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval, each node polls each peer (see peerset.Set): the node sends its own status on a control stream that it
-// has dialed, and the peer responds with the peer's status. While neither status changes, the interval is idleReportInterval. A
-// message is a 32-bit length followed by JSON, and unknown fields are ignored.
+// Every reportInterval, each node polls each peer (see peerset.Set): the node sends its own status on a connection that it has
+// dialed, called a control stream, and the peer responds with the peer's status. While neither status changes, the interval is
+// idleReportInterval. A message is a 32-bit length followed by JSON, and unknown fields are ignored.
 //
 // A node trusts only the status in a response, not the status in a request. Two data directories can claim the same node name,
 // but a response comes from the peer's address, which two directories cannot share. The exception is an authenticated request
-// from another formation; see lineage.contacted.
+// from another formation (another lifetime of the cluster, such as after a recovery), which can fence this node; see
+// lineage.contacted.
 //
-// A requester that is not a member gets a brief response, which shows that the requester has not been added yet or was removed.
-// The request itself is only checked for an unlisted caller; see unlisted_caller.go.
+// A requester that is not in the Roster (the member list) gets a brief response, which shows that the requester has not been
+// added yet or was removed. Its request is used only to detect an unlisted caller: a node that already belongs to a cluster with
+// this name, although this node does not list it; see unlisted_caller.go.
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -125,8 +127,8 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	defer cancel()
 	p := stream.Preamble{Kind: stream.KindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
-		// An excluded node sends no formation, so that the peer does not treat this node as an unlisted caller during the
-		// handshake.
+		// An excluded node (one that was removed or fenced) sends no formation, so that the peer does not treat this node as an
+		// unlisted caller during the handshake.
 		p.Formation = n.record().Membership.Formation
 	}
 	return n.dialAddress(ctx, to, p)
@@ -147,7 +149,7 @@ func (n *Node) exchange(c net.Conn, request *membership.NodeStatus) (*membership
 	return &s, nil
 }
 
-// serveControl responds to status requests from the directory named in the connection's preamble.
+// serveControl responds to status requests on c. The parameter from is the data directory that the peer named in the handshake.
 func (n *Node) serveControl(c net.Conn, from string) {
 	st, err := n.control.Add(c, true)
 	if err != nil {
@@ -162,7 +164,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 		if err := stream.ReadMessage(st, &request); err != nil {
 			return
 		}
-		if request.Self != from { // the status would be recorded under the wrong directory
+		if request.Self != from { // Reject a request that names another directory than the handshake did.
 			return
 		}
 		if err := stream.WriteMessage(st, n.respond(&request)); err != nil {
@@ -200,12 +202,14 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 			s.Refused = n.unlistedCallers.handleCall(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
-		// A probe from Assess has no incarnation to verify, and must have no effect on this node.
+		// The request is a probe for a node that is not running, from Assess or OccupiedPeers. A probe must have no effect on
+		// this node, and has no incarnation (the number of a node's start) to verify.
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
 	} else if own := s.Membership; own.Member() && request.Membership.Member() && request.Membership.Formation != own.Formation {
-		// The requester is listed, but belongs to another formation. An authenticated request can exclude this node.
+		// The requester is in the Roster, but belongs to another formation. If the connection is authenticated, the request can
+		// fence this node.
 		lineage{n}.contacted(request)
 	} else {
 		n.pollIfChanged(request)
@@ -242,7 +246,9 @@ func (n *Node) status() *membership.NodeStatus {
 		s.Groups = append(s.Groups, g.report())
 		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
 	}
-	s.RosterVersion = n.record().Roster.Version // read after the terms; see membership.GroupView.confirmed
+	// Read the Roster version after the groups' terms. A leader relies on the version being at least as new as the one that this
+	// node had on entering the reported term; see membership.GroupView.confirmed.
+	s.RosterVersion = n.record().Roster.Version
 	s.Clock = n.cfg.Clock().UnixMilli()
 	return s
 }
@@ -252,12 +258,12 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 	if membership.NodeOf(s.Self) != p.Name {
 		return fmt.Errorf("found node %s at the address of %s", membership.NodeOf(s.Self), p.Name)
 	}
-	// If the peer belongs to another formation, handlePeerStatus may exclude this node or move this node to that formation.
+	// If the peer belongs to another formation, handlePeerStatus may fence this node or move this node to that formation.
 	if err := (lineage{n}).handlePeerStatus(s); err != nil {
 		return err
 	}
-	// Adopt the Roster before the checks below can return. The Roster is all that this node takes from a peer that is not a
-	// member, and is also how this node learns of its own removal.
+	// Adopt the Roster first, because the checks below return early in two cases that need it: a peer that is not a member may
+	// have a newer Roster, and this node learns of its own removal from the Roster.
 	if s.Roster != nil {
 		if err := n.roster.adopt(s.Membership.Formation, *s.Roster); err != nil {
 			return err
@@ -275,12 +281,13 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 		return &stream.Refusal{Response: stream.Refuse(stream.StatusRefused, s.Refused)}
 	}
 	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
-	case errors.Is(err, membership.ErrUnverified): // not all of the peer's groups are open yet
+	case errors.Is(err, membership.ErrUnverified):
+		// The peer has restarted, and cannot be checked for a rollback until all its groups are open.
 		return nil
 	case err != nil:
 		return err
 	}
-	// Only a verified incarnation of a member gets this far, so only such a peer counts as live.
+	// The peer is a member, and its data directory was not rolled back to an older copy. Only such a peer is recorded as live.
 	n.observe(s)
 	for _, gs := range s.Groups {
 		if g := n.group(gs.ID); g != nil && gs.Handover.From != "" {
@@ -403,7 +410,7 @@ func (n *Node) dialAddress(ctx context.Context, to Peer, p stream.Preamble) (net
 	return c, nil
 }
 
-// handshake sends the preamble, reads the response and checks the peer's incarnation.
+// handshake sends the preamble (the first message on a connection), reads the response and checks the peer's incarnation.
 func (n *Node) handshake(c net.Conn, p stream.Preamble) error {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return err
@@ -412,7 +419,7 @@ func (n *Node) handshake(c net.Conn, p stream.Preamble) error {
 	if err != nil {
 		return err
 	}
-	if p.Kind != stream.KindControl { // on a control stream the status carries the incarnation
+	if p.Kind != stream.KindControl { // On a control stream, handleStatus checks the incarnation instead.
 		o, err := stream.ParseIncarnation(text)
 		if err != nil {
 			return err

@@ -13,27 +13,28 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// A consistent cut is the state of all groups at one instant, as after a power loss of the whole cluster. Exporting each group
-// independently is not enough: a message that moves from group A to group B is in neither export if B is exported before the move
-// and A after the move. So Node.Cut pauses all leaders together:
+// A consistent cut is the state of all groups at one instant, as after a power loss of the whole cluster. It consists of one
+// export (a copy of the state) per group. Exporting each group independently is not enough: a message that moves from group A to
+// group B is in neither export if B is exported before the move and A after the move. So Node.Cut pauses all leaders together:
 //
-//  1. The caller connects to each group's leader. No leader pauses until all have answered the handshake.
-//  2. Each leader begins a hold: the leader pauses new commands, waits for the commands in flight, and returns the position of
-//     the last command.
+//  1. The caller (the node that runs Cut) connects to each group's leader. No leader pauses until all have answered the
+//     handshake.
+//  2. Each leader begins a hold: the leader pauses new commands, waits for the commands in flight, and returns the position (term
+//     and number) of the last command.
 //  3. One replica of each group is armed, which means that the replica starts an export on reaching that position. The caller's
-//     own replica is armed if it is a current voter, and otherwise the leader's replica.
-//  4. Each leader resumes, and then confirms that the hold did not expire and that a quorum still follows the leader in the same
-//     epoch. This proves that at step 3 every position was the group's last committed command.
+//     own replica is armed if it is a caught-up voter, and otherwise the leader's replica.
+//  4. Each leader resumes, and then confirms that the hold did not expire and that it has led without interruption, as a quorum
+//     attests. This proves that at step 3 every position was the group's last committed command.
 //  5. The armed replicas reach the positions. A lagging replica delays only this step, during which no leader is paused.
 //
-// A failure in any step discards the attempt. A leader also resumes when the stream breaks, and after maxHold (1 s).
+// A failure in any step discards the attempt. A leader also resumes when the caller's connection breaks, and after maxHold (1 s).
 //
 // Exporting every group from the leader would be simpler. But a long backup would then fail whenever any member restarts, even if
 // the caller stores every group.
 
 const (
-	// maxHold bounds how long one attempt delays a group's commands. The value is far below the timeout for a stalled leader.
-	// Both grow by Group.DiskAllowance when disks are slow.
+	// maxHold bounds how long one attempt delays a group's commands. The value is far below the timeout after which a leader
+	// counts as stalled and is replaced. When disks are slow, both times grow by Group.DiskAllowance.
 	maxHold = time.Second
 	// cutRetryInterval is the shortest wait between two attempts.
 	cutRetryInterval = 100 * time.Millisecond
@@ -85,7 +86,8 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 		cuts[i] = &groupCut{group: g}
 		defer cuts[i].close()
 	}
-	// each runs a step for all groups, at most limit at a time. The first failure cancels the step for the other groups.
+	// The function each runs one step for all groups, with at most limit groups at a time. The first failure cancels the step for
+	// the other groups.
 	each := func(limit int, step func(*groupCut, context.Context) error) error {
 		steps, ctx := errgroup.WithContext(ctx)
 		steps.SetLimit(limit)
@@ -112,7 +114,7 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 		return nil, err
 	}
 	if len(groups) > 0 {
-		if err := groups[0].state.Flush(ctx); err != nil { // this flush covers the local exports of all groups
+		if err := groups[0].state.Flush(ctx); err != nil { // All groups share one database, so this flush covers every local export.
 			return nil, err
 		}
 	}
@@ -161,7 +163,7 @@ func (c *groupCut) connect(ctx context.Context) error {
 			return err
 		}
 	}
-	// The stream belongs to the node and not to the replica, which may be dormant.
+	// Register the connection with the node and not with the group, because this node may have no running replica of the group.
 	st, err := g.node.control.Add(conn, false)
 	if err != nil {
 		return err
@@ -209,7 +211,7 @@ func (p *cutPoints) leader() (id string) {
 		_, leader := inst.raft.LeaderWithID()
 		return string(leader)
 	}
-	// The leader may not be sending heartbeats to this node, so find the leader in the peers' statuses.
+	// This node has no caught-up replica, and so may get no heartbeats from the leader. Find the leader in the peers' statuses.
 	var term uint64
 	for _, gs := range g.peerReplicas() {
 		if gs.Leader && gs.Term > term {
@@ -223,8 +225,8 @@ func (p *cutPoints) leader() (id string) {
 // serve runs the leader's side of one attempt, and then serves the export if the caller has requested an export. It closes conn.
 func (p *cutPoints) serve(conn net.Conn) {
 	g := p.group
-	// The stream belongs to the node, so that an export continues after the replica loses leadership or is removed from the
-	// group.
+	// Register the connection with the node and not with the group, so that an export continues after the replica loses
+	// leadership or is removed from the group.
 	st, err := g.node.control.Add(conn, true)
 	if err != nil {
 		return
@@ -240,7 +242,8 @@ func (p *cutPoints) serve(conn net.Conn) {
 		caller.respond(cutResponse{}, errNoLeader)
 		return
 	}
-	// The proposer resumes exactly once, when held ends: at the release, on any return, or after maxHold.
+	// Pause new commands until the context held ends: at the caller's cutRelease, on any return, or after maxHold. The proposer
+	// resumes exactly once.
 	g.proposer.pause()
 	held, release := context.WithTimeout(g.ctx, maxHold+g.DiskAllowance())
 	defer release()
@@ -268,14 +271,14 @@ func (p *cutPoints) serve(conn net.Conn) {
 		return
 	}
 	release()
-	// Verify the epoch, because a deposed leader could have returned a stale position. The check comes after the release, so that
-	// no command waits for the check.
+	// Verify that this replica has led throughout, because a deposed leader could have returned a stale position. The check comes
+	// after the release, so that no command waits for the check.
 	if caller.respond(cutResponse{}, p.verifyEpoch(leadership)) && export != nil {
 		caller.serveExport(g.ctx, export)
 	}
 }
 
-// verifyEpoch returns nil if this replica has led without interruption since l, as a quorum confirms.
+// verifyEpoch returns nil if a quorum confirms that this replica has led without interruption since the Leadership l was read.
 func (p *cutPoints) verifyEpoch(l Leadership) error {
 	g := p.group
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.RPCTimeout)

@@ -12,14 +12,14 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Export is one group's part of a consistent cut. An Export pins disk space on the node that provides it, which may be another
-// member. The export survives a change of leader and a move of the replica, but not a restart of the providing node. An Export is
-// not safe for concurrent use.
+// Export is a copy of one group's state, as part of a consistent cut (the state of all groups at one instant; see cut.go). An
+// Export pins disk space on the node that provides it, which may be another member. The export survives a change of leader and a
+// move of the replica, but not a restart of the providing node. An Export is not safe for concurrent use.
 type Export interface {
 	// Node returns the name of the node that provides the export.
 	Node() string
-	// Header and Chunk behave like the methods of storage.Export. Once the node has released the export, Chunk returns an error
-	// that wraps storage.ErrExportGone.
+	// Header describes the export, and Chunk returns its n-th piece, as in storage.Export. Once the node has released the export,
+	// Chunk returns an error that wraps storage.ErrExportGone.
 	Header() storage.Header
 	Chunk(n uint64) (chunk []byte, last bool, err error)
 	// Summary returns the result of Summarizer.Summary from just after the cut, or nil if the state machine is not a Summarizer.
@@ -42,7 +42,8 @@ var (
 	errReplicaChanged  = errors.New("the replica was moved, or has fallen behind")
 )
 
-// localExport is an export of this node's replica.
+// localExport is an export of this node's replica. It is first armed: it waits until the replica has applied the command at the
+// position target, and only then starts.
 type localExport struct {
 	group   *Group
 	target  position
@@ -64,7 +65,8 @@ func (e *localExport) await(ctx context.Context) error {
 			return errors.New("this node's replica lags behind the leader")
 		case <-time.After(cutRetryInterval):
 			if !g.cuts.canExport() {
-				// The replica may never reach the target. The next attempt uses the leader's replica.
+				// The replica has stopped or fallen behind, and may never reach the target. Node.Cut retries with the leader's
+				// replica.
 				return errReplicaChanged
 			}
 		}
@@ -73,7 +75,8 @@ func (e *localExport) await(ctx context.Context) error {
 		return e.err
 	}
 	if g.instance() == nil {
-		// The replica may have begun to discard its data before the export could delay the discard; see cutPoints.inUse.
+		// The replica has stopped, perhaps because its group has moved away. An open export delays the discarding of the data
+		// (see cutPoints.inUse), but this export may have started too late for that.
 		return errReplicaChanged
 	}
 	if s, ok := g.fsm.sm.(Summarizer); ok {
@@ -160,11 +163,13 @@ func (p *cutPoints) inUse() bool {
 	p.mu.Lock()
 	exports := slices.Collect(maps.Keys(p.exports))
 	p.mu.Unlock()
-	// storage.Export.Err can wait for a disk read, so call Err without p.mu, which the fsm needs.
+	// Call storage.Export.Err without p.mu. Err can wait for a disk read, and holding p.mu meanwhile would keep the replica from
+	// applying entries.
 	return slices.ContainsFunc(exports, func(e *localExport) bool { return e.isReached() && e.err == nil && e.export.Err() == nil })
 }
 
-// check starts the armed exports whose position the replica has reached. The fsm calls check before applying the next entry.
+// check starts the armed exports whose position the replica has reached. The fsm, which applies the log, calls check between any
+// two entries.
 func (p *cutPoints) check() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -177,8 +182,11 @@ func (p *cutPoints) check() {
 		case -1:
 			continue
 		case 0:
-			// The state cannot contain a later command, because either the fsm is the caller or the leader is still paused. The
-			// export's index can nevertheless be higher than applied, because a snapshot record covers Raft's no-op entries.
+			// The replica is exactly at the target, and cannot apply a later command meanwhile: either check was called by the
+			// fsm, or it was called by arm while the leader is still paused.
+			//
+			// The export's index may exceed the applied index, because it can include Raft's no-op entries, which the fsm never
+			// sees. A lower index means that the state has been discarded.
 			if e.export, e.err = p.group.state.StartExport(); e.err == nil && e.export.Header().Index < applied {
 				e.err = errors.New("this node's replica is being reseeded")
 			}

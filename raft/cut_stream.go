@@ -12,10 +12,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A cut stream carries one request at a time, from the caller of Cut to a group's leader. The caller sends cutHold and then
-// cutRelease. If the leader provides the export, cutOpen follows, and then any number of cutChunk and cutKeepAlive requests. So
-// each side buffers at most one chunk, and a slow caller slows down the leader's reads. An error ends the stream, and the end of
-// the stream releases the export.
+// A cut stream is the connection from the node that runs Node.Cut (the caller) to a group's leader; cut.go describes the steps.
+// The stream carries one request at a time. The caller sends cutHold to pause the leader, and then cutRelease to resume it. If
+// the leader provides the export (the copy of the group's state), cutOpen follows, and then any number of cutChunk and
+// cutKeepAlive requests. So each side buffers at most one chunk, and a slow caller slows down the leader's reads. An error ends
+// the stream, and the end of the stream releases the export.
 
 type cutOp string
 
@@ -28,7 +29,8 @@ const (
 )
 
 const (
-	// maxCutChunk is the largest chunk that the caller accepts. A chunk holds about 1 MiB, or a single value.
+	// maxCutChunk is the largest chunk that the caller accepts. A chunk normally holds about 1 MiB, but is larger if it holds a
+	// single large value.
 	maxCutChunk = 64 << 20
 	// cutStreamIdle is the idle timeout that ends the stream of a caller that has vanished. With default settings, storage has
 	// already closed the export by then.
@@ -37,7 +39,7 @@ const (
 
 type cutRequest struct {
 	Op     cutOp
-	Export bool   `json:",omitempty"` // cutHold: the leader arms its own replica
+	Export bool   `json:",omitempty"` // cutHold: the leader is to export its own replica
 	Chunk  uint64 `json:",omitempty"` // cutChunk: the number of the chunk
 }
 
@@ -68,7 +70,7 @@ func (c *cutClient) call(ctx context.Context, request cutRequest) (r cutResponse
 		err = stream.ReadMessage(c.conn, &r)
 	}
 	if !stop() {
-		// The connection is being closed, even if the response has arrived.
+		// ctx has ended and is closing the connection, so fail the call even if the response has arrived.
 		err = ctx.Err()
 	}
 	switch {
@@ -120,7 +122,7 @@ func (e *remoteExport) KeepAlive() error {
 }
 
 func (e *remoteExport) Close() error {
-	_ = e.source.conn.Close() // if the connection was broken, the export is already released
+	_ = e.source.conn.Close() // Ignore the error, because a broken connection also releases the export.
 	return nil
 }
 

@@ -16,14 +16,14 @@ import (
 // Meanwhile:
 //
 //   - A replica that has lost entries or votes does not run, because it could help elect a leader that lacks the lost entries.
-//   - A replica that has lost only payloads of truncated entries runs as a witness. The log and the vote are intact, so a witness
-//     votes, appends and applies as usual. A witness never reads a payload, and so starts no epoch and sends no snapshot. A
-//     witness does campaign: it cannot vote for a candidate with a shorter log, so it may be the only replica that can win. If
-//     elected, the witness replicates its log and hands over.
+//   - A replica that has lost only payloads (data that the state still points to in entries that Raft has truncated) runs as a
+//     witness. The log and the vote are intact, so a witness votes, appends and applies as usual. A witness must not read a
+//     payload, and so accepts no proposals and sends no snapshot. A witness does campaign: it cannot vote for a candidate with a
+//     shorter log, so it may be the only replica that can win. If elected, the witness replicates its log and hands over.
 //
-// Witnesses are needed when, for example, leader a finds a damaged payload while copying the group to the new directory of c. The
-// old replica of c has been removed, and the new replica does not vote yet, so the only voters are a and b. If a stopped, the
-// group would never have a leader again.
+// Witnesses are needed when, for example, the group is on nodes A, B and C, and C's data directory was replaced. Leader A finds a
+// damaged payload while copying the group to C. The old replica of C has been removed, and the new replica does not vote yet, so
+// the only voters are A and B. If A stopped voting, the group would never have a leader again.
 
 var errWitness = errors.New("the replica has a damaged payload")
 
@@ -64,13 +64,15 @@ func (g *Group) repair(damage error) {
 		g.logger.Error("replica is damaged; it does not vote or serve until the other nodes can reseed it", "error", damage)
 		<-ctx.Done()
 	}
-	if g.ctx.Err() == nil && g.Err() == nil && g.isDamaged() { // a witness may already have been discarded to free disk space
+	// Check isDamaged again, because a witness may meanwhile have discarded its log to free disk space.
+	if g.ctx.Err() == nil && g.Err() == nil && g.isDamaged() {
 		g.reseed("discarded the damaged log")
 	}
 }
 
-// canReseed reports whether a peer is the leader, and has a quorum of running voters without this replica. Witnesses are reseeded
-// in the order of their node names, so another witness counts towards the quorum only if its name sorts after this node's name.
+// canReseed reports whether a peer is the leader, and has a quorum of running voters without this replica. Two witnesses must not
+// each rely on the other's vote and be reseeded together. So witnesses go in the order of their node names: another witness
+// counts towards the quorum only if its name sorts after this node's name.
 func (g *Group) canReseed() bool {
 	var leader *membership.GroupStatus
 	var running []string
@@ -78,7 +80,8 @@ func (g *Group) canReseed() bool {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
 		}
-		// Voters is empty unless the peer's Raft is running, so a damaged peer that passes this test is a witness.
+		// Count the peer if its Raft is running, which a non-empty Voters shows. A running peer that is damaged is a witness, and
+		// counts only if its name sorts later.
 		if len(gs.Voters) > 0 && (!gs.Damaged || membership.NodeOf(s.Self) > g.node.Name()) {
 			running = append(running, gs.Replica)
 		}
@@ -91,21 +94,21 @@ func (g *Group) canReseed() bool {
 }
 
 // reseed discards the log and any state that depends on the log, gives the replica a new ID, and logs the event. An error fails
-// the group. No instance may be open.
+// the group. The replica's Raft instance must be closed.
 func (g *Group) reseed(event string) {
 	if g.startGeneration(g.log.Reseed) {
 		g.logger.Warn(event+"; the replica rejoins as a new member", "replica", g.Replica())
 	}
 }
 
-// startGeneration calls discard, which is Log.Reseed or Log.Discard, and gives the replica a new ID. After an error it fails the
-// group and returns false. No instance may be open.
+// startGeneration begins a new, empty log: it calls discard, which is Log.Reseed or Log.Discard, and gives the replica a new ID.
+// After an error it fails the group and returns false. The Raft instance must be closed.
 func (g *Group) startGeneration(discard func() error) bool {
 	g.catchUp.reached.Store(false)
 	g.sender.Close() // ends any snapshot transfers left from when this replica led
 	g.receiver.DropStaged()
-	// If the state is kept, it will be ahead of the empty log, which checkConsistency accepts only up to the index in
-	// Record.Reseeded. Record the index before discarding the log, in case of a crash in between.
+	// If the state is kept, it will be ahead of the empty log. checkConsistency treats that as lost entries, unless
+	// Record.Reseeded has the state's index. Record the index before discarding the log, in case of a crash in between.
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *journal.Record) { r.Reseeded[g.id] = applied })
 	if err == nil {
@@ -118,7 +121,7 @@ func (g *Group) startGeneration(discard func() error) bool {
 		g.fail(fmt.Errorf("discard the log: %w", err))
 		return false
 	}
-	g.snapshots.SetLast(0, 0) // Group.open reads the snapshot record again if the state was kept
+	g.snapshots.SetLast(0, 0) // Forget the last snapshot's index and term. If the state was kept, Group.open reads them again.
 	g.status.reseeded(membership.ServerID(g.node.self, g.log.Generation()))
 	return true
 }

@@ -10,7 +10,8 @@ import (
 )
 
 // dormancy stops and starts a replica as the group moves between members. Every member has a Group for every group, so that the
-// layers above need not open and close anything when a group moves. Where the group is not stored, the Group is dormant:
+// layers above need not open and close anything when a group moves. The Roster (the cluster's member list) says which members
+// store each group. On any other member, the Group is dormant:
 //
 //	           the Roster places the group here
 //	dormant ------------------------------------> running
@@ -18,10 +19,10 @@ import (
 //	           the group has committed a configuration without the replica, which is then discarded
 //
 // The Roster alone never stops a replica, because the Roster changes when a move starts, and the quorum needs the old replica
-// until the move has finished. Discarding increments the log generation, so a group that returns gets a replica with a new ID.
+// until the move has finished. If the group later moves back, it gets a replica with a new ID.
 //
-// Dormancy is not persisted. After a restart, a replica is dormant if it is empty and the Roster places the group elsewhere. Any
-// other replica runs until it learns again of its removal.
+// Dormancy is not persisted. After a restart, a replica is dormant if it is empty and the Roster places the group elsewhere. A
+// removed replica that still has data runs until it learns again of its removal.
 type dormancy struct {
 	group   *Group
 	dormant atomic.Bool
@@ -55,16 +56,17 @@ func (d *dormancy) placedElsewhere(r Roster) bool {
 	return membership.Placed(r, g.id) && !r.Hosts(g.id, g.node.Name())
 }
 
-// update decides and reports whether the replica is dormant under r. No instance may be open.
+// update decides and reports whether the replica is dormant under r. The Raft instance must be closed.
 func (d *dormancy) update(r Roster) bool {
 	g := d.group
-	// Check memberAt too, because a founder's replica is a voter even before anything is written.
+	// A replica that has been in a configuration (memberAt is not 0) does not count as empty. This matters on the nodes that
+	// formed the cluster, whose replicas are voters even before anything is written.
 	isEmpty := g.log.Last() == 0 && g.state.Applied() == 0 && g.memberAt() == 0 && !g.isDamaged()
 	d.dormant.Store(isEmpty && d.placedElsewhere(r))
 	return d.dormant.Load()
 }
 
-// wait returns when the replica is not dormant, or when ctx ends. No instance may be open.
+// wait returns when the replica is not dormant, or when ctx ends. The Raft instance must be closed.
 func (d *dormancy) wait(ctx context.Context) {
 	for ctx.Err() == nil {
 		roster, replaced := d.group.node.Roster()
@@ -83,8 +85,8 @@ func (d *dormancy) wait(ctx context.Context) {
 func (d *dormancy) isAbandoned(replica string) bool {
 	g := d.group
 	roster := g.node.roster.current()
-	// A replica without an instance may be about to become dormant. A discard request would then stay pending until the group
-	// moves here, and would discard the new replica.
+	// Never report a replica without a Raft instance, which may be about to become dormant. The caller's discard request would
+	// then stay pending until the group moves here, and would discard the new replica.
 	if g.instance() == nil || !d.placedElsewhere(roster) {
 		return false
 	}
@@ -109,7 +111,7 @@ func (d *dormancy) discardIfRequested() {
 	if !isRunning || d.removed.Load() != g.Replica() {
 		return
 	}
-	d.dormant.Store(true) // the peers must not see a half-discarded replica
+	d.dormant.Store(true) // Report the replica as dormant first, so that the peers never see it half discarded.
 	if !d.awaitExports() {
 		return // the group is closing; after the restart, the replica learns again of its removal
 	}
@@ -120,7 +122,8 @@ func (d *dormancy) discardIfRequested() {
 }
 
 // awaitExports delays a discard while a backup reads the replica, and returns false if the group closes. The wait ends early if
-// the Roster places the group on this node again, because the group may then be missing a replica.
+// the Roster places the group on this node again, because the group then needs a new replica here, which cannot start before the
+// discard.
 func (d *dormancy) awaitExports() bool {
 	g := d.group
 	for g.cuts.inUse() && d.placedElsewhere(g.node.roster.current()) {

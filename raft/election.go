@@ -1,9 +1,10 @@
 package raft
 
-// hashicorp/raft checks for a silent leader only every one to two heartbeat timeouts, and a follower refuses pre-votes until its
-// own check has run. A failover would therefore take more than two timeouts, or over 1.2 s with the default of 600 ms. To shorten
-// that, each follower makes the library check as soon as the leader has been silent for one timeout. All followers then become
-// candidates at once, and transport/prevote.go makes the candidates campaign in order of rank.
+// hashicorp/raft checks for a silent leader only every one to two heartbeat timeouts, and a follower refuses pre-votes (the trial
+// vote before an election) until its own check has run. A failover would therefore take more than two timeouts, or over 1.2 s
+// with the default of 600 ms. To shorten that, each follower makes the library check as soon as the leader has been silent for
+// one timeout. All followers then become candidates at once, so transport/prevote.go makes the candidates campaign in a fixed
+// order (CampaignRank) to avoid a split vote.
 //
 // A shorter heartbeat timeout is not an alternative, because a busy node would miss the deadline. Nor can a follower send itself
 // a TimeoutNow request: TimeoutNow skips the pre-vote, and so would let a partitioned follower depose a healthy leader.
@@ -23,7 +24,8 @@ func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	if leader, _ := inst.raft.LeaderWithID(); leader == "" || inst.raft.State() != hraft.Follower {
 		return timeout
 	}
-	// Use learned as well, because an append that does not match the log names the leader but does not update LastContact.
+	// Measure the silence from the later of LastContact and the parameter learned. LastContact alone can predate a new leader,
+	// because an append that does not match the log names the leader but does not update LastContact.
 	if silence := min(time.Since(inst.raft.LastContact()), time.Since(learned)); silence < timeout {
 		return timeout - silence
 	}
@@ -31,9 +33,9 @@ func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	return timeout
 }
 
-// restartTimer makes a follower check its last contact with the leader at once, so a late call is harmless. It also makes a
-// candidate adopt a changed election timeout. hashicorp/raft does both when the heartbeat timeout is lowered, so restartTimer
-// raises the timeouts by 1 ns and lowers them again.
+// restartTimer makes a follower check at once whether the leader has been silent for too long. If the leader has been heard from
+// meanwhile, the check does nothing. restartTimer also makes a candidate adopt a changed election timeout. hashicorp/raft does
+// both when the heartbeat timeout is lowered, so restartTimer raises the timeouts by 1 ns and lowers them again.
 func (inst *instance) restartTimer() {
 	shift := func(d time.Duration) error {
 		return inst.reconfigure(func(c *hraft.ReloadableConfig) {
@@ -46,8 +48,8 @@ func (inst *instance) restartTimer() {
 	}
 }
 
-// updateElectionTimeout adds Group.DiskAllowance to the timeout of the next election. With a fixed timeout and slow disks, every
-// election would time out before the votes are synced.
+// updateElectionTimeout extends the timeout of the next election by Group.DiskAllowance, which grows while disks are slow. With a
+// fixed timeout and slow disks, every election would time out before the votes are synced.
 func (w *leadershipWatch) updateElectionTimeout() {
 	inst := w.inst
 	g := inst.group
@@ -62,8 +64,9 @@ func (w *leadershipWatch) updateElectionTimeout() {
 	if timeout > before || inst.raft.State() != hraft.Candidate {
 		return
 	}
-	// The disks have become faster, so restart the timer to end a split vote sooner. But skip a restart that could postpone the
-	// end, because repeated restarts might then keep the timer from ever firing.
+	// The timeout has shrunk while this candidate still waits with the old, longer timeout. Restart the timer to end a split vote
+	// sooner. But skip the restart if the new timer could fire after the deadline of the previous restart (w.timerEnds), because
+	// repeated restarts might then keep the timer from ever firing.
 	now := time.Now()
 	ends := now.Add(2 * timeout) // the library waits for one to two timeouts
 	postpones := now.Before(w.timerEnds) && ends.After(w.timerEnds)
@@ -83,8 +86,8 @@ func (inst *instance) CampaignRank(id string) int {
 	g := inst.group
 	voters := slices.DeleteFunc(g.Members(), func(m Member) bool { return !m.Voter })
 	index := slices.IndexFunc(voters, func(m Member) bool { return m.Replica == id })
-	// Rank this replica last if it is a witness or should not lead (for example, if drained), because such a leader would only
-	// have to hand over again.
+	// Rank this replica last if it is damaged or should not lead (for example, if drained), because such a leader would only have
+	// to hand over again.
 	isUnfit := id == inst.id && (g.isDamaged() || !g.shouldLead(g.node.Name()))
 	if index < 0 || isUnfit {
 		return len(voters)

@@ -6,7 +6,8 @@ import (
 	"fmt"
 )
 
-// Every command has an envelope, which is stored in the entry's Extensions to avoid copying the command:
+// Every command has a header, called the envelope. The envelope is stored in the log entry's Extensions field, because prepending
+// it would copy the command:
 //
 //	version u8 = 1, term u64, n u64, time i64 (elapsed ms), kind u8, big endian
 //
@@ -14,9 +15,9 @@ import (
 // the same term as the envelope, and the command either directly follows command n-1 or is the first of a newer term. Otherwise
 // the command is void, and every replica skips it.
 //
-// The rule is needed because each command depends on the previous command. For example, Raft may refuse command 7 during a
-// leadership transfer, and then accept command 8. Command 8 is void, because the last applied command is 6. The rule also keeps a
-// command that was built in one term from being applied in a later term.
+// The rule is needed because the leader builds each command on the assumption that the previous command is applied. For example,
+// Raft may refuse command 7 during a leadership transfer, and then accept command 8. Command 8 is void, because the last applied
+// command is 6. The rule also keeps a command that was built in one term from being applied in a later term.
 
 const (
 	envelopeVersion = 1
@@ -34,9 +35,9 @@ type entryKind uint8
 
 const (
 	entryCommand entryKind = 0
-	entryClock   entryKind = 1 // a clustertime.Timeline
-	entryRoster  entryKind = 2 // a rosterEntry
-	entryCompare entryKind = 3 // a comparison
+	entryClock   entryKind = 1 // the jumps of the wall clock (clustertime.Timeline)
+	entryRoster  entryKind = 2 // the member list (rosterEntry)
+	entryCompare entryKind = 3 // a step in comparing the replicas' states (comparison)
 )
 
 var errEnvelope = errors.New("invalid command envelope")

@@ -10,7 +10,8 @@ import (
 // Errors of this package, to be matched with errors.Is. ErrNotLeader, ErrOverloaded and ErrVoid mean that a command was not
 // applied and never will be. After any other error, the command may still be applied.
 var (
-	// ErrNotLeader means that this replica does not lead, or that the given epoch has ended.
+	// ErrNotLeader means that this replica does not lead, or that the given epoch (the period in which a leader accepts
+	// proposals) has ended.
 	ErrNotLeader = stream.ErrNotLeader
 
 	// ErrOverloaded means that the proposal queue is full. The epoch continues.
@@ -42,6 +43,7 @@ var (
 	// ErrRecoveryInterrupted means that Recover has started on the data directory and not finished.
 	ErrRecoveryInterrupted = errors.New("the recovery of this data directory was interrupted; repeat `posthouse cluster recover`")
 
-	// ErrInconsistent means that the log, state and journal on disk disagree, so the replica must not start.
+	// ErrInconsistent means that the log, the state and the node's membership record on disk disagree, so the replica must not
+	// start.
 	ErrInconsistent = raftstore.ErrInconsistent
 )

@@ -9,13 +9,15 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
-// form advances cluster formation as far as the live peers allow; see membership.Membership.Advance. It does nothing until the
-// first group is open, so that a process that fails before opening a group does not form a cluster.
+// form advances cluster formation as far as the live peers allow. An empty node first promises to form a cluster with exactly the
+// configured nodes, and becomes a founder once all of them have made the same promise. If the cluster already exists, the node
+// joins it instead. membership.Membership.Advance has the rules.
+//
+// form does nothing until the first group is open, so that a process that fails before opening a group does not form a cluster.
 func (n *Node) form() error {
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
-	// Each iteration takes one step and syncs the result to the journal. A single node needs no peer, and takes all steps in one
-	// call.
+	// Each iteration takes one step and syncs the result to disk. A single node needs no peer, and takes all steps in one call.
 	for {
 		m := n.record().Membership
 		if m.Member() || len(n.groupIDs()) == 0 {
@@ -28,8 +30,9 @@ func (n *Node) form() error {
 			err = m.CheckShards(n.cfg.Shards, peers)
 		}
 		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
-			// A promise cannot be withdrawn, so first check for an existing cluster. mayFormCluster delays or stops only a node
-			// that has a listener and no configured peers.
+			// A promise cannot be withdrawn, so first make sure that this node is not meant to join an existing cluster. Only a
+			// node with a listener and no configured peers is at risk. mayFormCluster makes such a node wait for a poll from an
+			// existing cluster.
 			var ok bool
 			if ok, err = n.unlistedCallers.mayFormCluster(); !ok {
 				next = m
@@ -65,7 +68,7 @@ func (n *Node) form() error {
 	}
 }
 
-// checkFounders returns an error if a peer would form the cluster with another number of replicas.
+// checkFounders returns an error if a peer's Config.Replicas differs from this node's.
 func (n *Node) checkFounders() error {
 	for _, s := range n.peers.Statuses() {
 		if s.Replicas != n.cfg.Replicas {
@@ -76,8 +79,8 @@ func (n *Node) checkFounders() error {
 	return nil
 }
 
-// firstRoster returns the Roster with which this node enters the formation state m, or false if the node must wait. A founder
-// starts with the configured nodes. Any other node joins only if the newest Roster among the peers lists the node.
+// firstRoster returns the Roster (member list) with which this node enters the formation state m, or false if the node must wait.
+// A founder starts with the configured nodes. Any other node joins only if the newest Roster among the peers lists the node.
 func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	if !m.Member() {
 		return Roster{}, true
@@ -94,9 +97,9 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 		}
 	}
 	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
-		// This directory was restored from a backup. (A recovered directory is already a member, and never gets here.) The
-		// restore has listed all members of the backup as removed. The configured nodes replace these members, and may reuse
-		// their names.
+		// This directory was restored from a backup. (A recovery also raises Generation, but a recovered directory is already a
+		// member, and never gets here.) The restore has listed all members of the backup as removed. The configured nodes replace
+		// these members, and may reuse their names.
 		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
 		reused := func(name string) bool { return membership.Staying(restored, name) }
 		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), reused)
@@ -128,7 +131,8 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 // setProblem records why this node cannot join the cluster, and logs the problem if it has changed. "" clears the problem.
 func (n *Node) setProblem(problem string) {
 	n.mu.Lock()
-	// A rollback is final, so no later problem replaces the rollback's message.
+	// Once this directory is known to have been rolled back to an older copy, keep that message, because the problem is
+	// permanent.
 	changed := n.problem != problem && !n.rolledBack
 	if changed {
 		n.problem = problem

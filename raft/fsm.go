@@ -19,9 +19,12 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// fsm adapts a StateMachine to hashicorp/raft. It skips void commands, commits each command's batch together with the index and
-// position, and installs snapshots. fsm implements BatchingFSM because Raft otherwise refuses to snapshot an idle group, whose
-// log would then never be truncated.
+// fsm adapts a StateMachine to hashicorp/raft. It does three things:
+//   - It skips void commands, which do not directly follow the command that they were built on (see envelope.go).
+//   - It commits each command's writes in one batch with the log index and the command's position (its term and number).
+//   - It installs snapshots.
+//
+// fsm implements BatchingFSM because Raft otherwise refuses to snapshot an idle group, whose log would then never be truncated.
 type fsm struct {
 	group *Group
 	state *storage.State
@@ -30,7 +33,7 @@ type fsm struct {
 	op    *raftstore.Operation
 	fatal func(msg string, err error) // does not return
 
-	roster       atomic.Pointer[rosterEntry] // the last rosterEntry applied, or nil
+	roster       atomic.Pointer[rosterEntry] // the last member list applied, or nil
 	snapshotting atomic.Bool                 // Raft may be recording a snapshot
 
 	mu      sync.Mutex
@@ -64,7 +67,8 @@ type applyResult struct {
 	err   error
 }
 
-// load reads the position, timeline, Roster and comparison from the state, and then restores the state machine.
+// load reads this package's own keys from the state: the position, the timeline of clock jumps, the member list, and the latest
+// comparison of the replicas. It then restores the state machine.
 func (f *fsm) load() error {
 	v, err := f.state.Get(positionKey)
 	var pos position
@@ -121,8 +125,8 @@ func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 
 func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	if l.Type == hraft.LogConfiguration {
-		// Apply a configuration before the checks below. The fsm keeps the configuration only in memory, and so needs even an
-		// entry that the state already covers.
+		// Apply a configuration even if the check below skips the entry as already applied. The fsm keeps the configuration only
+		// in memory, so the stored state does not include it.
 		f.applyConfiguration(l)
 	}
 	f.mu.Lock()
@@ -132,10 +136,10 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	case failed != nil:
 		return applyResult{err: failed}
 	case l.Index <= applied:
-		return applyResult{} // the state is ahead of Raft after a restart or a snapshot transfer
+		return applyResult{} // Skip an entry that the state already includes, as happens after a restart or a snapshot transfer.
 	}
 	f.op.Begin()
-	defer f.op.End() // the watchdog also times StateMachine.Applied
+	defer f.op.End() // Deferred, so that the watchdog's time limit also covers StateMachine.Applied.
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
 	f.mu.Lock()
@@ -203,8 +207,8 @@ func (f *fsm) setTimeline(data []byte) error {
 	if err := json.Unmarshal(data, &t); err != nil {
 		return err
 	}
-	// A checkpoint repeats the same timeline. Keep the old pointer then, because a new pointer makes the leader recompute all
-	// deadlines.
+	// The leader also writes an unchanged timeline, just to record elapsed time. Keep the old pointer then, because a new pointer
+	// makes the leader recompute all deadlines.
 	if !reflect.DeepEqual(t, f.group.Timeline()) {
 		f.group.clock.timeline.Store(t)
 	}
@@ -245,9 +249,9 @@ func (f *fsm) current() (applied uint64, pos position, c configuration) {
 
 func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &snapshot.Local{}, nil }
 
-// Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the snapshot
-// record atomically, and truncates the log afterwards. In the opposite order, a crash between the two steps would lose
-// acknowledged entries.
+// Restore installs the snapshot that this replica has already received, once Raft has accepted the InstallSnapshot RPC. It
+// atomically replaces the state and the snapshot record (the log index that the state includes), and truncates the log
+// afterwards. In the opposite order, a crash between the two steps would lose acknowledged entries.
 func (f *fsm) Restore(io.ReadCloser) error {
 	g := f.group
 	meta := g.snapshots.TakePending()
@@ -269,8 +273,9 @@ func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 		return err
 	}
 	if past || g.fsm.snapshotting.Load() {
-		// Raft's cached last entry or last snapshot has become wrong, and could let this replica win an election. The replica
-		// must not vote until the instance is reopened.
+		// Raft caches its last log entry and its last snapshot, and one of them may now be wrong: either the log extended past
+		// the installed snapshot, or Raft was recording a snapshot of its own. The wrong value could let this replica win an
+		// election, so reopen the Raft instance. The replica does not vote until then.
 		g.reopen("the log extended past the installed snapshot")
 	}
 	f.setConfig(configuration{meta.ConfigurationIndex, meta.Configuration.Servers})

@@ -24,8 +24,8 @@ var errDisconnected = errors.New("the replica is disconnected")
 
 // Group is this node's replica of one Raft group. It is safe for concurrent use.
 //
-// A Group can outlive its hashicorp/raft instance. For example, the instance is reopened when a snapshot is installed over a
-// longer log, and is closed while the replica is dormant.
+// A Group can outlive its instance, which is one run of hashicorp/raft. For example, the instance is reopened when a snapshot is
+// installed over a longer log, and is closed while the replica is dormant (only other members store the group).
 type Group struct {
 	// No field is reassigned once the group has started. Mutable state is inside the components below, each of which has its own
 	// lock or owning goroutine.
@@ -107,7 +107,8 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	if reason := cmp.Or(n.record().Excluded, n.record().Removed[id]); reason != "" {
 		g.status.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
 	} else if g.status.damaged == nil || g.canWitness(g.status.damaged) {
-		// Only a replica that is intact or can be a witness needs this check. repair discards any other log before use.
+		// Check only a log that will be used: the replica is intact, or is a witness (damaged, but still able to vote).
+		// Group.repair discards any other log.
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
@@ -145,8 +146,8 @@ func (g *Group) run() {
 	if err := (lineage{g.node}).awaitPeers(g); err != nil {
 		g.fail(err)
 	}
-	// repair returns when the replica is reseeded, or when the group has closed or failed.
-	if g.status.damaged != nil && g.Err() == nil { // only this goroutine changes status.damaged
+	// Group.repair returns when the damaged log has been discarded, or when the group has closed or failed.
+	if g.status.damaged != nil && g.Err() == nil { // No lock is needed, because only this goroutine changes status.damaged.
 		g.repair(g.status.damaged)
 	}
 	g.runInstances(g.ctx)
@@ -234,7 +235,8 @@ func (g *Group) Barrier(ctx context.Context) error {
 }
 
 // VerifyLeader returns nil once a quorum has acknowledged, after the call began, that this replica is the leader. The call costs
-// a round of heartbeats and no disk write. Within an epoch, a read of the state after a successful VerifyLeader is linearizable.
+// a round of heartbeats and no disk write. As long as Leadership.Epoch does not change, a read of the state after a successful
+// VerifyLeader is linearizable.
 func (g *Group) VerifyLeader(ctx context.Context) error {
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader {
@@ -281,7 +283,7 @@ func (g *Group) CommittedVoters() (nodes []string) {
 	return nodes
 }
 
-// Replica returns this replica's server ID.
+// Replica returns this replica's ID in Raft's configuration. The ID changes whenever the log is discarded.
 func (g *Group) Replica() string { return g.status.serverID() }
 
 // dial opens a stream to another replica of this group.

@@ -17,10 +17,11 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// instance is an open hashicorp/raft with its transport.
+// instance is one run of hashicorp/raft for a Group, together with its transport. Group.open starts an instance, and the Group
+// can close it and open another.
 type instance struct {
 	group   *Group
-	id      string // the replica's server ID
+	id      string // the replica's ID in Raft's configuration
 	raft    *hraft.Raft
 	logs    hraft.LogStore
 	writes  *raftstore.Writes
@@ -30,7 +31,7 @@ type instance struct {
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
-	configMu sync.Mutex // held by reconfigure
+	configMu sync.Mutex // serializes instance.reconfigure
 
 	mu      sync.Mutex
 	waiting int // the number of pending Raft futures that await has started
@@ -38,9 +39,10 @@ type instance struct {
 	idle    chan struct{} // closed once closing is set and waiting is 0
 }
 
-// checkConsistency verifies that the log, the state and the snapshot record agree before Raft starts, because with
-// NoSnapshotRestoreOnStart, Raft checks nothing itself. checkConsistency also loads the record's position and configuration, and
-// discards a log that does not continue the record, as after a crash during a snapshot installation.
+// checkConsistency verifies that the log, the state and the snapshot record (the index up to which the flushed state includes the
+// log) agree before Raft starts. Raft checks nothing itself, because NoSnapshotRestoreOnStart is set. checkConsistency also loads
+// the record's index, term and configuration, and discards a log that does not continue from the record, as after a crash during
+// a snapshot installation.
 func (g *Group) checkConsistency() error {
 	metas, err := g.snapshots.List()
 	if err != nil {
@@ -59,11 +61,12 @@ func (g *Group) checkConsistency() error {
 	applied := g.state.Applied()
 	switch first, last := g.log.First(), g.log.Last(); {
 	case applied < index:
-		// Raft would resume after the record, and never apply the entries in between.
+		// Raft would resume after the record's index, and never apply the entries that the state lacks.
 		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id,
 			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
-		// This is the same gap as in the next case, but with a likely cause that the operator may be able to undo.
+		// Entries are missing between the record and the log, as in the next case. Here the state is empty too, so its directory
+		// was probably moved or deleted, which the operator may be able to undo.
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; "+
 			"put the state directory back if it is intact; otherwise %s", ErrInconsistent, g.id, first, storage.RemedySingleNode)
 	case last != 0 && first > index+1:
@@ -71,7 +74,8 @@ func (g *Group) checkConsistency() error {
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id,
 			first, index)
 	case applied > max(last, index, g.maxStateAhead()):
-		// The log has lost entries that were applied, and neither a snapshot nor a reseed explains that.
+		// The log has lost entries that were applied. Neither an installed snapshot nor a deliberate discard of the log explains
+		// that.
 		return fmt.Errorf("%w: group %d: the state is at index %d, but the log ends at %d", ErrInconsistent, g.id, applied, last)
 	}
 	return nil
@@ -135,11 +139,12 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ProtocolVersion = 3
 	c.HeartbeatTimeout = g.cfg.HeartbeatTimeout
 	c.ElectionTimeout = g.cfg.HeartbeatTimeout
-	// Use the longest lease allowed, because heartbeats wait for Raft's main goroutine (see SetHeartbeatHandler).
+	// Use the longest leader lease that Raft allows. Heartbeats can be slow, because they wait for Raft's main goroutine
+	// (Transport.SetHeartbeatHandler disables the fast path), and a leader steps down when its lease expires.
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
 	c.CommitTimeout = commitTimeout
 	c.MaxAppendEntries = appendEntries
-	c.BatchApplyCh = false // the channel's buffer would defeat the timeout of Raft.Apply
+	c.BatchApplyCh = false // With a buffered channel, Raft.Apply would enqueue at once, and its timeout would have no effect.
 	c.TrailingLogs = g.cfg.TrailingMax
 	c.SnapshotInterval = 24 * time.Hour // truncate.go triggers snapshots by size instead
 	c.SnapshotThreshold = 1 << 62
@@ -160,12 +165,13 @@ func (inst *instance) reconfigure(change func(*hraft.ReloadableConfig)) error {
 	return inst.raft.ReloadConfig(c)
 }
 
-// bootstrap writes the initial configuration to a founder's empty log. Every founder writes the same entry.
-// hashicorp/raft's own bootstrap is not used because it cannot resume after a crash between writing the term and the
-// entry.
+// bootstrap writes the initial configuration to the empty log of a founder (a node that formed the cluster). Every founder writes
+// the same entry. hashicorp/raft's own bootstrap is not used because it cannot resume after a crash between writing the term and
+// the entry.
 func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
-	// Only a founder's first replica bootstraps, and only while empty. A reseeded replica rejoins as a new member.
+	// Only a founder's first replica bootstraps, and only while empty. A replica whose log was discarded (Generation is not 0)
+	// rejoins as a new member.
 	if !m.Founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
 	}
@@ -189,7 +195,8 @@ func (g *Group) bootstrap() error {
 
 // leadsOtherVoters reports whether this replica is a leader that cannot commit alone.
 func (inst *instance) leadsOtherVoters() bool {
-	// Raft's goroutines start before open has set inst.raft.
+	// Raft's goroutines can call this method before Group.open has set inst.raft, so first check that inst is the group's open
+	// instance.
 	if inst.group.instance() != inst || inst.raft.State() != hraft.Leader {
 		return false
 	}
@@ -218,7 +225,8 @@ func (inst *instance) close() {
 		close(inst.idle)
 	}
 	inst.mu.Unlock()
-	// A leader without a quorum steps down within two heartbeat timeouts, which completes the pending futures.
+	// Wait for the pending futures for at most four heartbeat timeouts. That is enough even without a quorum, because the leader
+	// then steps down within two timeouts, which completes the futures.
 	ctx, cancel := context.WithTimeout(context.Background(), 4*g.cfg.HeartbeatTimeout)
 	defer cancel()
 	select {

@@ -21,7 +21,8 @@ import (
 // copy of each group. PrepareExport returns an Inventory, which can be stored as JSON.
 type Inventory = membership.Inventory
 
-// survivors returns the inventory of this directory, followed by imports. The node must not have started.
+// survivors returns the inventory of this directory, followed by imports, the inventories of other nodes' directories. The node
+// must not have started.
 func (n *Node) survivors(imports []Inventory) (membership.Inventories, error) {
 	own, err := n.inventory()
 	if err != nil {
@@ -42,7 +43,8 @@ func (n *Node) inventory() (Inventory, error) {
 	}
 	v := Inventory{
 		Cluster: store.Identity().Cluster, Formation: rec.Membership.Formation, Directory: n.self, Roster: rec.Roster,
-		// A dry run does not store the incarnation number, so the next start uses the same number.
+		// The incarnation number counts the directory's starts. This Node only inspects the directory and does not store the
+		// number, so the next real start gets the same number.
 		NextRun: n.incarnation.Number,
 		Seen:    map[string]uint64{}, Copies: map[uint32]membership.Copy{}, Commits: map[uint32]membership.Commit{},
 	}
@@ -68,7 +70,7 @@ func (n *Node) inventory() (Inventory, error) {
 	return v, nil
 }
 
-// withDamage returns the recorded inventory v, updated with any damage that has appeared since v was recorded.
+// withDamage returns v, an inventory that an earlier recovery has stored, updated with any damage that has appeared since.
 func withDamage(v Inventory, store *storage.Store) Inventory {
 	for _, id := range store.Groups() {
 		if damage := store.Log(id).Damage(); damage != nil {
@@ -116,8 +118,9 @@ func (n *Node) describeCopy(id uint32) (membership.Copy, error) {
 	return c, err
 }
 
-// lastEntry returns a Copy with the term and index of a replica's last entry. It consults the state, the snapshot record and the
-// log, because after a snapshot transfer the state can be ahead of the record, and the record ahead of the log.
+// lastEntry returns a Copy with the term and index of a replica's last entry. It consults the state, the snapshot record (the
+// index and term of the latest snapshot) and the log, because after a snapshot transfer the state can be ahead of the record, and
+// the record ahead of the log.
 func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) {
 	pos, err := storedPosition(state)
 	if err != nil {
@@ -138,7 +141,8 @@ func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) 
 	if err != nil && log.Damage() == nil {
 		return last, err
 	}
-	// Ignore a longer log with an older term. Such a log conflicts with an installed snapshot, and is discarded before use.
+	// Use the log's last entry, unless its term is older than the state's. Such a log conflicts with an installed snapshot, and
+	// is discarded before use.
 	if e.Term >= last.Term {
 		last = membership.Copy{Term: e.Term, Index: log.Last()}
 	}
@@ -170,8 +174,8 @@ func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
 	return time.UnixMilli(timeline.Wall(pos.clock)), err
 }
 
-// latestConfiguration returns the last configuration in the log, or else the configuration in the snapshot record, if any. at is
-// the configuration's index.
+// latestConfiguration returns the last configuration in the log, or else the configuration in the snapshot record, if any. The
+// second result is the configuration's log index.
 func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
 	record, err := snapshot.ReadRecord(state)
 	first := max(log.First(), 1)

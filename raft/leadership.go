@@ -28,8 +28,9 @@ type leaderSignals struct {
 // in which this replica accepts proposals (see Leadership.Epoch).
 //
 // The library's LeaderCh can drop transitions, so every wake-up rereads the whole state, and compares terms: a replica that led
-// in term 5 and leads in term 7 has lost the leadership in between. A new leader is announced only after a barrier of its own
-// term is applied. By then the leader has applied all earlier commits, and knows the number of the next command.
+// in term 5 and leads in term 7 has lost the leadership in between. A new leader is announced to Group.Watch only after it has
+// applied a barrier (an empty entry) of its own term. By then the leader has applied all earlier commits, and knows the number of
+// the next command.
 func (inst *instance) watchLeadership() {
 	g := inst.group
 	leaderChanges := make(chan hraft.Observation, 1)
@@ -71,10 +72,10 @@ type leadershipWatch struct {
 	wg         sync.WaitGroup
 
 	leader    string    // the leader's node at the previous poll, or ""
-	changedAt time.Time // when leader last changed
+	changedAt time.Time // when the field leader last changed
 	lostAt    time.Time // the last contact with the previous leader; zero if there was none
 
-	timerEnds time.Time // the latest time at which the timer that updateElectionTimeout last restarted can fire
+	timerEnds time.Time // The latest time at which Raft's election timer can fire, as of its last restart by updateElectionTimeout.
 }
 
 type prepared struct {
@@ -103,8 +104,8 @@ func (w *leadershipWatch) poll() {
 	w.measureGap(membership.NodeOf(string(leader)))
 	epoch := g.announce(term, membership.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
-	// While reopening.fenced is set, the instance is about to be closed and may have a wrong view of the log, so no epoch may
-	// start.
+	// Start no epoch while reopening.fenced is set, which means that the instance is about to be closed and reopened. Such an
+	// instance may have a wrong view of the log.
 	if needsEpoch && !w.preparing && !w.backingOff && !g.reopening.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
@@ -121,7 +122,8 @@ func (w *leadershipWatch) measureGap(leader string) {
 	if w.leader != "" {
 		w.lostAt = time.Now()
 		if leader == "" && w.leader != g.node.Name() {
-			w.lostAt = w.inst.raft.LastContact() // a follower notices the loss only after a heartbeat timeout
+			// A follower notices the loss only after a heartbeat timeout, so measure from the last contact.
+			w.lostAt = w.inst.raft.LastContact()
 		}
 	}
 	if w.leader = leader; leader != "" && !w.lostAt.IsZero() {
@@ -134,8 +136,8 @@ func (w *leadershipWatch) measureGap(leader string) {
 func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leading.gap.Load()) }
 
 // prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is applied, and a
-// quorum's wall clocks are known. The wait for the clocks is limited to a heartbeat timeout. A witness (see damage.go) cannot
-// serve, so it hands over the leadership instead.
+// quorum's wall clocks are known. The wait for the clocks is limited to a heartbeat timeout. A witness (a damaged replica that
+// still votes; see damage.go) cannot serve, so it hands over the leadership instead.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
 	g.node.peers.PollAll()
@@ -195,7 +197,8 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
 	if g.clock.opening.Load() {
-		// The timeline does not include the downtime yet, so the leader would treat expired messages as fresh.
+		// Do not announce the epoch until any downtime of the group is recorded in the timeline (the record of clock jumps).
+		// Until then, the leader would treat expired messages as fresh.
 		l.Leader = false
 		l.Epoch = 0
 	}
@@ -289,7 +292,7 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if err := inst.trans.HandOver(hraft.ServerID(replica), inst.raft.CurrentTerm(), transfer); err != nil {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, err)
 	}
-	// Raft has left its leader loop. Fail the queued proposals before the proposer resumes.
+	// The transfer has succeeded. Fail the queued proposals now, so that the deferred resume does not submit them to Raft.
 	g.proposer.endEpoch(0, ErrNotLeader)
 	return nil
 }
@@ -320,9 +323,9 @@ func (g *Group) handOver(ctx context.Context) {
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// Rank the followers by these criteria, most important first: responds to RPCs, is not drained, has few stalls, has the
-	// longest log. The longest log holds every committed entry. Reports lag slightly, but Raft brings the target up to date
-	// before the transfer.
+	// Rank the followers by these criteria, most important first: responds to RPCs, is not drained, has few stalls (reports of
+	// stuck work), has the longest log. The longest log is preferred because it holds every committed entry. A slightly outdated
+	// log length does no harm, because Raft brings the target up to date before the transfer.
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()
@@ -334,8 +337,8 @@ func (g *Group) handOver(ctx context.Context) {
 	for _, r := range eligible {
 		switch {
 		case !inst.trans.Responds(r.Replica):
-			// Try this node last, because a failed attempt costs a timeout. The node may be the failed leader that this replica
-			// has just replaced, which can still count as live.
+			// The node does not respond to RPCs, so try it last: a failed attempt costs a timeout. The node may be the failed
+			// leader that this replica has just replaced, whose last status is still recent enough to count as live.
 			silent = append(silent, r)
 		case !g.shouldLead(r.Node):
 			drained = append(drained, r)

@@ -19,7 +19,7 @@ import (
 // restore.
 type Formation struct {
 	ID string
-	// Generation is 0 for a cluster that formed from empty directories. Otherwise it is the formation's first term,
+	// Generation is 0 for a cluster that formed from empty data directories. Otherwise it is the formation's first Raft term,
 	// which is higher for a later recovery or restore.
 	Generation uint64
 	// Predecessors holds the IDs of the formations that this formation was recovered from, oldest first. A restored cluster has
@@ -33,11 +33,13 @@ func (n *Node) Formation() Formation {
 	return Formation{ID: m.Formation, Generation: m.Generation, Predecessors: m.Predecessors}
 }
 
-// lineage decides what this node does when a peer's status belongs to another formation. That happens when, for example, a is
-// recovered while b and c are down, and b later returns with its old data. Both formations could accept messages, so the
-// superseded node (here b) must yield: a node with data is fenced, and a node without data joins the winner.
+// lineage decides what this node does when a peer's status belongs to another formation. That happens when, for example, node a
+// is recovered while b and c are down, and b later returns with its old data. Both formations could accept messages, so the
+// superseded node (here b) must yield. A node without data joins the winner. A node with data is fenced: its data directory is
+// excluded, and may never serve again.
 //
-// The rules that choose the winner are explained in internal/membership/lineage.go.
+// A recovered node starts as pending: it runs no replica until it has checked that no predecessor is still serving. The node then
+// confirms the recovery, or else abandons it. internal/membership/lineage.go explains the rules that choose the winner.
 type lineage struct{ node *Node }
 
 var errOtherFormation = errors.New("its data directory belongs to another cluster with the same name, or to this " +
@@ -56,21 +58,21 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 	theirs := s.Membership
 	switch {
 	case !theirs.Member():
-		// The peer has no formation that could conflict, and Node.form needs the peer's status to form a cluster.
+		// The peer belongs to no formation yet, so nothing conflicts. Accept the status, which Node.form needs to form a cluster.
 		return nil
 	case theirs.Pending && !s.Excluded:
 		// The peer's recovery may still be abandoned, so this node must neither join the peer nor yield to it. After a recovery
 		// is abandoned, the peer is both Pending and Excluded, which the later cases handle.
 		return errPending
 	case !own.Member() && s.Excluded:
-		// This node must not join a formation based on the status of an excluded directory.
+		// This node has no formation yet, and must not join one on the word of an excluded peer.
 		return errOtherFormation
 	case !own.Member():
-		// Node.form decides whether this node joins the peer's formation.
+		// This node has no formation yet. Node.form decides whether it joins the peer's formation.
 		return nil
 	case theirs.Formation == own.Formation && own.NoPeerJoined:
-		// The first peer has joined this recovered node, so the formation ranks higher against competing recoveries; see
-		// Membership.Supersedes.
+		// This node was recovered, and the peer is the first to join it. Record that, because a formation that peers have joined
+		// wins against a competing recovery that none has joined.
 		return n.updateRecord(func(r *journal.Record) { r.Membership.NoPeerJoined = false })
 	case theirs.Formation == own.Formation:
 		return nil
@@ -78,18 +80,20 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 	// The peer belongs to another formation. Decide whether this node yields.
 	switch {
 	case s.Excluded || l.rejectsFormation(theirs):
-		// This node must not be fenced by an excluded directory, or by a formation that was recovered from a former member.
+		// Do not yield: the peer is excluded, or its formation was recovered from a removed or replaced member.
 	case s.Serving && s.Disowns:
-		// The peer's rejectsFormation has rejected this node's formation, because that formation was recovered from a member that
-		// the original cluster had removed or replaced. The original cluster also has a leader, so this node yields.
+		// The peer belongs to the original cluster, which still has a leader (Serving). The peer also reports that this node's
+		// formation was recovered from a removed or replaced member (Disowns). So this node yields.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", membership.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.Succeeds(theirs):
-		// The original cluster has a leader, which may have accepted messages that this directory lacks.
+		// This node's recovery is pending, but the original cluster still has a leader. Abandon the recovery, because that leader
+		// may have accepted messages that this directory lacks.
 		l.abandon(s)
 	case s.Serving && own.Pending && theirs.Generation == 0 && l.claimed(s):
-		// If this node confirmed its recovery, it would fence a cluster that may have accepted messages. The operator must choose
-		// which data to keep. Until then, the error makes awaitPeers keep this node pending.
+		// This node's recovery is pending, and the peer serves in a new cluster that formed from empty directories and lists this
+		// node. Confirming the recovery would fence that cluster, which may have accepted messages, so the operator must choose
+		// which data to keep. Until then, errNewCluster makes awaitPeers keep this node pending.
 		n.setProblem("this node was recovered, but other members serve in a cluster that has formed from empty data directories; " +
 			"this node waits; to keep its data, stop them, move their data directories away and start them again; " +
 			"to keep theirs, move this data directory away")
@@ -100,13 +104,14 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 		// This node is superseded, but may hold messages that the winning formation lacks. Stop, and keep the files.
 		n.exclude(fenceReason(own, s))
 	case s.Roster != nil && membership.Staying(*s.Roster, n.Name()):
-		// This node is superseded, has no data to lose, and is listed in the winning formation's Roster.
+		// This node is superseded, has no data to lose, and is in the winner's Roster (member list), so it joins the winner.
 		return l.follow(own, s)
 	case s.Roster != nil:
 		// This node is superseded, and is missing from the winning formation's Roster or is leaving.
 		n.exclude(fenceReason(own, s))
 	}
-	// A request carries no Roster, so a superseded node without data decides only when it gets a response.
+	// A superseded node without data also gets here, undecided, if s has no Roster. Only the status in a response has a Roster,
+	// so that node decides when it polls the peer.
 	return errOtherFormation
 }
 
@@ -115,13 +120,13 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 func (l lineage) rejectsFormation(theirs membership.Membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.Fork(rec.Membership)
-	// Configuration indexes are comparable only within a formation. ReplacedIn therefore applies only if this node belongs to the
-	// formation that was recovered.
+	// ReplacedIn compares the log indexes of two Raft configurations, which is meaningful only within one formation. So call it
+	// only if this node belongs to the formation that the peer's formation was recovered from.
 	return ok && (s.RemovedIn(rec.Roster) || (formation == rec.Membership.Formation && s.ReplacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
-// rosterConfiguration returns the latest configuration of membership.RosterGroup and its index, or zero values if the
-// configuration cannot be read. The group does not have to be open.
+// rosterConfiguration returns the latest Raft configuration of group 0, which commits the Roster, and the configuration's log
+// index. It returns zero values if the configuration cannot be read. The group does not have to be open.
 func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
 	if slices.Contains(store.Groups(), membership.RosterGroup) {
 		if state, err := store.State(membership.RosterGroup); err == nil {
@@ -149,9 +154,9 @@ func (l lineage) abandon(s *membership.NodeStatus) {
 		"(reported by node %s), so the recovery is abandoned; %s", membership.NodeOf(s.Self), abandonRemedy))
 }
 
-// abandonRemedy tells the operator what to do after an abandoned recovery. A single group with a leader is enough to abandon a
-// recovery, because that leader may have accepted messages. The recovered directory can therefore still hold the only copy of
-// another group.
+// abandonRemedy tells the operator what to do after an abandoned recovery. A recovery is abandoned as soon as one group of the
+// original cluster has a leader, although other groups may have none. The recovered directory may hold the only copy of such a
+// group, so the operator must check before moving the directory away.
 const abandonRemedy = "if `posthouse cluster status` there shows a leader for every group, move this directory away and start " +
 	"the node with an empty one; otherwise keep the directory, stop all members, and repeat the recovery with new exports of their shards"
 
@@ -166,16 +171,16 @@ func (l lineage) confirm() error {
 	defer n.peers.PollAll()
 	return n.updateRecord(func(r *journal.Record) {
 		r.Membership.Pending = false
-		r.Inventory = nil // the groups are about to get entries of the new formation
+		r.Inventory = nil // Inventory describes the replicas as they were in the old formation, and they are about to change.
 	})
 }
 
-// contacted handles a status request from a member of another formation. On an unauthenticated connection anyone could forge the
-// request, so the request can then only trigger a poll of the sender's address.
+// contacted handles a status request from a member of another formation. The request carries the sender's status. Anyone could
+// forge that status on an unauthenticated connection, so there the request can only trigger a poll of the sender's address.
 func (l lineage) contacted(request *membership.NodeStatus) {
 	n := l.node
 	if n.cfg.Authenticated {
-		_ = l.handlePeerStatus(request) // this node may be unable to reach the sender
+		_ = l.handlePeerStatus(request) // Act on the request itself, because this node may be unable to poll the sender.
 	}
 	// If the sender claims to supersede this node, poll the sender's address to verify the claim without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.Supersedes(n.record().Membership, false) {
@@ -219,8 +224,9 @@ func hasData(store *storage.Store) bool {
 	})
 }
 
-// follow moves a directory without data from the formation old to the formation of s. Entries of the old formation that arrive
-// meanwhile are harmless: the new leaders' logs start at far higher indexes, so a snapshot replaces those entries.
+// follow makes this node, which has no data, leave the formation in the parameter old and join the formation of s. Entries of the
+// old formation that arrive meanwhile are harmless: the new leaders' logs start at far higher indexes, so a snapshot replaces
+// those entries.
 func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) error {
 	n := l.node
 	n.roster.writeMu.Lock()
@@ -242,12 +248,13 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 	return nil
 }
 
-// awaitPeers delays the start of a replica until each peer has been polled. Otherwise two old members that return together could
-// elect a leader before they are fenced. The wait lasts at most liveTimeout, and is skipped if the group has a leader.
+// awaitPeers delays the start of a replica until each peer has been polled. Otherwise two members of a superseded formation that
+// return together could elect a leader before they are fenced. The wait lasts at most liveTimeout, and is skipped if the group
+// has a leader.
 //
-// A pending node then also listens for unlisted callers (see unlisted_caller.go). The node keeps waiting while an unlisted member
-// of a predecessor calls, or while a peer serves in a cluster that has formed from empty directories. Finally, awaitPeers
-// confirms the recovery.
+// On a pending node, awaitPeers then confirms the recovery, but not while either of these holds:
+//   - The node is being polled by a member of a predecessor that the node does not list (see unlisted_caller.go).
+//   - A peer serves in a cluster that has formed from empty directories.
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()

@@ -29,7 +29,8 @@ var libraryFaults = map[string]string{
 	"failed to append entry":               "cannot process a configuration entry from the leader",
 }
 
-// libLogger sends the Raft library's log to slog at debug level, except for libraryFaults, and rate-limits each message.
+// libLogger sends the Raft library's log to slog, and rate-limits each message. The libraryFaults are logged as warnings, and
+// everything else at debug level.
 type libLogger struct {
 	hclog.Logger // discards Trace and Debug, and supplies the methods that the library does not use
 	out          *slog.Logger
@@ -64,7 +65,7 @@ func (l *libLogger) emit(msg string, args []any) {
 	}
 	all := slices.Concat(l.args, args)
 	for i, a := range all {
-		if f, ok := a.(hclog.Format); ok && len(f) > 0 { // a deferred Sprintf
+		if f, ok := a.(hclog.Format); ok && len(f) > 0 { // an hclog.Format holds a format string and its arguments
 			if format, ok := f[0].(string); ok {
 				all[i] = fmt.Sprintf(format, f[1:]...)
 			}

@@ -14,9 +14,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each leader changes its group's Raft configuration to match the Roster. This file collects what the leader knows into a
-// membership.GroupView, and executes the steps that the GroupView chooses. The file also stops or discards a local replica that
-// its group has removed.
+// Each leader changes its group's Raft configuration (the list of replicas) to match the Roster (the cluster's member list). This
+// file collects what the leader knows into a membership.GroupView, and executes the steps that the GroupView chooses. The file
+// also stops or discards a local replica that its group has removed.
 
 // configTimeout bounds the wait for a configuration change, which may still commit later.
 const configTimeout = 10 * time.Second
@@ -25,14 +25,16 @@ const configTimeout = 10 * time.Second
 // reportInterval.
 func (inst *instance) manageMembers() {
 	g := inst.group
-	minIndex := inst.caughtUpIndex() // followers sample the commit index too, so that a new leader has a history
+	// minIndex is the log index that a replica needs to become a voter, and is derived from a history of commit indexes.
+	// Followers compute it too, so that they already have that history when they are elected.
+	minIndex := inst.caughtUpIndex()
 	g.catchUp.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
 		v := g.view(l.Term, minIndex, g.node.peers.Statuses())
 		c, ok := v.NextStep()
-		// Removing a live replica could cost the quorum, so choose the step again from fresh statuses.
+		// Removing a live replica is safe only if the remaining voters are really up.
 		if ok && c.Kind == membership.RemoveServer && v.Candidates[membership.NodeOf(c.Server)].Server == c.Server {
-			// The remaining voters must really be up, but a cached status shows a node as live for a moment after a failure.
+			// A cached status shows a node as live for a moment after a failure, so poll the peers and choose the step again.
 			c, ok = g.view(l.Term, minIndex, g.node.peers.Refresh(inst.ctx)).NextStep()
 		}
 		if !ok || l != g.Leadership() {
@@ -75,8 +77,8 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 	rec := g.node.record()
 	_, _, config := g.fsm.current()
 	v := membership.GroupView{Group: g.id, Roster: rec.Roster, Members: g.Members(), Config: config.index, MinIndex: minIndex}
-	// Moving replicas to new members is the remedy for full disks. With a Placement, a full disk must therefore not block a move
-	// or a replacement.
+	// A full disk normally keeps a replica from counting as Intact. It does not if the Roster has a Placement (assigns groups to
+	// specific members), because moving replicas to new members is then the remedy for full disks, and must not be blocked.
 	hasSpace := func(level storage.SpaceLevel) bool {
 		return level < storage.SpaceFull || rec.Roster.Placement != nil
 	}
@@ -94,7 +96,8 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 			Current: gs.Term == term && s.RosterVersion == v.Roster.Version,
 		}
 		for _, other := range g.node.allGroups() {
-			// A group that the peer has not opened gets an empty status, so the peer counts as both Copying and Joining.
+			// If the peer has not opened the group, use an empty status, so that the peer counts as behind and as not voting
+			// there.
 			r := cmp.Or(s.Group(other.id), &membership.GroupStatus{})
 			isBehind := r.Last < max(other.catchUp.promotionIndex.Load(), 1)
 			votes := slices.Contains(r.Members, r.Replica) && !slices.Contains(r.Nonvoters, r.Replica)
@@ -114,7 +117,7 @@ func (g *Group) memberAt() uint64 {
 	case t.Replica == self:
 		at = t.Index
 	case rec.Membership.Founder(g.node.self) && self == membership.ServerID(g.node.self, 0):
-		// A founder's first replica is in the configuration that bootstrap writes at index 1.
+		// A founder (a node that formed the cluster) has its first replica in the initial configuration, at index 1.
 		at = 1
 	}
 	if _, _, c := g.fsm.current(); c.has(self) {
@@ -123,8 +126,9 @@ func (g *Group) memberAt() uint64 {
 	return at
 }
 
-// superseded reports whether a peer has committed a configuration, at an index above at, in which another directory has this
-// node's name. The whole node must then stop, because its router would compete with the new member's router for the name.
+// superseded reports whether another data directory has replaced this one: a peer has committed a configuration, later than the
+// index in the parameter at, in which another directory has this node's name. The whole node must then stop, because its router
+// would compete with the new member's router for the name.
 func (g *Group) superseded(at uint64) bool {
 	successor := func(replica string) bool {
 		return membership.NodeOf(replica) == g.node.Name() && membership.DirectoryOf(replica) != g.node.self
@@ -148,7 +152,7 @@ func (n *Node) checkMember(g *Group) {
 		return
 	}
 	if g.Err() != nil || g.isDamaged() {
-		return // already stopped, or about to be reseeded
+		return // already stopped, or about to discard its log and rejoin
 	}
 	if at == 0 {
 		if g.dormancy.isAbandoned(self) {
@@ -163,7 +167,8 @@ func (n *Node) checkMember(g *Group) {
 			return
 		}
 	}
-	// Only a configuration with an index above at proves a removal. An earlier configuration may precede this replica's addition.
+	// Only a configuration that is newer than the last one known to include this replica proves a removal. An older configuration
+	// may date from before the replica was added.
 	removedAt, reporter := uint64(0), ""
 	if _, _, c := g.fsm.current(); c.index > at && !c.has(self) {
 		removedAt, reporter = c.index, n.Name()
@@ -173,7 +178,8 @@ func (n *Node) checkMember(g *Group) {
 			removedAt, reporter = gs.Config, membership.NodeOf(s.Self)
 		}
 	}
-	if removedAt == 0 || g.Replica() != self { // after a reseed, the leader is expected to remove the old ID
+	// A replica that has meanwhile discarded its log has a new server ID, and the removal of its old ID is expected.
+	if removedAt == 0 || g.Replica() != self {
 		return
 	}
 	if n.mayHaveMoved(g.id) {
@@ -192,15 +198,15 @@ func (n *Node) checkMember(g *Group) {
 	g.remove(reason)
 }
 
-// mayHaveMoved reports whether a move can explain why a group has removed this node's replica, which is then discarded. Otherwise
-// the whole directory is leaving or was replaced, and its files are kept.
+// mayHaveMoved reports whether a group may have removed this node's replica because the replica has moved to another member. If
+// so, the caller discards the replica. Otherwise the whole directory is leaving or was replaced, and its files are kept.
 func (n *Node) mayHaveMoved(group uint32) bool {
 	roster := n.roster.current()
 	if membership.Placed(roster, group) {
 		return true
 	}
-	// This node may not have received the Roster with the move yet. Or the replica may have moved away and back while this node
-	// was down.
+	// This node's Roster says that every member stores the group, but a move is still possible. This node may not have received
+	// the Roster with the move yet, or the replica may have moved away and back while this node was down.
 	first := n.group(membership.RosterGroup)
 	isMember := first != nil && first.Err() == nil && membership.Staying(roster, n.Name())
 	return group != membership.RosterGroup && isMember

@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
 )
 
-// groupCounters holds a group's metric counters.
 type groupCounters struct {
 	elected    atomic.Int64
 	overloaded atomic.Int64

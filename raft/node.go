@@ -34,21 +34,23 @@ type Node struct {
 	metrics         *metrics
 	ctx             context.Context
 	cancel          context.CancelFunc
-	excluded        context.Context // see Excluded
+	excluded        context.Context // canceled once this data directory may never serve again
 	setExcluded     context.CancelCauseFunc
 	peers           *peerset.Set
 	roster          *rosterStore
 	unlistedCallers *unlistedCallers
-	wg              sync.WaitGroup // the goroutines that start launches
+	wg              sync.WaitGroup // the goroutines that Node.start launches
 	mux             *stream.Mux    // nil without a listener
-	control         *stream.Set    // accepted control connections, and the streams of Node.Cut
+	control         *stream.Set    // accepted connections for status polls, and all connections of Node.Cut
 	formed          chan struct{}
 	wake            chan struct{} // capacity 1; wakes maintainMembership
 
 	incoming atomic.Int64 // estimated bytes of the snapshots that are being received
 
-	openMu     sync.Mutex    // serializes Group and Close
-	journaling chan struct{} // A lock for journal writes, with capacity 1. Waiting for a mutex would stop simulated time on a slow disk.
+	openMu sync.Mutex // serializes Group and Close
+	// A lock for writes to the journal (the node's durable membership state). The lock is a channel with capacity 1, because in
+	// tests with simulated time, the clock does not advance while a goroutine waits for a mutex.
+	journaling chan struct{}
 	journal    *journal.Journal
 
 	mu         sync.Mutex
@@ -56,10 +58,10 @@ type Node struct {
 	observed   map[string]membership.Observations
 	groups     map[uint32]*Group
 	problem    string   // why this node cannot join the cluster, as last logged
-	unlisted   bool     // see JoinStatus.Unlisted
-	rolledBack bool     // a peer has reported that this directory was rolled back
-	stalls     []Stall  // see ReportStalls
-	routers    []string // see ReportRouters
+	unlisted   bool     // the cluster exists, but has not added this node yet
+	rolledBack bool     // a peer has reported that this directory is an old copy
+	stalls     []Stall  // stuck work that this node reports to its peers
+	routers    []string // members whose router port this node can reach
 	closed     bool
 	done       chan struct{} // closed when Close has finished
 }
@@ -144,13 +146,13 @@ func (n *Node) start() {
 	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.reconcile) })
 }
 
-// routeAndAdmit wraps route. It calls Config.VerifyName before routing a connection, and Config.Admit before serving the
-// connection. Admit is called only for the connections of members.
+// routeAndAdmit wraps Node.route, which chooses the handler for an incoming connection. It calls Config.VerifyName first, and
+// Config.Admit just before the handler runs. Admit is called only for the connections of members.
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, membership.NodeOf(p.From)); err != nil {
-			// An unlisted caller (see unlisted_caller.go) that is refused here never reaches Node.respond, so handle its poll
-			// here.
+			// A poll from an unlisted caller (a cluster member that this node does not list) can reveal that this node's data is
+			// empty or outdated; see unlisted_caller.go. Node.respond normally checks that, but never sees a refused connection.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
 				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.unlistedCallers.handleCall(p.From, p.Formation), err.Error()))
@@ -194,7 +196,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	n.mu.Lock()
 	n.groups[id] = g
 	n.mu.Unlock()
-	if err := context.Cause(n.excluded); err != nil && g.Err() == nil { // a concurrent exclude may have missed g
+	if err := context.Cause(n.excluded); err != nil && g.Err() == nil { // a concurrent Node.exclude may have missed g
 		g.fail(err)
 	}
 	g.start()
@@ -212,7 +214,7 @@ func (n *Node) Formed() <-chan struct{} { return n.formed }
 
 // JoinStatus describes why a node has not yet formed or joined a cluster.
 type JoinStatus struct {
-	Unlisted       bool     // the cluster exists, and this node waits to be added to the Roster
+	Unlisted       bool     // the cluster exists, and this node waits to be added as a member
 	WaitingFor     []string // configured nodes that are unreachable; a new cluster needs all of them
 	UnlistedCaller string   // A member of an existing cluster that has contacted this node but is not in Config.Peers, or "".
 	Problem        string   // a condition that the operator must fix, or ""
@@ -238,8 +240,8 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	return s
 }
 
-// exclude permanently stops all replicas, including after a restart, and cancels Excluded. reason must tell the operator the
-// remedy.
+// exclude stops all replicas permanently, so that they stay stopped after a restart, and cancels the context that Excluded
+// returns. The parameter reason must tell the operator the remedy.
 func (n *Node) exclude(reason string) {
 	if n.excluded.Err() != nil {
 		return
@@ -303,7 +305,7 @@ func (n *Node) stop(ctx context.Context) {
 	var wg sync.WaitGroup
 	for _, g := range groups {
 		wg.Go(func() {
-			// The checkpoint is a proposal, so it must precede the handover.
+			// The checkpoint saves the group's elapsed time by proposing an entry, so it must run while this replica still leads.
 			g.clock.checkpoint(ctx)
 			g.handOver(ctx)
 			g.close()
@@ -368,8 +370,8 @@ func (n *Node) updateRecord(change func(r *journal.Record)) error {
 	return nil
 }
 
-// maintainMembership advances cluster formation, adopts a committed Roster and checks for removed replicas. It runs a round
-// whenever a peer's status arrives, and at least every reportInterval.
+// maintainMembership advances cluster formation, adopts a newly committed member list and checks for removed replicas. It runs a
+// round whenever a peer's status arrives, and at least every reportInterval.
 func (n *Node) maintainMembership() {
 	for {
 		// Get the channel before the checks, so that a status that arrives during the checks causes another round.

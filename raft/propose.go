@@ -14,12 +14,12 @@ const enqueueTimeout = 5 * time.Second
 
 // proposer submits a group's commands to Raft in order, at most Config.MaxInFlight at a time, and completes the commands in the
 // same order. The queue is bounded by count and bytes, because Raft itself buffers without limit while the followers' disks are
-// stalled. A command passes through four steps:
+// stalled. A command passes through four methods:
 //
-//  1. enqueue appends the command to the queue.
-//  2. submit numbers the command and passes it to Raft.
-//  3. settle records the outcome. A failure ends the epoch.
-//  4. complete removes the command and runs its callback.
+//  1. proposer.enqueue appends the command to the queue.
+//  2. proposer.submit numbers the command and passes it to Raft.
+//  3. proposer.settle records the outcome. A failure ends the epoch (the period in which the leader accepts commands).
+//  4. proposer.complete removes the command and runs its callback.
 //
 // For example, with five commands queued and MaxInFlight 2, commands 1 and 2 are in flight. If command 1 fails, commands 3 to 5
 // fail with ErrVoid and never reach Raft, while command 2 waits for its outcome from Raft.
@@ -120,7 +120,7 @@ func (p *proposer) submit() {
 	}
 }
 
-// next waits for a command that may be submitted, and assigns its number. It returns false after close.
+// next waits for a command that may be submitted, and assigns its number. It returns false once the proposer is closed.
 func (p *proposer) next() (*proposal, envelope, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -128,8 +128,8 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 		if p.closed && p.sent == len(p.queue) {
 			return nil, envelope{}, false
 		}
-		// A command that was settled before being sent belongs to an ended epoch, and must not reach Raft. Later commands wait
-		// until complete has removed that command.
+		// A command that is settled but was never submitted has failed because its epoch ended, and must not reach Raft. The
+		// commands behind it wait until proposer.complete has removed it.
 		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.maxInFlight() && !p.queue[p.sent].settled {
 			x := p.queue[p.sent]
 			p.sent++
@@ -142,8 +142,8 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 
 func (p *proposer) maxInFlight() int {
 	if p.group.DiskAllowance() > 0 {
-		// The disks are slow. A second command would block Raft's main goroutine, and therefore VerifyLeader, until the first
-		// command is synced.
+		// The disks are slow, so allow only one command in flight. A second command would block Raft's main goroutine until the
+		// first is synced, and VerifyLeader needs that goroutine.
 		return 1
 	}
 	return p.group.cfg.MaxInFlight
@@ -180,7 +180,7 @@ func (p *proposer) complete() {
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
 		p.bytes -= len(x.data)
-		// The submitted commands are a prefix of the queue. If there are none, x failed before it was submitted.
+		// x, the head of the queue, is counted in p.sent unless x failed before it was submitted. In that case p.sent is 0.
 		if p.sent > 0 {
 			p.sent--
 		}
@@ -190,8 +190,8 @@ func (p *proposer) complete() {
 	}
 }
 
-// beginEpoch starts accepting commands and returns the new epoch, or 0 after close. No earlier command may be in
-// flight.
+// beginEpoch starts accepting commands and returns the new epoch, or 0 if the proposer is closed. n is the number of commands
+// that the term already has. No earlier command may be in flight.
 func (p *proposer) beginEpoch(term, n uint64) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -214,7 +214,7 @@ func (p *proposer) endEpoch(epoch uint64, err error) {
 	}
 	p.epoch = 0
 	p.group.clock.elapsed.follow()
-	// Submitted commands may still commit, so only Raft can decide their outcome.
+	// Fail only the commands that were not submitted. The submitted commands may still commit, so Raft decides their outcome.
 	for _, x := range p.queue[p.sent:] {
 		if !x.settled {
 			x.settled = true

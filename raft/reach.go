@@ -9,13 +9,13 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The stall detection in membership/stall.go depends on the control stream, but a network fault can block that stream and still
-// let heartbeats through. With a wrong MTU, for example, a heartbeat fits in a small packet, but a status does not. The leader
-// then keeps its lease, receives no publishes, and learns of no stall.
+// Nodes detect a stalled leader from the statuses that they exchange on control streams (see stall.go). But a network fault can
+// block a control stream and still let Raft's heartbeats through. With a wrong MTU, for example, a heartbeat fits in a small
+// packet, but a status does not. The leader then stays in office, receives no publishes, and learns of no stall.
 //
-// So each follower adds its reach to its heartbeat responses: a few bytes that count the members whose status the follower has
-// lost (see transport.Reach). A leader hands over if a member answers heartbeats but has sent no status for StallTimeout (5 s),
-// and a follower reaches more members than the leader does. With leader a and followers b and c:
+// So each follower adds its reach to its heartbeat responses: a few bytes that count the lost members, which are those from which
+// the follower gets no status (see transport.Reach). A leader hands over if a member answers heartbeats but has sent no status
+// for StallTimeout (5 s), and a follower reaches more members than the leader does. With leader a and followers b and c:
 //
 //	no large packets       members lost by a, b, c   result
 //	to or from a           2, 1, 1                   b or c leads
@@ -23,8 +23,8 @@ import (
 //	to or from b           1, 2, 1                   a stays
 //	anywhere               2, 2, 2                   a stays
 //
-// Stepping down without asking the followers would be simpler, but would cause useless elections: in the last case, and whenever
-// all nodes are too busy to exchange status.
+// Stepping down without asking the followers would be simpler, but would cause useless elections: in the table's last row, and
+// whenever all nodes are too busy to exchange status.
 
 // isLost reports whether a member has not answered a status request for StallTimeout.
 func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }
@@ -83,19 +83,19 @@ func (inst *instance) betterConnected() (better, lost []string) {
 		if !answers {
 			continue // elections handle dead members and partitions
 		}
-		// Require heartbeats for a whole StallTimeout, because after a partition heals, heartbeats may get through a few seconds
-		// before a status does.
+		// Count the member only if it has answered heartbeats for a whole StallTimeout. After a partition heals, heartbeats may
+		// get through a few seconds before a status does, which is no reason to hand over.
 		if time.Since(ack.Since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
-		// Judge a follower by Unsteady, which is stricter than Lost: Unsteady also counts members that have only just failed or
-		// returned.
+		// Compare the follower's Unsteady count with the leader's Lost count. That favors the current leader, because Unsteady
+		// includes not only the lost members, but also those that have only just failed or returned.
 		if m.Voter && ack.Reach.CanLead && ack.Reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
 	}
 	if len(lost) == 0 {
-		// No lost member has steadily answered heartbeats, so the fault is not specific to the control stream.
+		// No lost member has steadily answered heartbeats, so this is an ordinary outage, which elections handle.
 		return nil, nil
 	}
 	return better, lost

@@ -20,19 +20,19 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Recover rebuilds a cluster that has lost its quorum, by making one data directory the only voter of a new formation. Recover
-// runs offline, in these steps:
+// Recover rebuilds a cluster that has lost its quorum, by making one data directory the only voter of a new formation (a new
+// lifetime of the cluster). Recover runs offline, in these steps:
 //
-//  1. Mark the journal as Recovering, so that Open refuses the directory. Import each group of which another member had a better
-//     copy.
-//  2. Apply each group's whole log. The tail may be uncommitted, but may also hold accepted messages.
-//  3. Bump each group to a term and an index that the old formation cannot have reached, and write a snapshot record that names
-//     this replica as the only voter. The log is emptied first, but its segments keep the live payloads.
+//  1. Mark the journal (the node's membership record) as Recovering, so that Open refuses the directory. Save the inventory (the
+//     terms and indexes of the directory's replicas) there. Import each group of which another member had a better copy.
+//  2. Apply each group's whole log. The last entries may be uncommitted, but may also hold accepted messages.
+//  3. Bump each group to a term and an index that the old formation cannot have reached: empty the log, and write a snapshot
+//     record that names this replica as the only voter. Message payloads that the state refers to stay in the log's files.
 //  4. Call RecoveryConfig.Repair, whose commands are appended and applied at the new indexes.
 //  5. Record a snapshot again, write the new formation, and remove the mark.
 //
-// Every step can be repeated after a crash at any point, so a second attempt simply starts over, and bumps the groups further.
-// The second attempt compares copies by the inventory that step 1 saved in the journal, because step 3 makes every group look
+// Every step can be repeated after a crash at any point, so a second attempt simply starts over, and bumps the groups further. To
+// find the best copy of a group, the second attempt uses the inventory from step 1, because step 3 makes every local group look
 // newer than any other copy.
 
 // counterBump raises a term or an index above any value that the old formation has used, like etcd's --bump-revision.
@@ -53,8 +53,8 @@ var (
 	bumpOrigin = time.Date(2026, time.January, 1, 0, 0, 0, 0, time.UTC)
 	termBump   = counterBump{10 * time.Millisecond, 1 << 16}
 	indexBump  = counterBump{10 * time.Microsecond, 1 << 36}
-	// IDs are derived from the indexes of group 0, which writes few entries. The longer tick keeps the IDs below 2^41 for
-	// decades.
+	// Subscription IDs are derived from the indexes of group 0, so its indexes must stay small. A 1 ms tick keeps them below 2^41
+	// for decades, and is short enough because the group writes few entries.
 	metaIndexBump = counterBump{time.Millisecond, 1 << 30}
 )
 
@@ -71,7 +71,7 @@ type RecoveryConfig struct {
 	Store *storage.Store
 	// Machines holds the state machine of every group. Recover calls Restore on each state machine before applying any entry.
 	Machines map[uint32]StateMachine
-	// Peers is Config.Peers. A recovery keeps the old members, and takes only this node's addresses from Peers.
+	// Peers is the node's Config.Peers. A recovery keeps the old members, and takes only this node's addresses from Peers.
 	Peers []Peer
 
 	// Restored means that the states were imported from a backup into an otherwise empty directory. The cluster then forms with
@@ -82,16 +82,18 @@ type RecoveryConfig struct {
 	FeatureLevel uint32
 
 	// Imports holds the exports from the directories of other members of this formation. Recover uses the newest undamaged copy
-	// of each group, even if that copy is partial or stale, which Assess reports beforehand. Imports must be empty for a restore.
+	// of each group, even if that copy is partial or stale. Call Assess first to learn of such copies. Imports must be empty for
+	// a restore.
 	Imports []Import
 	// AllowDataLoss lists the groups that may be recovered without an undamaged copy. An absent group starts empty. A damaged
 	// group loses its log, and also its state if the state refers to payloads. If a group that is not listed has no undamaged
 	// copy, Recover returns ErrGroupMissing or the error that describes the damage.
 	AllowDataLoss []uint32
 
-	// Repair, if not nil, is called once all logs are applied. apply applies a command to a group's state machine, at an index
-	// that the old formation has never used, and returns the result of StateMachine.Apply. apply takes ownership of command. If
-	// Recover is interrupted and repeated, Repair runs again on a state that already includes some of the repair commands.
+	// Repair, if not nil, is called once all logs are applied. Its argument, apply, runs a command on a group's state machine at
+	// an index that the old formation has never used, takes ownership of the command, and returns the result of
+	// StateMachine.Apply. If Recover is interrupted and repeated, Repair runs again on a state that already includes some of the
+	// repair commands.
 	Repair func(apply func(group uint32, command []byte) (any, error)) error
 
 	// Progress, if not nil, is called with the number of log entries applied so far, and the total number to apply.
@@ -221,7 +223,8 @@ func (r *recovery) mark() error {
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
 	return n.updateRecord(func(rec *journal.Record) {
-		// Keep the first attempt's Survivor, because that attempt may have replaced the configuration since.
+		// Survivor describes the directory as it was before the recovery. Only the first attempt may set it, because that attempt
+		// goes on to replace the Raft configuration whose index Survivor records.
 		if !rec.Recovering {
 			rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
 		}
@@ -233,7 +236,8 @@ func (r *recovery) mark() error {
 		own.Roster = r.survivors.Roster()
 		rec.Inventory = &own
 		if own.Roster.Version > rec.Roster.Version {
-			// Another member had a newer Roster, which may have raised the feature level of the imported groups.
+			// Take over another member's newer Roster (member list), because the imported groups may need its higher feature
+			// level.
 			rec.Roster = own.Roster
 		}
 	})
@@ -323,8 +327,9 @@ func (r *recovery) bumpTermsAndIndexes(ctx context.Context) error {
 	return nil
 }
 
-// resetLogAt empties a group's log, and then records a snapshot at index with this replica as the only voter. The order matters,
-// because raftstore.ReconcileLog deletes a log that ends before the snapshot record, including the payloads.
+// resetLogAt empties a group's log, and then records a snapshot at index with this replica as the only voter. In the opposite
+// order, a crash could leave a log that ends before the snapshot record. raftstore.ReconcileLog would delete such a log,
+// including the payloads that the state refers to.
 func (r *recovery) resetLogAt(ctx context.Context, g *Group, index uint64) error {
 	id := membership.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
@@ -355,8 +360,8 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	g := r.groups[i]
 	now := r.node.cfg.Clock()
 	_, pos, _ := g.fsm.current()
-	// Number the command as a leader of the new term would, because otherwise the fsm would treat the command as void. As under a
-	// new leader, the first command's elapsed time exceeds that of the previous command.
+	// Number the command as a leader of the new term would, because otherwise the fsm would skip the command as out of sequence.
+	// A new leader also gives its first command a later elapsed time (the group's clock) than the previous command, hence the +1.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
 		e.n = pos.n + 1
@@ -379,8 +384,8 @@ func (r *recovery) finish() error {
 		Generation: r.term,
 	}
 	if old := r.node.record().Membership; !r.cfg.Restored {
-		// A recovered directory forms a cluster immediately, as the successor of the old formation. The node starts as Pending
-		// until it has checked its peers; see internal/membership/lineage.go.
+		// Unlike a restored directory, a recovered directory forms a cluster immediately, as the successor of the old formation.
+		// The node is Pending, and starts no replica, until it has checked that the old formation is not serving; see lineage.go.
 		m.State = membership.StateFormed
 		m.NoPeerJoined = true
 		m.Predecessors = append(slices.Clone(old.Predecessors), old.Formation)
@@ -412,7 +417,7 @@ func (r *recovery) roster() Roster {
 	if e := r.groups[0].fsm.roster.Load(); e != nil && e.Formation == rec.Membership.Formation && e.Roster.Version > old.Version {
 		old = e.Roster
 	}
-	// This node is the only voter, so it must stay and lead, whatever the old Roster says.
+	// This node is the only voter, so it must be neither leaving nor drained, whatever the old Roster says.
 	self, _ := old.Node(n.Name())
 	self.Name = n.Name()
 	self.Leaving = false
@@ -426,7 +431,7 @@ func (r *recovery) roster() Roster {
 		switch {
 		case p.Name == self.Name:
 		case p.Leaving:
-			// The new groups have no replica on p, so the removal of p is complete.
+			// p was leaving, and has no replica in the new formation, so its removal is complete.
 			roster.Removed = append(roster.Removed, p.Name)
 		default:
 			roster.Nodes = append(roster.Nodes, p)

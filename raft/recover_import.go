@@ -16,7 +16,7 @@ var ErrGroupMissing = errors.New("there is no copy of a group")
 
 // Import is an input to Recover: the groups that were exported from another member's directory.
 type Import struct {
-	Inventory Inventory // from PrepareExport
+	Inventory Inventory // describes the exported replicas; returned by PrepareExport
 	// Load durably replaces the states of the given groups in RecoveryConfig.Store with the exported states. Recover calls Load
 	// at most once, with IDs in ascending order.
 	Load func(ctx context.Context, groups []uint32) error
@@ -26,8 +26,8 @@ type Import struct {
 // directory's inventory, and the IDs of those groups in ascending order. The caller then exports the groups' states, for an
 // Import on another node.
 //
-// cfg.Store must be opened with storage.Config.DryRun, because the ends of the logs may be uncommitted. The only other fields
-// used are Machines, Progress, Logger and Fatal.
+// cfg.Store must be opened with storage.Config.DryRun: the last log entries may be uncommitted, so applying them must not change
+// the directory. The only other fields used are Machines, Progress, Logger and Fatal.
 func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups []uint32, err error) {
 	r, err := openRecovery(cfg)
 	if err != nil {
@@ -48,7 +48,7 @@ func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups
 	return v, groups, r.applyLogs(ctx)
 }
 
-// checkMachines returns an error if a directory has a group that the recovery would leave out.
+// checkMachines returns an error if a surviving directory has a group that is missing from RecoveryConfig.Machines.
 func (r *recovery) checkMachines(survivors membership.Inventories) error {
 	for _, v := range survivors {
 		for id := range v.Copies {
@@ -70,7 +70,7 @@ func (r *recovery) checkCopies() error {
 		case damage != nil:
 			return damage
 		default:
-			// If the group were treated as empty, the recovery would fence the members that still have the group's data.
+			// Refuse, instead of starting the group empty. The recovery would fence the members that still have the group's data.
 			return fmt.Errorf("%w: group %d was stored on %s", ErrGroupMissing, g.id, strings.Join(c.Holders, ", "))
 		}
 	}
@@ -106,7 +106,7 @@ func (r *recovery) importFrom(ctx context.Context, source Import, ids []uint32) 
 		return err
 	}
 	for _, id := range ids {
-		// The log may have entries beyond the imported state that were never committed.
+		// Discard the local log, because it may have uncommitted entries that would be applied on top of the imported state.
 		if err := r.cfg.Store.Log(id).Discard(); err != nil {
 			return err
 		}
@@ -128,8 +128,8 @@ func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
 	})
 }
 
-// recordPeerRun records that a member of the old formation has run after the recovery. That member's earlier export is outdated, and a
-// second recovery must not trust the export.
+// recordPeerRun records that the sender of s, a member of the old formation, has run since the recovery. An export taken from
+// that member before this run is outdated, and a repeated recovery must not trust the export.
 func recordPeerRun(rec *journal.Record, s *membership.NodeStatus) {
 	if rec.Inventory != nil {
 		v := *rec.Inventory

@@ -19,14 +19,14 @@ type replicaStatus struct {
 	inst    *instance // the open Raft instance, or nil
 	replica string    // server ID
 	err     error     // why the replica is not running
-	damaged error     // why the replica must be reseeded; see damage.go
+	damaged error     // why the replica must discard its log and rejoin; see damage.go
 
 	leadership Leadership
 	watchers   map[*watcher]struct{}
 
 	handover    membership.Handover
 	handoverAt  time.Time
-	suspendedAt [2]time.Time // when the watchdog last suspended the replica, newest first
+	suspendedAt [2]time.Time // the last two times that the watchdog disconnected the replica, newest first
 }
 
 func (s *replicaStatus) instance() *instance {
@@ -64,7 +64,7 @@ func (s *replicaStatus) fail(err error) {
 	}
 }
 
-// close records ErrClosed as fail would, and returns the watchers, which the caller must stop.
+// close records ErrClosed unless an error is already recorded, and returns the watchers, which the caller must stop.
 func (s *replicaStatus) close() []*watcher {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -127,14 +127,14 @@ func (s *replicaStatus) lastHandover() membership.Handover {
 	return h
 }
 
-// recordHandover stores h unless a later handover is known. A term can have several handovers, because a failed attempt may be
-// retried.
+// recordHandover stores h, a stalled leader's attempt to transfer the leadership, unless a later handover is known. A term can
+// have several handovers, because a failed attempt may be retried.
 func (s *replicaStatus) recordHandover(h membership.Handover) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	at := time.Now().Add(-h.Age)
-	// Copies of the same record differ slightly in time, because Age omits the network delay. Within a term, only a much later
-	// time means a new attempt.
+	// Peers report the same handover repeatedly, and its computed time varies slightly, because h.Age omits the network delay. So
+	// within a term, only a much later time means a new attempt.
 	if h.Term > s.handover.Term || (h.Term == s.handover.Term && at.Sub(s.handoverAt) > membership.HandoverInterval/2) {
 		s.handover = h
 		s.handoverAt = at

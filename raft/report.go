@@ -55,7 +55,8 @@ func (g *Group) Status() Status {
 // report returns the status that this replica sends to other nodes.
 func (g *Group) report() membership.GroupStatus {
 	if g.Dormant() && g.Err() == nil {
-		// The peers need the replica ID to verify that this directory was not rolled back.
+		// A dormant replica has no data, because only other members store the group. It still reports its server ID, which the
+		// peers need to verify that this directory was not reverted to an older copy.
 		return membership.GroupStatus{ID: g.id, Replica: g.Replica(), Dormant: true, Opened: g.opened}
 	}
 	s := g.Status()
@@ -98,11 +99,11 @@ func (g *Group) reportsOrSurvey() []Report {
 	return g.Reports()
 }
 
-// Survey is a more complete Reports for operators, sorted by node. It does not block.
+// Survey is like Reports, but sorts the reports by node and fills in gaps for operators. It does not block.
 //
-// Live replicas that are not members are added as non-voters. If this replica is not a running voter, the voters are taken from
-// the peer with the longest log. If no member is known at all, the nodes that the group is placed on are reported as voters that
-// are not live.
+//   - Live replicas that are not members of the group are added as non-voters.
+//   - If this replica is not a running voter, the list of voters is taken from the peer with the longest log.
+//   - If no member is known at all, the nodes that should store the group are reported as voters that are not live.
 func (g *Group) Survey() []Report {
 	own := g.report()
 	members := g.Members()

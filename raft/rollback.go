@@ -8,28 +8,30 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
-// This file detects that a peer runs on an older copy of its data directory, for example after a virtual machine was reverted.
-// internal/membership/rollback.go explains the method.
+// This file detects that a peer was rolled back: it runs on an older copy of its data directory, for example after a virtual
+// machine was reverted. This node remembers each peer directory's latest incarnation (a number and a nonce that identify one
+// start), and its observations (the terms and commit indexes that the directory has reported). A peer that returns with older
+// values was rolled back. internal/membership/rollback.go has the details.
 
 // verifyIncarnation checks the incarnation o of a peer's directory. It persists a valid incarnation, and returns
 // membership.ErrRolledBack if the directory was rolled back.
 //
-// reported is the directory's status, or nil on a group's stream, which carries no status. If this node has observations of the
-// directory, a new incarnation can be verified only with a status. Until then the result is membership.ErrUnverified.
+// The parameter reported is the directory's status, or nil if the peer has connected for one group's traffic, which carries no
+// status. If this node has observations of the directory, a new incarnation can be verified only with a status. Until then the
+// result is membership.ErrUnverified.
 func (n *Node) verifyIncarnation(directory string, o membership.Incarnation, reported *membership.NodeStatus) error {
 	seen, ok := n.record().Seen[directory]
 	switch {
 	case ok && seen == o:
 		return nil
 	case ok && o.Number <= seen.Number:
-		// Another run of the directory has already used this number or a higher number.
+		// Every start raises the number, but another start has already used this number or a higher one.
 		return membership.ErrRolledBack
 	}
-	// The incarnation is new. That is a normal restart, unless a replica is behind this node's observations: the terms and commit
-	// indexes that the directory has reported earlier.
+	// The incarnation is new. That is a normal restart, unless one of the peer's replicas is behind the observations.
 	if err := n.observationsOf(directory).Check(reported, n.cfg.Shards); err != nil {
-		// Poll only if the status is missing. Otherwise the poll would return the same status and trigger another poll, in a
-		// loop.
+		// If the check lacked a status, poll the peer to get one. If a status failed the check, do not poll: the response would
+		// fail too and trigger another poll, in a loop.
 		if reported == nil {
 			n.peers.PollNow(membership.NodeOf(directory))
 		}
@@ -69,8 +71,8 @@ func (n *Node) forgetObservations(removed func(directory string) bool) {
 	maps.DeleteFunc(n.observed, func(directory string, _ membership.Observations) bool { return removed(directory) })
 }
 
-// persistObservations writes the observations of an unreachable peer to the journal, because the peer may be rolled back while
-// this node restarts.
+// persistObservations writes the observations of an unreachable peer to disk. Otherwise this node would forget them in a restart,
+// and could not detect that the peer was rolled back meanwhile.
 func (n *Node) persistObservations(p *peerset.Peer) {
 	last := n.peers.Get(p.Name).Last
 	if last == nil {

@@ -42,8 +42,8 @@ func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error)
 		if ctx.Err() != nil { // Refresh was cut short, so live peers would appear to be down
 			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
 		}
-		// This node listens at its configured address. If the cluster was formed without an address, the Roster gets the address
-		// here.
+		// A cluster that formed from a single node may have no address for that node in its Roster. WithAddresses fills in this
+		// node's configured address, so that the change commits it.
 		self := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool { return p.Name != n.Name() })
 		if next, err = membership.Apply(membership.WithAddresses(r, self), c, nodes, probe); err != nil || c.DryRun {
 			return r, err
@@ -69,7 +69,7 @@ func (n *Node) probe(ctx context.Context, p Peer) (*membership.NodeStatus, error
 
 // Roster returns the newest Roster that this node knows, and a channel that is closed when that Roster is replaced. The call
 // needs no quorum and does not block. At version 0 the members come from Config.Peers. Addresses in Config.Peers override a
-// member's committed addresses, unless Peer.Moved is set.
+// member's committed addresses, unless its name had other addresses before (Peer.Moved).
 func (n *Node) Roster() (Roster, <-chan struct{}) {
 	k := n.roster
 	k.mu.Lock()
@@ -77,7 +77,7 @@ func (n *Node) Roster() (Roster, <-chan struct{}) {
 	return k.view, k.replaced
 }
 
-// CommittedRoster is like Roster, but with the addresses that the cluster has committed. The result is the zero value until the
+// CommittedRoster is like Node.Roster, but does not override addresses from Config.Peers. The result is the zero value until the
 // node has formed or joined a cluster.
 func (n *Node) CommittedRoster() Roster { return n.record().Roster }
 
@@ -86,7 +86,8 @@ func (n *Node) CommittedRoster() Roster { return n.record().Roster }
 func (n *Node) Excluded() context.Context { return n.excluded }
 
 // Irreplaceable reports whether this node votes in a group that every member stores, and all other voters of that group are
-// leaving or drained. A Leaving node must then keep serving clients, because no other node can. Irreplaceable does not block.
+// leaving or drained. This node must then keep serving clients even if it is leaving, because no other node can. Irreplaceable
+// does not block.
 func (n *Node) Irreplaceable() bool {
 	r := n.roster.current()
 	return slices.ContainsFunc(n.allGroups(), func(g *Group) bool {
@@ -117,7 +118,8 @@ func (n *Node) ConfiguredReplicas() map[string]int {
 	return replicas
 }
 
-// withOwnStatus returns this node's status, followed by the statuses in peers that belong to the same formation.
+// withOwnStatus returns this node's status, followed by the statuses in peers that belong to the same formation (the same
+// lifetime of the cluster, which a recovery or a restore ends).
 func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeStatus {
 	return membership.SameFormation(append([]*membership.NodeStatus{n.status()}, peers...))
 }
@@ -127,7 +129,7 @@ func (n *Node) zoneReports() []*membership.NodeStatus {
 	return append(n.peers.Statuses(), &membership.NodeStatus{Self: n.self, Zone: n.cfg.Zone})
 }
 
-// rosterKey is the state key of the latest rosterEntry.
+// rosterKey is the key under which group 0's state stores the latest rosterEntry.
 var rosterKey = []byte{0, 2}
 
 // rosterEntry is a committed Roster, as stored in the log and the state. The state of a recovered or restored cluster still holds
@@ -151,16 +153,16 @@ func (f *fsm) setRoster(data []byte) error {
 	return nil
 }
 
-// rosterStore holds this node's Roster. Newer versions come from the local replica of membership.RosterGroup and from the
-// responses of polled peers. Each version is synced to the journal before the node uses or reports it. Only committed versions
-// circulate, so the highest version wins.
+// rosterStore holds this node's Roster. Newer versions come from the local replica of membership.RosterGroup (group 0) and from
+// the responses of polled peers. Each version is synced to the journal (the node's own membership record) before the node uses or
+// reports it. Only committed versions circulate, so the highest version wins.
 type rosterStore struct {
 	node     *Node
 	writeMu  sync.Mutex    // serializes changes of the Roster in the journal
 	changing chan struct{} // capacity 1; full while this node prepares or commits a version
 
 	mu       sync.Mutex
-	view     Roster // see Node.Roster
+	view     Roster // the Roster in use, which Node.Roster returns
 	replaced chan struct{}
 }
 
@@ -206,7 +208,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	if !rec.Membership.Member() || formation != rec.Membership.Formation || r.Version <= rec.Roster.Version {
 		return nil
 	}
-	// Being listed is not enough: a name that was removed and added again belongs to another directory.
+	// Finding this node's name in r is not enough: a name that was removed and added again belongs to another data directory.
 	if !membership.IsStillMember(r, rec.Roster, n.Name()) {
 		n.exclude(fmt.Sprintf("node %s is no longer a member of the cluster; to use the machine again, move the data "+
 			"directory away, start with an empty one, and run \"posthouse cluster add\"", n.Name()))
@@ -215,7 +217,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	if err := n.requireFeatureLevel(r); err != nil {
 		return err
 	}
-	// Rollback detection forgets the directories of the nodes that this Roster removes.
+	// Seen and Observed serve to detect a peer that runs on an old copy of its data. Delete their entries for removed nodes.
 	gone := func(directory string) bool {
 		return !membership.IsStillMember(r, rec.Roster, membership.NodeOf(directory))
 	}
@@ -230,7 +232,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	n.forgetObservations(gone)
 	rs.publish()
 	rs.logChange(rec.Roster, r)
-	n.peers.PollAll() // the request makes the peers poll this node
+	n.peers.PollAll() // The requests show the new Roster version, so the peers poll this node at once and get the Roster.
 	return nil
 }
 
@@ -264,8 +266,10 @@ func (rs *rosterStore) adoptCommitted() error {
 // update calls change with the latest Roster, commits the result, and returns the Roster then in use. If change leaves
 // Roster.Version unchanged, nothing is committed.
 //
-// Two different Rosters never get the same version: within an epoch the leader has applied every earlier version, the leader
-// proposes only one version at a time, and a proposal with an unknown outcome ends the epoch.
+// Two different Rosters never get the same version, for three reasons:
+//   - A leader begins an epoch (a period of accepting proposals) only after applying every earlier version.
+//   - The leader proposes only one version at a time.
+//   - A proposal with an unknown outcome ends the epoch.
 func (rs *rosterStore) update(ctx context.Context, change func(Roster) (Roster, error)) (Roster, error) {
 	select {
 	case rs.changing <- struct{}{}:
@@ -306,7 +310,8 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	if epoch == 0 {
 		return false, ErrNotLeader
 	}
-	// The journal may lag behind the replica, and the next version must build on the latest committed version.
+	// The next version must build on the latest committed version, which the replica may have applied but the journal may still
+	// lack.
 	if err := rs.adoptCommitted(); err != nil {
 		return false, err
 	}

@@ -38,7 +38,8 @@ func (inst *instance) Dial(ctx context.Context, to string) (net.Conn, error) {
 }
 
 // CanCampaign returns nil if this replica may request votes. A replica with a full disk may not: the replica could win, because
-// votes need no space, and would then block on its first entry. A witness may campaign only if there is a voter to hand over to.
+// votes need no space, and would then block on its first entry. A witness (a damaged replica that still votes) cannot serve as
+// leader, so it may campaign only if there is a voter to hand the leadership to.
 func (inst *instance) CanCampaign() error {
 	switch g := inst.group; {
 	case g.reopening.fenced.Load():
@@ -62,8 +63,8 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 
 // WritesFor reports whether this replica is writing to its log as a follower of leader in term.
 func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
-	// Check for a write before reading the leader and the term. Raft clears its leader before writing a later term, so in this
-	// order such a write is never attributed to the old leader.
+	// Check for a running write first, and read the leader and the term afterwards. Raft clears its leader before it writes a
+	// newer term to disk, so in this order the write of a newer term is never mistaken for a write on behalf of the old leader.
 	if inst.group.watchdog.logOp.Idle() {
 		return false
 	}
@@ -71,7 +72,7 @@ func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
 	return current == leader && inst.raft.State() == hraft.Follower && inst.raft.CurrentTerm() == term
 }
 
-// Reach returns what this replica adds to its heartbeat responses; see reach.go.
+// Reach returns how well this replica is connected to the other members, for its heartbeat responses; see reach.go.
 func (inst *instance) Reach() transport.Reach { return inst.group.reach() }
 
 // SendSnapshot transfers the state to a follower, and then calls install.

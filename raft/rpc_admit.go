@@ -31,8 +31,8 @@ func (inst *instance) Admit(rpc hraft.RPC) bool {
 			return false
 		}
 		if len(req.Entries) > 0 && g.space.refusesEntries() {
-			// Requests without entries still pass, so that the replica keeps following the leader while falling behind; see
-			// spaceGuard.
+			// The disk is nearly full, so refuse the entries and fall behind (see spaceGuard). Heartbeats carry no entries and
+			// still pass, so the replica keeps following the leader.
 			g.catchUp.reached.Store(false)
 			rpc.Respond(nil, errDiskFull)
 			return false
@@ -84,19 +84,18 @@ func validateAppend(req *hraft.AppendEntriesRequest) error {
 	return nil
 }
 
-// adaptAppend works around two faults in hashicorp/raft's follower. first is the first index of this replica's log, or 0 if the
-// log is empty. snap is the replica's latest snapshot.
+// adaptAppend works around two faults in hashicorp/raft's follower. The parameter first is the first index of this replica's log,
+// or 0 if the log is empty, and snap is the replica's latest snapshot.
 //
-// First, the follower can advance its commit index to the end of its own log, although a request proves only the entries up to
-// the last that it carries. Later entries may conflict with the leader's log. Figure 2 of the Raft paper requires the minimum of
-// the leader's commit index and the last new entry. So if a request carries entries 9 and 10 with commit index 12, adaptAppend
-// lowers the commit index to 10.
+// Fault 1: the follower can advance its commit index to the end of its own log. But entries beyond the last one in the request
+// may conflict with the leader's log, so Figure 2 of the Raft paper stops the commit index at the request's last entry. If a
+// request carries entries 9 and 10 with commit index 12, adaptAppend lowers the commit index to 10.
 //
-// Second, the follower rejects a request whose previous entry is covered by the follower's snapshot, because the entry's term is
-// no longer known. A leader backs up that far after a few transient failures, and would then keep sending its own, possibly
-// older, snapshot. Everything in a snapshot is committed, so any leader of the same or a later term has the same entries.
-// adaptAppend therefore drops the covered entries and checks only the snapshot's term. With a snapshot at index 100 and an empty
-// log, a request with entries 98 to 105 is trimmed to 101 to 105.
+// Fault 2: the follower rejects a request whose previous entry is covered by the follower's snapshot, because the entry's term is
+// no longer known. Such requests occur because a leader retries from an earlier index after each transient failure. Once
+// rejected, the leader would keep sending its own, possibly older, snapshot. Everything in a snapshot is committed, so any leader
+// of the same or a later term has the same entries. adaptAppend therefore drops the covered entries and checks only the
+// snapshot's term. With a snapshot at index 100 and an empty log, a request with entries 98 to 105 is trimmed to 101 to 105.
 func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Point) {
 	prev, n := req.PrevLogEntry, uint64(len(req.Entries))
 	req.LeaderCommitIndex = min(req.LeaderCommitIndex, prev+n)
@@ -104,10 +103,11 @@ func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Po
 		return // a heartbeat
 	}
 	if prev > snap.Index || (first != 0 && first <= prev) {
-		return // Raft can compare the previous entry
+		return // Raft can check the previous entry against the log
 	}
 	covered := min(snap.Index-prev, n) // entries that the snapshot covers
-	// Only the term at snap.Index is known. snap.Index may be the index of an entry in the request, or prev.
+	// Of the covered entries, only the one at snap.Index has a known term. Compare that term with the request's, if snap.Index is
+	// one of the request's entries or its previous entry.
 	entryConflicts := covered > 0 && prev+covered == snap.Index && req.Entries[covered-1].Term != snap.Term
 	prevConflicts := covered == 0 && prev == snap.Index && req.PrevLogTerm != snap.Term
 	if entryConflicts || prevConflicts {

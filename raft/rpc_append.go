@@ -4,10 +4,10 @@ import hraft "github.com/hashicorp/raft"
 
 // hashicorp/raft limits an append by entry count, but entries range from a few bytes to 1 MiB. With a count that is safe for
 // large entries, a lagging follower would get only four small entries per round trip and fsync, and might never catch up. So
-// extend adds entries up to a byte limit: an append can carry 64 entries of 1 KiB, or 16 entries of 64 KiB.
+// instance.extend adds entries up to a byte limit: an append can carry 64 entries of 1 KiB, or 16 entries of 64 KiB.
 const (
 	appendEntries    = 4       // the library's limit, regardless of size
-	appendBytes      = 1 << 20 // extend stops when an append has this many bytes
+	appendBytes      = 1 << 20 // no entries are added once an append has this many bytes
 	maxAppendEntries = 64      // bounds the Apply calls that can delay a heartbeat on a slow follower
 )
 
@@ -23,7 +23,8 @@ func (inst *instance) PrepareAppend(args *hraft.AppendEntriesRequest) error {
 		return ErrNotLeader
 	}
 	if len(args.Entries) == appendEntries {
-		args.Entries = inst.extend(args.Entries) // the library reads the sent entries from args
+		// Change args in place, because the library later reads args.Entries to learn which entries were sent.
+		args.Entries = inst.extend(args.Entries)
 	}
 	// This check must follow the last read of the log. If the term is unchanged, no other leader has changed the log.
 	if inst.raft.CurrentTerm() != args.Term {

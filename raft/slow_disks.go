@@ -24,8 +24,9 @@ import (
 // sync can wait for a sync of another group.
 const syncsPerStep = 8
 
-// maxSyncTime caps the sync time from which the allowance is computed. A paused process can measure an arbitrarily long sync, and
-// a running timer keeps the allowance that it started with.
+// maxSyncTime caps the sync time from which the allowance is computed. Without the cap, a process that was paused during a sync
+// could report an arbitrarily long time. Timers started with the resulting allowance would keep it after the reports are normal
+// again.
 const maxSyncTime = 5 * time.Second
 
 // allowanceFor returns the allowance for syncs that take the given time. The result is 0 if syncsPerStep syncs take less than a
@@ -50,15 +51,18 @@ func (n *Node) updateAllowances() {
 	anySlow := slices.Max(slices.Collect(maps.Values(byNode))) > 0
 	for _, g := range n.allGroups() {
 		var allowance time.Duration
-		if anySlow { // building the reports would cost an idle node too much
+		// Skip the reports while all disks are fast, because building them on every watchdog tick would cost an idle node too
+		// much.
+		if anySlow {
 			allowance = quorumAllowance(g.reportsOrSurvey(), byNode, n.Name())
 		}
 		g.watchdog.allowance.Store(int64(allowance))
 	}
 }
 
-// quorumAllowance returns the highest allowance within the fastest quorum of live voters, or among all live voters if too few are
-// live for a quorum. A voter that is receiving a snapshot cannot acknowledge entries, and does not count as live.
+// quorumAllowance picks the quorum of live voters with the fastest disks, and returns the allowance of the slowest among them. If
+// too few voters are live for a quorum, it uses the slowest live voter. A voter that is receiving a snapshot cannot acknowledge
+// entries, and does not count as live.
 func quorumAllowance(reports []Report, byNode map[string]time.Duration, self string) time.Duration {
 	voters := slices.DeleteFunc(reports, func(r Report) bool { return !r.Voter })
 	var live []time.Duration
@@ -68,7 +72,7 @@ func quorumAllowance(reports []Report, byNode map[string]time.Duration, self str
 		}
 	}
 	if len(live) == 0 {
-		return byNode[self] // the replica has no configuration yet
+		return byNode[self] // this replica knows no voters yet
 	}
 	slices.Sort(live)
 	return live[min(len(voters)/2, len(live)-1)]

@@ -21,8 +21,9 @@ func (g *Group) snapshotConfig() snapshot.Config {
 	}
 }
 
-// ShortOfLogSpace reports whether the leader should throttle the commands that can wait, so that a snapshot transfer finishes
-// before the log that the transfer pins runs out of disk space. It does not block.
+// ShortOfLogSpace reports whether the leader should throttle the commands that can wait. The log cannot be truncated during a
+// snapshot transfer, so throttling lets the transfer finish before the log runs out of disk space. ShortOfLogSpace does not
+// block.
 func (g *Group) ShortOfLogSpace() bool { return g.sender.ShortOfLogSpace() }
 
 // snapshotHost implements the callbacks of a group's snapshot.Sender and snapshot.Receiver. A separate type keeps these methods
@@ -41,8 +42,8 @@ func (h snapshotHost) Members() map[string]snapshot.Progress {
 	return members
 }
 
-// WithinTrailing reports whether a follower whose log ends at index lags by at most half of the trailing log that truncation
-// retains.
+// WithinTrailing reports whether a follower whose log ends at index lags by at most half of the trailing log (the recent entries
+// that truncation retains for lagging followers).
 func (h snapshotHost) WithinTrailing(index uint64) bool {
 	g := h.group
 	limits := g.logLimits()

@@ -1,13 +1,13 @@
 package raft
 
 // A change of leader would restart a snapshot transfer from the beginning. Only the replica that began the transfer, the source,
-// can resume, because only the source has the export and has pinned the log after the export. So a deposed source keeps both, and
-// reports GroupStatus.SourceTerm. A new leader that would have to restart the transfer returns the leadership to the source
-// instead.
+// can resume it, because only the source has the export (the copy of the state being sent) and has pinned (kept) the later log
+// entries. So a deposed source keeps both, and reports the term of its transfer in GroupStatus.SourceTerm. A new leader that
+// would have to restart the transfer gives the leadership back to the source instead.
 //
-// For example, a is sending a snapshot to e when a pauses for 2 s, and b is elected. b sees the SourceTerm of a, waits up to 6 s
-// (twice RPCTimeout) for a to catch up, and transfers the leadership back. If a does not recover in time, b sends its own
-// snapshot.
+// For example, leader a is sending a snapshot to follower e when a pauses for 2 s, and b is elected. b sees the SourceTerm of a,
+// waits up to 6 s (twice RPCTimeout) for a to catch up, and transfers the leadership back. If a does not recover in time, b sends
+// its own snapshot.
 //
 // The source could also finish the copy as a follower. But then every voter would have to pin its log, because any voter might be
 // the leader when the copy ends.
@@ -22,11 +22,12 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// repeatSuspensionWindow separates a single pause from a lasting fault: a source that the watchdog suspends twice within this
-// time counts as degraded.
+// repeatSuspensionWindow separates a single pause from a lasting fault. A source that the watchdog disconnects twice within this
+// time does not get the leadership back.
 const repeatSuspensionWindow = time.Minute
 
-// sourceTerm returns the value for GroupStatus.SourceTerm, or 0 if the leadership must not return to this replica.
+// sourceTerm returns the term in which this replica last offered a snapshot that it can still resume. The result is 0 if there is
+// no such snapshot, or if the leadership must not go back to this replica.
 func (g *Group) sourceTerm() uint64 {
 	isDegraded := g.status.wasSuspendedTwiceWithin(repeatSuspensionWindow)
 	g.node.mu.Lock()
@@ -45,9 +46,9 @@ func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	for inTerm() {
 		peer, found := g.newerSource()
 		if !found || peer.Name == membership.NodeOf(follower) {
-			return nil // a source that needs a snapshot cannot lead
+			return nil // There is no usable source, or the source is the very follower that needs the snapshot, and so cannot lead.
 		}
-		// The wait is short, because the group may be unable to commit without the follower.
+		// Wait only briefly for the source, because the group may be unable to commit until the follower has a snapshot.
 		waited := max(time.Since(start), time.Since(peer.Received))
 		if waited > 2*g.cfg.RPCTimeout+g.DiskAllowance() {
 			return nil
@@ -60,7 +61,7 @@ func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 				break
 			}
 			g.logger.Warn("leadership transfer failed", "to", peer.Name, "error", err)
-			pause = g.cfg.RPCTimeout // each attempt pauses the group's commands
+			pause = g.cfg.RPCTimeout // Retry less often, because each attempt pauses the group's commands.
 		}
 		if !tick.Sleep(inst.ctx, pause) {
 			return ErrClosed
@@ -79,7 +80,8 @@ func (g *Group) newerSource() (peer peerset.State, found bool) {
 			continue
 		}
 		gs := p.Last.Group(g.id)
-		// A follower keeps only the chunks of the latest offer, so the sources of earlier terms cannot resume.
+		// Skip all but the source with the newest term. A follower keeps only the chunks of the snapshot that it was offered
+		// last, so earlier sources cannot resume.
 		if gs == nil || gs.Replica != m.Replica || gs.SourceTerm <= newest {
 			continue
 		}

@@ -29,9 +29,9 @@ import (
 // acknowledged.
 type spaceGuard struct {
 	group        *Group
-	reportedSize atomic.Int64 // see membership.GroupStatus.Size
-	discardFor   atomic.Int64 // the argument of a pending requestDiscard, or 0
-	measured     time.Time    // when check last set reportedSize
+	reportedSize atomic.Int64 // the replica's disk usage in bytes, as reported to peers, or 0
+	discardFor   atomic.Int64 // the leader's size in bytes while a discard is requested, or 0
+	measured     time.Time    // when spaceGuard.check last set reportedSize
 }
 
 // sizeInterval is how often a replica measures its size while no disk is full.
@@ -40,8 +40,8 @@ const sizeInterval = 3 * time.Second
 // minFree returns the bytes that a replica leaves free while the group can commit without the replica.
 func (sg *spaceGuard) minFree() int64 { return sg.group.cfg.Store.FullSpace() / 2 }
 
-// healthyPeers returns the status of the group's leader, or nil if no live peer leads. healthy holds the live peers that vote in
-// the leader's term, are undamaged and have disk space, which may include the leader.
+// healthyPeers returns, as leader, the status of the group's leader, or nil if no live peer leads. The result healthy lists the
+// live peers, possibly including the leader, that vote in the leader's term, are undamaged and have disk space.
 func (sg *spaceGuard) healthyPeers() (leader *membership.GroupStatus, healthy []*membership.GroupStatus) {
 	for s, gs := range sg.group.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
@@ -86,9 +86,9 @@ func (sg *spaceGuard) check() {
 	}
 }
 
-// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of size bytes is not expected to fit. others is the
-// size of the snapshots that the node's other groups are receiving. size is an upper estimate, so a replica that the quorum needs
-// accepts the offer anyway.
+// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of size bytes is not expected to fit. The parameter
+// others is the size of the snapshots that the node's other groups are receiving. A replica that the quorum needs accepts the
+// offer regardless, because size is only an upper estimate and the snapshot may fit after all.
 func (sg *spaceGuard) admitOffer(im *storage.Import, size, others int64) error {
 	space := sg.group.cfg.Store.PollSpace()
 	needed := max(size-im.Staged(), 0) + others + sg.minFree()
@@ -118,7 +118,8 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	if roster := g.node.roster.current(); membership.Placed(roster, g.id) {
 		others = len(roster.Placement[g.id]) - 1
 	}
-	// Every other node of the group must be a healthy voter that is ahead, and at least two such copies must remain.
+	// Every other node of the group must be a healthy voter that is ahead of this replica, and there must be at least two of
+	// them.
 	if leaderSize <= 0 || len(healthy) < max(others, 2) || slices.ContainsFunc(healthy, lags) {
 		return false
 	}

@@ -14,11 +14,11 @@ import (
 // voluntarily. Package membership decides when, and to which follower.
 //
 // Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The reports travel
-// on the control stream, which shares nothing with the data path. For example, if the publishes that b and c sent to leader a
-// make no progress for 5 s (StallTimeout), a reads both reports and hands over to b or c. reach.go handles a fault of the control
-// stream itself.
+// on the control streams, on which nodes poll each other's status, and which share nothing with the data path. For example, if
+// the publishes that b and c sent to leader a make no progress for 5 s (StallTimeout), a reads both reports and hands over to b
+// or c. reach.go handles a fault of a control stream itself.
 
-// Stall describes work that the reporting node sent to a node, and that is making no progress.
+// Stall describes work that the reporting node has sent to Stall.Node, and that is making no progress.
 type Stall = membership.Stall
 
 // StallTimeout is how long work may make no progress before the leader counts as stalled.
@@ -37,7 +37,7 @@ func (n *Node) ReportStalls(stalls []Stall) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if len(n.stalls) == 0 && len(stalls) > 0 {
-		n.peers.PollAll() // the request makes idle peers poll this node at once
+		n.peers.PollAll() // The requests show the new stall, which makes even idle peers poll this node at once.
 	}
 	n.stalls = stalls
 }
@@ -48,9 +48,12 @@ func (n *Node) ownStalls() []Stall {
 	return n.stalls
 }
 
-// stallReports collects the stalls that this node and its live peers report for this group, and shortens each Stall.For in two
-// ways. Time during which either node was down does not count, because elections handle a dead node, and a restarted node needs a
-// moment to connect. The allowance for slow disks is subtracted if the work may be waiting for a commit.
+// stallReports collects the stalls that this node and its live peers report for this group. It shortens each stall's duration
+// (Stall.For) in two ways:
+//
+//   - Time during which the reporter or the stalled node was down does not count, because elections handle a dead node, and a
+//     restarted node needs a moment to connect.
+//   - Group.DiskAllowance, the extra time granted for slow disks, is subtracted if the work may be waiting for a commit.
 func (g *Group) stallReports() membership.StallReports {
 	n := g.node
 	all := membership.StallReports{n.Name(): n.ownStalls()}
@@ -73,8 +76,8 @@ func (g *Group) stallReports() membership.StallReports {
 	return reports
 }
 
-// senders returns the nodes whose stalls are used to judge a leader: the voters, and the live members that do not store the group
-// but forward their clients' work to the leader.
+// senders returns the nodes whose stall reports are used to judge a leader: the voters, and the live members that do not store
+// the group but forward their clients' work to the leader.
 func (g *Group) senders(voters []string) []string {
 	roster := g.node.roster.current()
 	if !membership.Placed(roster, g.id) {
@@ -117,9 +120,9 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	g.status.recordHandover(last.Next(self, term))
 	g.counts.handovers.Add(1)
 
-	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. If the transfer has not succeeded within
-	// StallLimit, the watchdog disconnects the replica, which forces an election. After a failed transfer, keep handoverOp
-	// running until another node leads, because this replica could win the election if it reconnected earlier.
+	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. So the watchdog times the transfer as
+	// handoverOp, and after StallLimit disconnects the replica, which forces an election. The replica reconnects when handoverOp
+	// ends. After a failed transfer, that must wait until another node leads, or this replica could win the election again.
 	ctx, cancel := context.WithTimeout(g.ctx, g.stallLimit()+10*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.watchdog.handoverOp.Begin()
@@ -131,10 +134,10 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 }
 
 // Stalled returns a description, for health checks, of a stall that keeps this node from serving the group, or "" if there is no
-// stall. A faulty sender's report does not make a healthy leader count as stalled.
+// stall. A stall that a peer reports because of its own fault does not make a healthy leader count as stalled.
 func (g *Group) Stalled() string {
 	if g.node.space().Waiting {
-		return "" // a full disk is backpressure, and is reported as such
+		return "" // a full disk is reported as backpressure, not as a stall
 	}
 	self := g.node.Name()
 	leader := g.Leadership().LeaderNode
@@ -157,7 +160,8 @@ func (g *Group) Stalled() string {
 			}
 		}
 	}
-	// lost is empty while the voters that this node is still in contact with form a quorum.
+	// A leader is known, so heartbeats get through. If this node nevertheless gets statuses from too few voters for a quorum, the
+	// network probably drops large packets; see reach.go.
 	if lost := g.lostQuorum(voters); leader != "" && len(lost) > 0 {
 		return fmt.Sprintf("heartbeats arrive, but no status from %s; check that the network passes large packets (MTU)",
 			strings.Join(lost, ", "))

@@ -27,15 +27,16 @@ func (g *Group) truncate() {
 type logLimits struct {
 	snapshotBytes, trailingBytes int64
 	trailingMin                  uint64
-	usualBytes                   int64 // the log beyond this size counts as pinned by a snapshot transfer
+	// Log bytes beyond this size count as pinned: kept from truncation because a snapshot transfer needs them.
+	usualBytes int64
 }
 
 // logLimits returns the configured limits, lowered so that the logs of all groups together take at most an eighth of the volume,
-// unless a transfer pins a log. While the disk is full, the limits shrink to an eighth again, except for entries that a live
-// replica still needs. A replica that is down pins nothing, and gets a snapshot later.
+// unless a transfer pins a log. While the disk is full, the limits are further divided by 8, except for entries that a live
+// replica still needs. No entries are kept for a replica that is down, which gets a snapshot later.
 //
-// For example, with 16 groups on an 8 GiB volume, snapshotBytes and trailingBytes are 32 MiB each instead of 64 MiB, and 4 MiB
-// each while the disk is full.
+// For example, with 16 groups on an 8 GiB volume, snapshotBytes and trailingBytes are 32 MiB each instead of the default 64 MiB,
+// and 4 MiB each while the disk is full.
 func (g *Group) logLimits() logLimits {
 	const maxEntryBytes = 1 << 20
 	volume := g.cfg.Store.VolumeSize()
@@ -61,7 +62,7 @@ func (g *Group) logLimits() logLimits {
 }
 
 // wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer needs the current snapshot
-// record, or an incoming transfer is about to replace the record.
+// record (the index up to which the state is flushed), or an incoming transfer is about to replace the record.
 func (g *Group) wantsSnapshot() bool {
 	if g.receiver.Busy() || g.sender.NeedsRecord() {
 		return false
@@ -71,7 +72,8 @@ func (g *Group) wantsSnapshot() bool {
 	limits := g.logLimits()
 	switch bytes := g.bytesBetween(record, applied); {
 	case g.canShrink(limits, min(record, g.sender.FirstNeeded())):
-		return true // a follower has replayed pinned entries, or the disk is full
+		// The log is far above its limits, because a transfer no longer pins old entries, or a full disk has lowered the limits.
+		return true
 	case applied <= record:
 		return false
 	case bytes >= limits.snapshotBytes:
@@ -79,7 +81,8 @@ func (g *Group) wantsSnapshot() bool {
 	case bytes < limits.snapshotBytes/4:
 		return false
 	}
-	// If the state has already been flushed well past the record, a snapshot is cheap.
+	// The log has grown by at least a quarter of snapshotBytes. Take the snapshot early if the state has already been flushed
+	// that far, because the snapshot is then cheap.
 	durable, err := g.state.DurableApplied()
 	return err == nil && g.bytesBetween(record, durable) >= limits.snapshotBytes/4
 }

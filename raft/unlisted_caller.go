@@ -11,30 +11,34 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
-// A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a new
-// cluster. For example, a starts alone, b and c are added later, and then a loses its disk. The only sign of the real cluster is
-// that b and c keep polling the address of a. To a, they are unlisted callers: members of a cluster with the same cluster name
-// that this node does not list.
+// A member whose data directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a new
+// cluster. For example, node a starts alone, b and c are added later, and then a loses its disk. The only sign of the real
+// cluster is that b and c keep polling (calling) the address of a. To node a, they are unlisted callers: members of a cluster
+// with the same cluster name, which the called node does not list.
 //
 // So an empty node that would form a cluster alone first listens for unlisted callers, for 4 s by default, and forms no cluster
 // once a call has arrived.
 //
-// An unlisted caller can also prove that this directory is outdated, because the directory lacks the caller's addition:
+// An unlisted caller can also prove that this directory is outdated, because the directory has no record that the caller was
+// added. What follows depends on the caller's formation (the lifetime of a cluster between recoveries):
 //
-//   - A single member that is called by a member of its own formation runs on an old copy, and stops its replicas.
-//   - A recovered node also listens first, and stays pending while a member of a predecessor formation calls.
+//   - If this node believes that it is the only member, and the caller has the same formation, this node runs on an old copy of
+//     its data, and stops its replicas.
+//   - A recovered node also listens first. It stays pending, and starts no replica, while the formation that it was recovered
+//     from still calls.
 //
 // This node cannot verify that an unlisted caller is a member, so it sends the caller no data, and never joins the caller's
 // cluster.
 
-// ErrUnlisted is wrapped by an error from Config.VerifyName if the peer owns its name, but may not connect to this node.
+// ErrUnlisted is wrapped by an error from Config.VerifyName if the peer has proved its name, but may not connect to this node.
 var ErrUnlisted = errors.New("not in this node's member list")
 
-// ErrNotAdded is wrapped by an error from a connection that Config.Dial returned, if the peer belongs to a cluster and has
-// refused this node before the handshake because this node is not a member.
+// ErrNotAdded means that a peer has refused this node before the handshake, because this node is not a member of the peer's
+// cluster. Errors from a connection that Config.Dial returned may wrap ErrNotAdded.
 var ErrNotAdded = peerset.ErrNotAdded
 
-// unlistedCallExpiry is how long after the last call a node that has formed a cluster keeps reporting an unlisted caller.
+// unlistedCallExpiry is how long an unlisted caller still counts as calling after its last call. The expiry applies only once
+// this node has formed a cluster.
 const unlistedCallExpiry = 10 * time.Second
 
 // unlistedCallers records the latest call from an unlisted caller.
@@ -62,13 +66,14 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 		// member.
 		return ""
 	case formation == own.Formation:
-		// The caller belongs to this node's own formation, but is not in the Roster.
+		// The caller belongs to this node's own formation, but is not in this node's Roster (member list).
 		if removed || len(rec.Roster.Nodes) > 1 {
-			// A removed member may still call. And if the Roster has other members, this node may just have missed an addition,
-			// and will learn of it from those members.
+			// Neither case is a problem. A removed member may still call. And if the Roster has other members, this node may just
+			// have missed the caller's addition, and will learn of it from those members.
 			return ""
 		}
-		// A single member commits every addition itself, so a missing addition proves that this directory is an old copy.
+		// This node is the only member, so it must have committed the caller's addition itself. It has no record of that, so this
+		// directory is an old copy.
 		n.stopRolledBack()
 		return "its data directory is a copy from before the cluster grew; move that away, and start it with a " +
 			"cluster.nodes that lists the members"
@@ -78,7 +83,7 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 		w.record(name)
 		return errPending.Error()
 	case own.Generation > 0 || own.State == membership.StateRestored:
-		// An operator recovered or restored this cluster on purpose, and members of the earlier cluster may still call.
+		// An operator recovered or restored this cluster on purpose, so calls from members of the earlier cluster are expected.
 		return ""
 	case own.Member() && !n.roster.singleMember():
 		// Other members agreed to this cluster, so this node did not form it alone by mistake.
@@ -102,7 +107,8 @@ func (w *unlistedCallers) record(name string) (first bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	first = time.Since(w.lastCall) > unlistedCallExpiry
-	if name == w.name || time.Since(w.lastCall) > unlistedCallExpiry/2 { // alternating names would flood the log
+	// Keep one name for a while. The name appears in a logged problem, so callers that alternate would flood the log.
+	if name == w.name || time.Since(w.lastCall) > unlistedCallExpiry/2 {
 		w.name = name
 		w.lastCall = time.Now()
 	}
@@ -122,7 +128,8 @@ func (w *unlistedCallers) mayFormCluster() (bool, error) {
 		// A node with configured peers needs their agreement anyway, and a node without a listener cannot be called.
 		return true, nil
 	}
-	// unlistedCallExpiry does not apply here, because the existing cluster still has its data when its members stop calling.
+	// A call blocks formation even after unlistedCallExpiry, because the existing cluster still has its data when its members
+	// stop calling.
 	if name, _ := w.latest(); name != "" {
 		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
 			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)

@@ -9,13 +9,14 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// watchdogState is the watchdog's state for one group. The goroutine that makes a timed call begins and ends the call's
-// Operation. Only the Node.watchdog goroutine writes the other fields. All fields are atomic, so there is no lock.
+// watchdogState is the watchdog's state for one group. Each Operation times one kind of call, such as a log write or an Apply,
+// and the goroutine that makes the call begins and ends the Operation. Only the Node.watchdog goroutine writes the other fields.
+// All fields are atomic, so there is no lock.
 type watchdogState struct {
 	logOp, applyOp raftstore.Operation
 	handoverOp     raftstore.Operation // a stalled leader is handing over
-	suspended      atomic.Bool         // the watchdog has disconnected the streams
-	allowance      atomic.Int64        // see Group.DiskAllowance
+	suspended      atomic.Bool         // the watchdog has disconnected the replica from its peers
+	allowance      atomic.Int64        // nanoseconds added to timeouts while a quorum's disks are slow
 }
 
 func (w *watchdogState) operations() []*raftstore.Operation {
@@ -29,16 +30,17 @@ func (w *watchdogState) operations() []*raftstore.Operation {
 //
 //   - Time spent waiting for disk space.
 //   - Time during which the process was paused.
-//   - The time up to an Apply's latest write. Ending the process would not help with a slow entry, because every replica has to
-//     apply the entry, and would apply it again after a restart.
+//   - The time until an Apply last wrote to the state, because an Apply that keeps writing is slow rather than hung. Ending the
+//     process would not help, because every replica has to apply the entry, and would apply it again after a restart.
 //
 // StallLimit grows if a quorum's disks are slow (slow_disks.go). HangLimit grows with the duration of this node's completed
 // syncs, because a restart does not help a disk that is merely slow.
 //
-// stall.go handles stalls higher up the data path, and falls back on the same disconnection.
+// stall.go handles a leader whose clients' work makes no progress, and relies on the watchdog to disconnect that leader if its
+// handover gets stuck.
 func (n *Node) watchdog() {
 	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
-	// An operation that begins during idleInterval is still seen well before it reaches StallLimit.
+	// While no operation runs, check less often. An operation that begins in between is still seen well before StallLimit.
 	idleInterval := 4 * interval
 	last := time.Now()
 	tick.Poll(n.ctx, interval, idleInterval, func() (idle bool) {
@@ -50,7 +52,8 @@ func (n *Node) watchdog() {
 		n.updateAllowances()
 		idle = true
 		for _, g := range n.allGroups() {
-			g.watchdog.handoverOp.Advance() // a handover has its own timeout, and never ends the process
+			// Exempt a handover from HangLimit, because it has its own timeout and must never end the process.
+			g.watchdog.handoverOp.Advance()
 			ops := g.watchdog.operations()
 			for _, o := range ops {
 				o.Exempt(exempt)
@@ -62,8 +65,8 @@ func (n *Node) watchdog() {
 	})
 }
 
-// exemptTime returns how much of passed, the time since the watchdog's last tick, is exempt from the hang limit. The whole time
-// is exempt if writers are waiting for space, or if the tick is so late that the process must have been paused.
+// exemptTime returns how much of the time since the watchdog's last tick (the parameter passed) is exempt from HangLimit. All of
+// it is exempt if writers are waiting for space, or if the tick is so late that the process must have been paused.
 func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	if waiting || passed >= stall {
 		return passed
@@ -71,8 +74,9 @@ func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	return 0
 }
 
-// slowTime returns how much of passed to exempt, so that an operation reaches the limit hang only after hang+allowance. With a
-// hang of 10 s and an allowance of 30 s, three quarters of the time is exempt, and the limit is reached after 40 s.
+// slowTime returns how much of the time since the last tick to exempt for a slow disk, so that an operation reaches HangLimit
+// (the parameter hang) only after hang+allowance. With a limit of 10 s and an allowance of 30 s, three quarters of the time is
+// exempt, and the limit is reached after 40 s.
 //
 // Simply raising the limit would not work: if the disk became fast again during a long operation, the limit would drop and end
 // the process.
@@ -90,8 +94,8 @@ const (
 	hung           // end the process
 )
 
-// assessHealth returns the worst health among ops. The limit stall applies to an operation's total time, and hang to the time
-// that is not exempt.
+// assessHealth returns the worst health among ops. An operation is stalled if its total time exceeds the parameter stall, and
+// hung if its time that is not exempt exceeds the parameter hang.
 func assessHealth(ops []*raftstore.Operation, stall, hang time.Duration) health {
 	worst := healthy
 	for _, o := range ops {

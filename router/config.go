@@ -36,8 +36,8 @@ type Config struct {
 	Clients net.Listener // accepts clients
 	Nodes   net.Listener // accepts other routers and edges; nil for a standalone node
 	Peers   []Peer       // the other members of the cluster; see Router.SetPeers
-	// Connectors are the addresses of further routers to connect to. The routers behind them are reached through these
-	// connections.
+	// Connectors are the addresses of interior routers to connect to in addition to Peers. More distant routers are reached
+	// through these connections.
 	Connectors []Connector
 	// Edge, if set, makes this an edge router. An edge has no Peers, Connectors or Store.
 	Edge *Edge
@@ -68,7 +68,8 @@ type Config struct {
 	// The router does not limit the number of connections that are still in their handshake, so the listeners must do that. nc
 	// may be a wrapper, whose NetConn method returns the listener's connection. Default: admits all.
 	Admit func(nc net.Conn, kind ConnKind) bool
-	// LoginContext derives the context of a client's login; see auth.Guard.LoginContext. Default: returns ctx.
+	// LoginContext derives the context of a client's login. If that context ends while the login is waiting, the login fails.
+	// Default: returns ctx.
 	LoginContext func(ctx context.Context, nc net.Conn) context.Context
 
 	Store store.Store // default store.NoStore
@@ -86,23 +87,27 @@ type Config struct {
 	// RequirePassword refuses a login whose only credential is a certificate. A JWT counts as a password.
 	RequirePassword bool
 
-	MaxFrameSize    uint32        // for clients; default 64 KiB
-	MaxMessageSize  int64         // default 256 MiB
-	StreamThreshold int64         // larger messages are read in segments; at least 1 MiB, default 2 MiB
-	StreamReadAhead int64         // larger messages are forwarded while they arrive; default 16 MiB, at most Memory/4
+	MaxFrameSize   uint32 // for clients; default 64 KiB
+	MaxMessageSize int64  // default 256 MiB
+	// A larger message is read as a stream of segments instead of into one buffer. At least 1 MiB; default 2 MiB.
+	StreamThreshold int64
+	// A streamed message is forwarded once it is complete, or once this many bytes have arrived. Default 16 MiB; at most
+	// Memory/4.
+	StreamReadAhead int64
 	IdleTimeout     time.Duration // for clients; default 60 s
 	ChannelMax      uint16        // default 1023
 	HandleMax       uint32        // default 8191
 	MaxConnections  int           // client connections; default 10,000
 	MaxLinks        int           // links of all clients together; default 50,000
-	LinkCredit      int           // messages that a publisher may have without an outcome; default 1,000
+	LinkCredit      int           // messages that a publisher may have awaiting an outcome; default 1,000
 	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
 	ConnectionMemory int64 // bytes of clients' connections, sessions, links and transactions; default 1 GiB
 	BufferMemory     int64 // bytes of clients' frame buffers; default 256 MiB, at least 32 frames
 	AddressMemory    int64 // bytes of the addresses and patterns of the network's non-durable receivers; default 16 MiB
 
-	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
+	// Limits the direct messages that wait for a subscriber without credit. Default: 1,000 messages, 16 MiB, 10 s.
+	SubscriberWindow Window
 
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 5 minutes.
 	TransactionTimeout time.Duration
@@ -114,7 +119,7 @@ type Config struct {
 	PeerIdleTimeout time.Duration // a router that is silent for this long is down; default 3 s
 	TimeScale       int           // for tests: divides the default PeerIdleTimeout; zero means 1
 
-	// Testing overrides fixed limits. Product code must leave it zero.
+	// Testing overrides limits that have no setting. Only tests may set it.
 	Testing TestingOverrides
 
 	Logger     *slog.Logger          // default: discard
@@ -145,7 +150,7 @@ const (
 // Listener accepts the connections of other routers.
 type Listener struct {
 	net.Listener
-	Cost uint32 // minimum routing cost of these connections; with 0, the connector's cost applies
+	Cost uint32 // The minimum routing cost of these connections. With 0, the Connector.Cost of the connecting router applies.
 }
 
 // Validate returns an error if c is invalid.
@@ -234,7 +239,7 @@ func (c Config) withDefaults() Config {
 type (
 	// Peer is another member of the cluster.
 	Peer = peering.Peer
-	// Connector is the address of another interior router. Unlike for a Peer, the router's name is not configured.
+	// Connector is the address of another interior router. A Peer also gives the router's name, but a Connector does not.
 	Connector = peering.Connector
 	// Window bounds the copies of direct messages that may wait for one receiver.
 	Window = buffer.Window
@@ -242,7 +247,7 @@ type (
 	Edge = edge.Options
 	// Policies are the address policies that an edge applies itself.
 	Policies = edge.Policies
-	// EdgeState persists what an edge needs while it is disconnected.
+	// EdgeState persists what an edge needs while it is disconnected, such as the policies.
 	EdgeState = edge.State
 	// NodeInfo describes an interior router.
 	NodeInfo = peering.NodeInfo

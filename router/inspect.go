@@ -30,11 +30,12 @@ type (
 	Traffic = clients.Traffic
 	// Flow counts the traffic in one direction.
 	Flow = clients.Flow
-	// BridgeStatus is a snapshot of a bridge that this router runs.
+	// BridgeStatus is a snapshot of a bridge, which runs one direction of a broker rule or forwarding rule.
 	BridgeStatus = bridge.Status
 )
 
-// Connections returns a page of client connections; see [clients.Server.Connections].
+// Connections returns up to limit client connections that match filter. The parameter from is the connection number at which to
+// start. The next page starts at the result next, which is 0 after the last page.
 func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	return r.clients.Connections(filter, from, limit)
 }
@@ -44,17 +45,20 @@ func (r *Router) Connection(number uint64) (ConnectionInfo, bool) {
 	return r.clients.Connection(number)
 }
 
-// CloseConnection closes a client connection; see [clients.Server.CloseConnection].
+// CloseConnection closes a client connection with amqp:connection:forced, without waiting for the client. It returns the
+// connection's last state, and whether the connection existed.
 func (r *Router) CloseConnection(number uint64, reason string) (ConnectionInfo, bool) {
 	return r.clients.CloseConnection(number, reason)
 }
 
-// TraceConnection starts to trace the frames of a client connection; see [clients.Server.TraceConnection].
+// TraceConnection starts to trace the frames of a client connection, including the first payloadBytes of each payload. The caller
+// must close the trace. For the errors, see [clients.Server.TraceConnection].
 func (r *Router) TraceConnection(number uint64, payloadBytes int) (*endpoint.Trace, error) {
 	return r.clients.TraceConnection(number, payloadBytes)
 }
 
-// Links returns a page of client links; see [clients.Server.Links].
+// Links returns up to limit client links that match filter, starting at the given position. If conn is not 0, only that
+// connection's links are listed. If the result more is true, the next page starts at the result next.
 func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
 	return r.clients.Links(filter, conn, from, limit)
 }
@@ -74,7 +78,8 @@ func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
 // ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one name.
 func ListedAddress(address string) string { return naming.ListingName(address) }
 
-// DiscardEntry counts the messages of one user to one address that had no receiver, or that were refused.
+// DiscardEntry counts the discarded messages that one user sent to one address. A message is discarded if it has no receiver or
+// is refused.
 type DiscardEntry = publisher.DiscardEntry
 
 // Unrouted returns the counts of recent messages from this node's clients that had no receiver, in no particular order.
@@ -86,8 +91,8 @@ func (r *Router) Refused() []DiscardEntry { return r.fwd.Publishers.Refused.Entr
 // IsShortOfMemory reports whether messages use so much memory that the router throttles publishers.
 func (r *Router) IsShortOfMemory() bool { return r.fwd.Memory.Level() >= store.PressureLow }
 
-// ReachesPatterns reports whether wildcard subscribers can receive the messages of an address, which is named as by
-// ListedAddress. The result is false for temporary, balanced and closest addresses.
+// ReachesPatterns reports whether wildcard subscribers can receive the messages of an address. Pass the name that ListedAddress
+// returns. The result is false for temporary, balanced and closest addresses.
 func (r *Router) ReachesPatterns(address string) bool {
 	return !strings.HasPrefix(address, naming.TemporaryPrefix) && r.fwd.Publishers.HasType(address)
 }

@@ -27,7 +27,7 @@ import (
 type Router struct {
 	cfg        Config
 	store      store.Store
-	drainStore func() // see SetStore; may be nil
+	drainStore func() // waits at shutdown for the store's outstanding work; may be nil
 
 	clients *clients.Server
 	bridges *bridge.Manager
@@ -151,8 +151,8 @@ func (r *Router) policyChanged() {
 // SetStore replaces Config.Store. It exists for a store that cannot be built without the router's Network, and must be called
 // before Run.
 //
-// drain may be nil. Run calls drain at shutdown, after the last client has disconnected and while the other nodes are still
-// reachable. drain should return when the store has flushed its outstanding work.
+// The function drain, which may be nil, should block until the store has finished its outstanding work. Run calls it at shutdown,
+// after the last client has disconnected and while the other nodes are still reachable.
 func (r *Router) SetStore(s store.Store, drain func()) {
 	r.store = s
 	r.drainStore = drain
@@ -179,8 +179,8 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 func (r *Router) SetPeers(peers []Peer) { r.peers.SetPeers(peers) }
 
 // SetQueueAdmin lets clients manage queues through /management. Without a QueueAdmin, such requests get an error. SetQueueAdmin
-// must be called before Run. Do not call it for an edge, because an edge cannot check that a new queue's address has no topic
-// subscribers.
+// must be called before Run. Do not call it for an edge, because an edge cannot make the check of CheckNewQueue: that a new
+// queue's address has no non-durable topic subscribers.
 func (r *Router) SetQueueAdmin(queues store.QueueAdmin) { r.clients.SetQueueAdmin(queues) }
 
 // CheckNewQueue returns an error if the address is a topic with non-durable subscribers, because a queue at the address would
@@ -189,13 +189,14 @@ func (r *Router) CheckNewQueue(address string) *amqp.Error {
 	return r.fwd.Publishers.CheckNewQueue(address)
 }
 
-// SetBridges sets the function that returns the bridges that this router must run. The router calls assigned a few times per
-// second, from one goroutine. SetBridges must be called before Run.
+// SetBridges sets the function that returns the bridges that this router must run. A bridge is one direction of a broker rule or
+// forwarding rule. The router calls the function a few times per second, from one goroutine. SetBridges must be called before
+// Run.
 func (r *Router) SetBridges(assigned func() []model.Bridge) { r.bridges.SetAssigned(assigned) }
 
-// Dial returns an in-process client connection for a user who has already logged in through another interface. The caller speaks
-// AMQP without TLS or SASL, and must close the connection. The router treats the connection like any other of that user. Dial
-// fails only if ctx ends before the router runs.
+// Dial returns an in-process client connection for a user who has already logged in by other means than AMQP. The caller speaks
+// AMQP without TLS or SASL, and must close the connection. The router treats the connection like the user's network connections.
+// Dial fails only if ctx ends before Run has started.
 func (r *Router) Dial(ctx context.Context, login *auth.Login) (net.Conn, error) {
 	return r.clients.Dial(ctx, login)
 }

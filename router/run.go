@@ -18,7 +18,7 @@ import (
 //  1. Refuse new clients, and let the connected clients finish their work within Config.Drain. This step is skipped if a listener
 //     has failed.
 //  2. Close the client connections with amqp:connection:forced.
-//  3. Drain the store.
+//  3. Wait for the store to finish its outstanding work.
 //  4. Disconnect from the other nodes.
 func (r *Router) Run(ctx context.Context) error {
 	external, stopExternal := context.WithCancel(context.WithoutCancel(ctx))
@@ -78,7 +78,7 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	stopExternal()
 	outer.Wait()
-	r.clients.CloseAll() // This also closes the edges' connections, whose publishes must not reach a closed store.
+	r.clients.CloseAll() // Close the edges' connections too before the store shuts down, so that no edge publishes to a closed store.
 	if r.drainStore != nil {
 		r.drainStore()
 	}
@@ -114,7 +114,7 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 			return nil
 		case errors.Is(err, net.ErrClosed):
 			return err
-		case err != nil: // probably temporary, such as running out of file descriptors
+		case err != nil: // probably temporary, such as a lack of file descriptors, so retry with backoff
 			pause = min(max(2*pause, 5*time.Millisecond), time.Second)
 			tick.Sleep(ctx, pause)
 			continue

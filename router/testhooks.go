@@ -14,10 +14,12 @@ import (
 
 // TestingOverrides replaces limits that have no setting. A zero field keeps its default.
 type TestingOverrides struct {
-	ActiveTicks   int64         // default subscriber.ActiveTicks
-	NearTimeout   time.Duration // default anycast.NearTimeout
-	FlushTimeout  time.Duration // default multicast.FlushTimeout
-	OutageTimeout time.Duration // see clients.Config.OutageTimeout; default 30 s
+	// How many ticks publishers wait for a subscriber that takes no message. Default: subscriber.ActiveTicks.
+	ActiveTicks int64
+	NearTimeout time.Duration // How long a closest address waits for credit from a nearer router. Default: anycast.NearTimeout.
+	// How long to wait for the messages on an old path when there is no progress. Default: multicast.FlushTimeout.
+	FlushTimeout  time.Duration
+	OutageTimeout time.Duration // How long clients' requests wait for a quorum. Default: 30 s.
 }
 
 // TestingParts holds the components of a router.

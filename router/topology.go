@@ -22,8 +22,8 @@ func (r *Router) Receivers(address string) (nodes []string, open int) {
 // Nodes returns all interior routers of the network, including this one, sorted by name.
 func (r *Router) Nodes() []NodeInfo { return r.peers.Nodes(r.Connected()) }
 
-// Path returns the routers through which a message travels between two routers, including both ends, and the path's cost. It
-// returns nil if no path is known.
+// Path returns the routers on a message's way between the two named routers, including both ends, and the path's cost. It returns
+// nil if no path is known.
 func (r *Router) Path(from, to string) (path []string, cost uint64) { return r.peers.Path(from, to) }
 
 // PartitionedSince returns the time since which this edge has been disconnected, or connected to an interior router without a

@@ -7,7 +7,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// An export is a sequence of checksummed chunks with this layout (sizes in bytes):
+// An export (a copy of one group's state; see Export) is a sequence of checksummed chunks with this layout (sizes in bytes):
 //
 //	version 1 | export ID 16 | number 8 | flags 1 | chain 8 | count 4
 //	count times: key length, key, value length, value (lengths are uvarints)
@@ -66,7 +66,7 @@ type exportPosition struct {
 	chain  uint64
 	keys   uint64 // number of keys in earlier chunks
 	bytes  uint64 // size of the keys and values in earlier chunks
-	key    []byte // the chunk's first key when exporting; the previous key when importing
+	key    []byte // When exporting, key is the chunk's first key. When importing, key is the last key of the previous chunk.
 }
 
 // after returns the position that follows a chunk with the given checksum and totals.
@@ -221,9 +221,9 @@ func isExported(key []byte) bool {
 	case stateUser:
 		return true
 	case stateSummary:
-		return n >= summaryKeyLen // a supplement (see references.go) has a longer key
+		return n >= summaryKeyLen // The summary of an entry's copied references has a suffix after the usual key; see references.go.
 	case statePayload:
 		return n == payloadKeyLen
 	}
-	return false // the receiver writes its own metadata; see stageMeta
+	return false // Metadata, such as the applied index, is not exported, because the importing node writes its own; see Import.stageMeta.
 }

@@ -6,17 +6,18 @@ import (
 	"time"
 )
 
-// Close flushes the state so that the next start replays few entries, updates the watermarks, and closes all files. Every Iter,
-// Export and Import must be closed first. Later calls on the Store return ErrClosed.
+// Close flushes the state so that the next start replays few entries, updates the watermarks (the record of how much has been
+// synced), and closes all files. Every Iter, Export and Import must be closed first. Later calls on the Store return ErrClosed.
 //
-// Close waits for calls in progress and for the flush, but not for a full or failed disk. In that case Close returns an error and
-// leaves the files as a crash would, and the directory stays locked until the process exits. Repeated calls return the same
-// result.
+// Close waits for calls in progress and for the flush. If the disk is full or has failed, Close does not wait. It returns an
+// error and leaves the files as a crash would, and the directory stays locked until the process exits. Repeated calls return the
+// same result.
 func (s *Store) Close() error {
 	s.closeOnce.Do(func() {
 		s.closing.Store(true)
 		done := make(chan error, 1)
-		// Skip shutdown after a failure, because shutdown would wait forever for the call that is blocked in Store.fatal.
+		// Skip shutdown if the Store has failed. The call that failed stays blocked in Store.fatal, and shutdown would wait for
+		// that call forever.
 		if s.Err() == nil {
 			go func() { done <- s.shutdown() }()
 		}
@@ -30,8 +31,8 @@ func (s *Store) Close() error {
 				s.closeErr = fmt.Errorf("storage was not closed cleanly: %w", s.Err())
 				return
 			case <-tick.C:
-				// A writer is waiting for disk space. Stop waiting, because shutdown may be blocked behind that writer, or may be
-				// the writer.
+				// If a write is waiting for disk space, stop waiting for shutdown, which may never finish: shutdown may be
+				// waiting for that write, or may have issued it.
 				if s.space.hasWaiters() {
 					s.closeErr = errors.New("storage was not closed cleanly: disk is full")
 					return
@@ -53,8 +54,8 @@ func (s *Store) shutdown() error {
 	for _, l := range s.openLogs() {
 		err = errors.Join(err, l.close())
 	}
-	// The watermarks are updated in two steps. The durable applied indexes can be read only while the database is open, but the
-	// length of the manifest is final only once the database is closed.
+	// The watermarks are updated in two steps. updateWatermarks needs the database open, to read the durable applied indexes.
+	// updateManifestWatermark needs it closed, because only then is the length of Pebble's manifest final.
 	err = errors.Join(err, s.votes.mirror(), s.updateWatermarks())
 	err = errors.Join(err, s.closeDatabase())
 	err = errors.Join(err, s.updateManifestWatermark(), s.watermarks.close(), s.votes.close())

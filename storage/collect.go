@@ -11,16 +11,18 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The collector frees the disk space of dead payloads, which are payloads that no key refers to anymore. It runs in the
-// background, one round per Config.CollectInterval.
+// The collector frees the disk space of dead payloads. A payload is a range of bytes in a log entry. It is live while a reference
+// (a key that points to the payload) exists, and dead afterwards. The collector runs in the background, one round per
+// Config.CollectInterval.
 //
-// The collector divides the entries that have left the log into extents: one for each retired segment, and extents of similar
-// size for the payloads in the state database. To check an extent, the collector finds the live payloads (see references.go), and
-// deletes the dead summaries and payloads from the state database. Then:
+// The collector divides the entries that have left the log into ranges called extents. Each retired segment (a log file that
+// remains only for its payloads) is one extent. Entries whose payloads are in the state database form extents of similar size. To
+// check an extent, the collector finds the live payloads through each entry's summary, which lists the key ranges of the entry's
+// references (see references.go). It deletes the dead summaries and payloads from the state database. Then:
 //
 //   - A segment without live payloads is deleted. That is the common case, and copies nothing.
-//   - A segment that stays sparse (see isSparse) is deleted too, after its live payloads have been moved into the state database.
-//     So a stuck message does not keep a whole segment on disk. No payload is moved twice.
+//   - A segment that stays sparse (normally, at most half live) is deleted too, after its live payloads have been moved into the
+//     state database. So a stuck message does not keep a whole segment on disk. No payload is moved twice.
 //   - Any other extent is checked again when enough of its references have been deleted. The collector counts the deletions by
 //     reading the deleted key ranges in a Pebble snapshot from the previous round. The counts only schedule the checks, and are
 //     not stored. After a restart every extent is checked once.
@@ -28,8 +30,9 @@ import (
 // For example, a retired segment of 32 MiB holds about 30,000 messages of 1 KiB, and consumers acknowledge all but 10. After 5
 // rounds, or 5 s by default, the collector copies these 10 KiB into the state database, flushes, and deletes the segment.
 //
-// The flush must come first because the state has no write-ahead log, so a crash can bring deleted references back and undo a
-// move. An open Export delays the deletion, because the export needs the segments that existed when it started.
+// A segment is deleted only after a flush, because the state has no write-ahead log. Until the flush, a crash can bring deleted
+// references back and undo a move. An open Export delays the deletion, because the export needs the segments that existed when it
+// started.
 
 const (
 	// collectTime limits how long one round checks the extents of one group, so that the round's snapshot stays short-lived.
@@ -50,10 +53,12 @@ type extent struct {
 	first, last uint64
 	segment     uint64 // the number of the segment that holds the payloads; 0 for the state database
 	size        int64  // size of the segment in bytes
-	live        int64  // total Pointer.weight of the references at the last check
-	liveSize    int64  // like live, but a payload with several references counts once
-	deleted     int64  // weight of the references deleted since the last check
-	sparseFor   int    // number of rounds in which the segment was sparse
+	// live is the weight of the extent's references at the last check. A reference weighs its payload's size in bytes, plus a
+	// small overhead; see Pointer.weight.
+	live      int64
+	liveSize  int64 // like live, but a payload with several references counts once
+	deleted   int64 // weight of the references deleted since the last check
+	sparseFor int   // number of rounds in which the segment was sparse
 }
 
 // remaining returns the size of the live payloads in bytes. Between checks the result is an estimate, which assumes that the
@@ -65,8 +70,8 @@ func (e *extent) remaining() int64 {
 // collector holds the progress of collection for one group. State.collectMu guards it.
 type collector struct {
 	st       *State
-	next     uint64          // the first entry that has not been checked
-	extents  []extent        // the extents before next, in index order
+	next     uint64          // the first entry that has never been checked
+	extents  []extent        // the extents below the index collector.next, in index order
 	obsolete map[uint64]bool // numbers of the segments to delete after the next flush
 	moved    int64           // bytes of moved payloads, which are stored twice until the obsolete segments are deleted
 }
@@ -80,16 +85,17 @@ func (s *Store) collectLoop() {
 	}
 }
 
-// collect runs one round. It closes before, the previous round's snapshot, and returns the snapshot for the next round, or nil if
-// the next round needs none.
+// collect runs one round. The parameter before is the previous round's Pebble snapshot, which collect closes. The result is the
+// snapshot for the next round, or nil if the next round needs none.
 func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
-	// The order of these steps matters. The limits are read before the snapshot is taken, so that the snapshot contains every
-	// reference of an extent. The deletions are counted afterwards, so that this round counts every deletion that the snapshot
-	// reflects.
+	// The order of these steps matters:
+	//  1. Read each group's limit, which is the last entry that this round may check.
+	//  2. Take the snapshot. Because it is newer than the limits, it contains the references of every entry up to them.
+	//  3. Count the deleted references. This comes last, because the next round cannot count references that are already missing
+	//     from the snapshot.
 	states := s.openStates()
 	limits, copied := make([]uint64, len(states)), make([]numberRange, len(states))
 	for i, st := range states {
-		// Read the last entry to check, and the entries that have gained references.
 		limits[i] = st.retiredThrough()
 		copied[i] = st.takeCopied()
 	}
@@ -123,7 +129,8 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 		}
 	}
 	if !hasExtents {
-		// The next round has no extent to count deletions for, and an open snapshot would keep deleted keys on disk.
+		// Without extents, the next round has no deletions to count and needs no snapshot. Close the snapshot, because it would
+		// keep deleted keys on disk.
 		s.fail("cannot close snapshot", now.Close())
 		return nil
 	}
@@ -139,8 +146,8 @@ func (st *State) withCollector(f func(*collector)) {
 // retiredThrough returns the highest index that the collector may check. The entries up to that index are applied, and are no
 // longer needed as log entries. The result is 0 for a damaged log.
 //
-// If an operator has moved the state directory away, the new state has applied nothing, so the collector keeps the segments that
-// the state needs.
+// Requiring applied entries matters after an operator has moved the state directory away. The new, empty state has no references
+// yet, so every payload would look dead.
 func (st *State) retiredThrough() uint64 {
 	restored, _ := st.Restored()
 	limit := st.Applied()
@@ -155,7 +162,8 @@ func (st *State) retiredThrough() uint64 {
 	if i := slices.IndexFunc(l.list.segments, func(g *segment) bool { return !g.retired() || g.last > limit }); i >= 0 {
 		limit = min(limit, l.list.segments[i].first-1)
 	}
-	// The payloads of an imported snapshot are in the state database, whatever segments exist.
+	// If the state was imported from a Raft snapshot, the payloads up to restored.Index are in the state database. They can be
+	// checked regardless of the segments.
 	return max(limit, restored.Index)
 }
 
@@ -174,14 +182,14 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 	}
 	for _, r := range ranges {
 		i := 0
-		// The deleted references are still visible in the previous snapshot. Pointers ascend within a range, so a reference
-		// usually belongs to the same extent as the previous reference, and the scan can stop after the last extent.
+		// Read the deleted references in the previous snapshot, where they still exist. Their pointers ascend, so try the
+		// previous reference's extent first, and stop once a pointer is beyond the last extent.
 		c.st.scan(before, r.Start, r.End, func(_, value []byte) (bool, error) {
 			p, _, err := CutPointer(value)
 			if e := &c.extents[i]; p.Index < e.first || p.Index > e.last {
 				i, _ = slices.BinarySearchFunc(c.extents, p.Index, func(e extent, i uint64) int { return cmp.Compare(e.last, i) })
 			}
-			// The entry may be in no extent. The search then returns the following extent, if any.
+			// If the entry is in no extent, the search has returned the following extent, which must not count the deletion.
 			if i < len(c.extents) && p.Index >= c.extents[i].first {
 				c.extents[i].deleted += p.weight()
 			}
@@ -195,8 +203,9 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 	}
 }
 
-// recheck makes the extents that overlap a range of entries due for a check. References that were copied since the previous round
-// are not in that round's snapshot, so countDeletions may have missed their deletion.
+// recheck forces a check of the extents that overlap entries, the range that has gained references through Batch.CopyReference
+// since the previous round. The new references are not in that round's snapshot, so if they were deleted again, countDeletions
+// has missed the deletion.
 func (c *collector) recheck(entries numberRange) {
 	for i := range c.extents {
 		if e := &c.extents[i]; e.first <= entries.last && e.last >= entries.first {
@@ -259,7 +268,8 @@ func (c *collector) checkNext(limit uint64) bool {
 	if first > limit {
 		return false
 	}
-	// The extent ends where the location of the payloads changes.
+	// An extent's payloads are either all in one segment or all in the state database, so end the extent where the location
+	// changes.
 	e := extent{first: first, last: limit}
 	l := c.st.log
 	l.mu.RLock()
@@ -273,13 +283,13 @@ func (c *collector) checkNext(limit uint64) bool {
 			e.segment = g.number
 			e.size = g.size
 		} else {
-			// The entries before g have no segment anymore, so any live payloads have been moved.
+			// The segments of the entries before g were deleted, so any live payloads of those entries are in the state database.
 			e.last = min(limit, g.first-1)
 		}
 	}
 	l.mu.RUnlock()
 	if e.last > limit {
-		return false // the state was replaced during this round
+		return false // an import or a Reseed replaced the state during this round
 	}
 	if c.check(&e, e.segment == 0) {
 		c.extents = append(c.extents, e)
@@ -312,7 +322,7 @@ func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	payloads.flush()
 	st.commitLocal(b)
 	if payloads.total > 0 {
-		// Pebble may not compact the deleted payloads by itself; see reclaim.go.
+		// Schedule a compaction of the deleted payloads, because Pebble may not start one by itself; see reclaim.go.
 		st.s.deleted.add(payloadKey(st.group, e.first, 0), payloadKey(st.group, e.last+1, 0))
 	}
 	if e.segment != 0 && (e.live == 0 || c.shouldMove(e)) {
@@ -327,11 +337,13 @@ func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	return e.live > 0
 }
 
-// sweep deletes a window's dead summaries and dead payloads from the state database.
+// sweep deletes the dead summaries and dead payloads of a window (a range of entries that is small enough to process in memory)
+// from the state database.
 func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 	st := c.st
 	if w.intact {
-		// Nothing here is dead. End the current runs, or a range deletion could span this window's keys.
+		// Nothing in this window is dead, so its keys are not visited. Flush the deleters first, or they could join the dead keys
+		// before and after the window into one range deletion, which would delete live keys.
 		summaries.flush()
 		payloads.flush()
 		return
@@ -340,8 +352,9 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
 		summaries.visit(key, live)
-		// A supplement is dead once its series has no references, even if other series keep the entry live. Delete the supplement
-		// by key, because a range deletion could also cover a supplement that was written after the window was read.
+		// A supplement is an extra summary for the references that were copied into one series (a sequence of numbered keys). It
+		// is dead once that series no longer refers to the window, even if other series keep the entry live. Delete the
+		// supplement by key, because a range deletion could also cover a supplement that was written after the window was read.
 		isSupplement := len(key) > summaryKeyLen+8
 		if live && isSupplement && w.emptySeries[string(key[summaryKeyLen+8:])] {
 			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))
@@ -379,7 +392,8 @@ func (c *collector) markObsolete(segment uint64) {
 	c.obsolete[segment] = true
 }
 
-// findReplaced finds the retired segments that an imported snapshot has made obsolete.
+// findReplaced marks as obsolete the retired segments that an imported Raft snapshot covers, because the snapshot has brought its
+// own copy of the payloads.
 func (c *collector) findReplaced() {
 	restored, _ := c.st.Restored()
 	l := c.st.log
@@ -395,7 +409,7 @@ func (c *collector) findReplaced() {
 
 // deleteObsolete deletes the segments in c.obsolete. The caller must have flushed the state.
 func (c *collector) deleteObsolete() {
-	// An open export may still read the segments, so they then stay in c.obsolete until a later round.
+	// An open export may still read the segments. In that case, leave them in c.obsolete for a later round.
 	if st := c.st; len(c.obsolete) > 0 && !st.s.isExporting(st) {
 		disk.Point(st.s.cfg.FS, "collect.flushed")
 		st.log.deleteSegments(func(g *segment) bool { return c.obsolete[g.number] })
@@ -417,7 +431,7 @@ func (st *State) commitLocal(b *pebble.Batch) {
 type keyDeleter struct {
 	s     *Store
 	b     *pebble.Batch
-	run   [][]byte // the current run of dead keys; of a long run, only the first keys and the last
+	run   [][]byte // run holds the consecutive dead keys that are not yet deleted. A long run keeps only its first keys and its last key.
 	total int
 }
 

@@ -26,8 +26,8 @@ type Config struct {
 	// Restore opens the directory in order to restore a backup; see restore.go. The directory must be empty, or hold an
 	// incomplete restore, which is discarded.
 	Restore bool
-	// DryRun keeps all changes in memory, and discards them when the Store is closed. The directory is still locked. Compactions
-	// and the collector do not run, so a dry run should write little.
+	// DryRun keeps all changes in memory, and discards them when the Store is closed. The directory is still locked. Nothing
+	// frees deleted data during a dry run, so a dry run should write little.
 	DryRun bool
 
 	// FeatureLevel is the highest feature level that the Store accepts. Only tests set it; default: FeatureLevel.
@@ -51,13 +51,13 @@ type Config struct {
 
 	// On a small volume, Open lowers the following defaults and the sizes of segments and memtables; see fitVolume.
 	Reserve   int64 // size of the reserve file, which is deleted when the disk fills; default 64 MiB, negative for none
-	WarnSpace int64 // free bytes below which the level is SpaceWarn; default twice LowSpace
+	WarnSpace int64 // free bytes below which the SpaceLevel is SpaceWarn; default twice LowSpace
 	LowSpace  int64 // free bytes below which the level is SpaceLow; default 1 GiB
 	FullSpace int64 // free bytes below which the level is SpaceFull; default 256 MiB
 
 	SpaceInterval     time.Duration // how often free space is polled; default 1 s
-	WatermarkInterval time.Duration // how often the watermarks are updated; default 100 ms
-	CollectInterval   time.Duration // how often the space of dead payloads is freed; default SpaceInterval
+	WatermarkInterval time.Duration // how often the record of what has been synced is updated; default 100 ms
+	CollectInterval   time.Duration // how often unreferenced data is freed (collect.go); default SpaceInterval
 	// SlowDisk is the duration above which a completed sync is logged. An operation that is still blocked is logged after
 	// SlowDisk or 2 s, whichever is longer. The default is 500 ms.
 	SlowDisk   time.Duration
@@ -69,20 +69,24 @@ type Config struct {
 
 const defaultFullSpace = 256 << 20
 
-// fitVolume limits each setting that takes a fixed amount of disk space to a share of the volume's size in bytes. Thresholds that
-// the caller has set are kept, and the default thresholds are adjusted so that the levels stay in order.
+// fitVolume scales the settings down for a small volume, whose size in bytes is given. Each setting that takes a fixed amount of
+// disk space is limited to a share of the volume. Thresholds that the caller has set are kept, and the default for LowSpace is
+// never below FullSpace.
 //
 // For example, a volume of 1 GiB gets segments of 2 MiB, memtables of 8 MiB, a FullSpace of 128 MiB and a LowSpace of 256 MiB. A
 // volume of 16 GiB or more gets the plain defaults.
 func (c Config) fitVolume(volume int64) Config {
 	d := c.withDefaults()
-	c.SegmentBytes = min(d.SegmentBytes, max(volume/512, 256<<10)) // each group can have two mostly dead segments
-	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))     // a flush turns each memtable into a table
+	// Keep segments small, because each group can occupy two segments that hold almost no data that is still needed.
+	c.SegmentBytes = min(d.SegmentBytes, max(volume/512, 256<<10))
+	// Keep memtables small, because a flush needs disk space for a whole memtable.
+	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))
 	c.Reserve = cmp.Or(c.Reserve, min(d.Reserve, volume/16))
 	c.FullSpace = cmp.Or(c.FullSpace, min(d.FullSpace, volume/8))
 	c.LowSpace = cmp.Or(c.LowSpace, max(min(d.LowSpace, volume/4), c.FullSpace))
 	if c.SpaceInterval == 0 && c.FullSpace < defaultFullSpace {
-		c.SpaceInterval = 100 * time.Millisecond // publishers can write more than FullSpace in a second
+		// Poll more often, because publishers can use up such a small FullSpace within the default interval of a second.
+		c.SpaceInterval = 100 * time.Millisecond
 	}
 	return c
 }

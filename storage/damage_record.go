@@ -23,15 +23,17 @@ type damageRecord struct {
 	File    string    `json:"file,omitempty"` // the damaged file, in the record's directory; empty if unknown
 	Error   string    `json:"error"`
 	Found   time.Time `json:"found"`
-	// IntactFrom is the first index of the log if File is a retired segment, and 0 otherwise. The segment list on disk may not
-	// yet show the truncation that retired the segment.
+	// IntactFrom is set if File is a retired segment: a file whose entries have all been truncated from the log, and that remains
+	// only for the payloads that the state points to. The value is the log's first index. Open needs that index, because the
+	// segment list on disk may not show the truncation yet.
 	IntactFrom uint64 `json:"intactFrom,omitempty"`
 }
 
 // segmentError returns the error for damage in the segment g.
 func (l *Log) segmentError(g segment, cause error) *CorruptError {
 	c := &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: cause}
-	// g is a copy, and the segment may have been retired since. Damage in a retired segment affects only payloads, not the log.
+	// Damage in a retired segment affects only payloads, not the log. Look the segment up again, because g is a copy, and the
+	// segment may have been retired since the copy was made.
 	if now, _ := l.segmentOf(g.first); now.number == g.number && now.retired() {
 		c.intactFrom = max(l.First(), now.last+1)
 	}
@@ -50,21 +52,21 @@ func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	return intactFrom, "", nil
 }
 
-// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the guard, because
-// the guard would wait for disk space.
+// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the file system
+// wrapper (see guard), which would wait for space on a full disk.
 func (s *Store) recordDamage(c *CorruptError) {
 	dir, file := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path)
 	name := disk.Damaged
 	switch group, _, ok := parseGroupFile(file); {
 	case c.Path == s.path(disk.StateDir):
-		// The damaged file is unknown. Write the record inside the state directory, so that the operator moves both away
-		// together.
+		// The damaged file is unknown. Write the record inside the state directory, so that the record goes away when the
+		// operator moves the directory.
 		dir, file = c.Path, ""
 	case ok && dir == s.path(disk.LogDir):
 		// All groups share the log directory, so name the record after the affected group.
 		name = groupFile(group, disk.Damaged)
 	case dir != s.path(disk.StateDir):
-		return // Open verifies all other files anyway
+		return // Any other file needs no record, because Open verifies it at every start.
 	}
 	text := "unknown"
 	if c.Err != nil {

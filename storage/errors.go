@@ -40,8 +40,8 @@ var (
 	// ErrNoSpace is returned by an Import that would fill the disk. Unlike other writes, an import does not wait for space.
 	ErrNoSpace = errors.New("not enough disk space")
 
-	// ErrChunk is returned for a chunk with a wrong checksum, number or contents. Earlier chunks remain valid, so the
-	// caller can request the same chunk again.
+	// ErrChunk is returned for a chunk of an Export with a wrong checksum, number or contents. Earlier chunks remain valid, so
+	// the caller can request the same chunk again.
 	ErrChunk = errors.New("invalid chunk")
 )
 
@@ -63,7 +63,7 @@ type CorruptError struct {
 	Remedy string // instructions for the operator
 	Err    error  // cause; may be nil
 
-	intactFrom uint64 // see damageRecord.IntactFrom
+	intactFrom uint64 // the log's first index if the damaged segment has left the log; otherwise 0
 }
 
 func (e *CorruptError) Error() string {
@@ -80,14 +80,16 @@ func (e *CorruptError) Unwrap() []error {
 	return []error{ErrCorrupt, e.Err}
 }
 
-// DamagedError reports that a replica has lost acknowledged entries, payloads that the state refers to, or votes. After
-// Log.Reseed, the replica rejoins its group as a new member. DamagedError wraps ErrCorrupt.
+// DamagedError reports that a replica has lost votes, acknowledged entries, or payloads (bytes of log entries that the state
+// points to). The remedy is Log.Reseed, which resets the replica so that it rejoins its group as a new member. DamagedError wraps
+// ErrCorrupt.
 type DamagedError struct {
 	Path  string // a segment, a segment list, the log directory or the votes file
 	Group uint32
 	Err   error // cause
-	// PayloadsOnly means that the damage is in a retired segment. The entries, term and vote are intact and writable, so
-	// the replica may vote, but reading a payload may terminate the process. Otherwise the replica must not vote.
+	// PayloadsOnly means that the damaged segment has left the log, and is kept only for its payloads. The entries, term and vote
+	// are intact and writable, so the replica may vote, but reading a payload may terminate the process. If PayloadsOnly is
+	// false, the replica must not vote.
 	PayloadsOnly bool
 }
 

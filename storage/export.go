@@ -13,13 +13,13 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Export is a copy of a group's keys and live payloads at one applied index. The caller reads the copy in checksummed chunks
-// while commits continue. The Store closes an Export that is unused for Config.ExportIdle, or sooner if disk space is needed or
-// the state is replaced.
+// Export is a copy of a group's state at one applied index: the keys, and the live payloads (the bytes of log entries that keys
+// still point to). The caller reads the copy in checksummed chunks while commits continue. The Store closes an Export that is
+// unused for Config.ExportIdle, or sooner if disk space is needed or the state is replaced.
 //
 // An Export reads from a pebble.EventuallyFileOnlySnapshot, which after a flush only pins a set of tables. A plain snapshot would
-// keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is disk space:
-// tables that are replaced and segments that become obsolete stay on disk until the export is closed.
+// keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The chosen design costs
+// disk space: tables that are replaced and segments that become obsolete stay on disk until the export is closed.
 type Export struct {
 	s      *Store
 	st     *State
@@ -67,7 +67,8 @@ func (e *Export) start() error {
 	lower, upper := stateSpan(group)
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	// Register the export before taking the snapshot, so that the collector cannot delete a segment that the snapshot needs.
+	// The collector (collect.go) deletes no segment of a state that has a registered export. Register before taking the snapshot,
+	// so that every segment that the snapshot points into stays on disk.
 	s.mu.Lock()
 	replacing := e.st.replacing
 	s.exports[e] = struct{}{}
@@ -144,8 +145,10 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	return chunk, last, nil
 }
 
-// build reads the chunk that starts at p. An export begins with the caller's keys and the summaries, exactly as stored. Each live
-// payload follows once, whether it is stored in a segment or in the state database.
+// build reads the chunk that starts at p. An export has two parts:
+//  1. The keys that the application has set, and the summaries that list each entry's references (see references.go), exactly as
+//     stored.
+//  2. Each live payload once, whether it is stored in a segment or in the state database.
 func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, last bool) {
 	st := e.st
 	c := newChunk(e.header, p)
@@ -162,15 +165,16 @@ func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, las
 	if start == nil {
 		start = stateKey(st.group, stateUser, nil)
 	}
-	// Unless an earlier chunk has reached the payloads, continue with the stored keys.
+	// Continue with part 1, unless an earlier chunk has finished it.
 	if start[groupLen] != statePayload {
 		st.scan(e.snap, start, stateKey(st.group, statePayload, nil), add)
 		start = payloadKey(st.group, 0, 0)
 	}
-	// Most payloads are in segments and have no key in the database, so find the payloads through their references.
+	// Part 2. Most payloads are in segments and have no key of their own, so find the payloads through the keys that point to
+	// them.
 	for from := parsePayloadKey(start); rest == nil && from.Index <= e.header.Index; {
 		w := st.readWindow(e.snap, from.Index, e.header.Index)
-		// The previous chunk may have ended in the middle of an entry.
+		// Skip the payloads that were already sent, because the previous chunk may have ended in the middle of an entry.
 		skip, _ := slices.BinarySearchFunc(w.live, from, comparePointers)
 		live := w.live[skip:]
 		for i, payload := range st.readPayloads(e.snap, live) {
@@ -197,7 +201,9 @@ func (e *Export) Close() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.s.mu.Lock()
-	delete(e.s.exports, e) // not before e.mu is held, because a concurrent Chunk needs the segments
+	// Unregister only while holding e.mu. Unregistering lets the collector delete segments, which a Chunk in progress may still
+	// need.
+	delete(e.s.exports, e)
 	e.s.mu.Unlock()
 	if e.err != nil {
 		return nil
@@ -212,9 +218,12 @@ func (e *Export) idle() time.Duration {
 	return time.Since(e.lastUsed)
 }
 
-// expireExports closes exports to free the files that they pin: idle exports, and all exports while a write is waiting for disk
-// space. At SpaceFull the idle limit drops to a tenth, but an export that is in use continues, because a backlog that fills every
-// disk must still be copied to a replacement node.
+// expireExports closes exports to free the files that they pin. It closes:
+//   - an export that has been idle for Config.ExportIdle, or for a tenth of that time at SpaceFull;
+//   - every export, while a write is waiting for disk space.
+//
+// SpaceFull alone does not close an export that is in use, because a backlog that fills every disk must still be copied to a
+// replacement node.
 func (s *Store) expireExports() {
 	space := s.Space()
 	maxIdle := s.cfg.ExportIdle

@@ -12,7 +12,7 @@ import (
 )
 
 // guard wraps the file system of a Store. It retries operations when the disk is full, times syncs, and tracks how much of each
-// Pebble manifest has been synced.
+// manifest (Pebble's list of a database's tables) has been synced.
 //
 // Pebble's vfs.OnDiskFull is not enough, because it does not recognize quota errors and retries only once. When two writers
 // compete for a little free space, one writer would fail fatally.
@@ -49,14 +49,15 @@ func (g *guard) Unwrap() vfs.FS { return g.FS }
 // than the time after which package raft reports a blocked write as a hung disk.
 const descriptorWait = 5 * time.Second
 
-// retry repeats op while op fails for lack of disk space or of file descriptors. Pebble would treat either error as a failed disk
-// or as corruption.
+// retry repeats op while op fails for lack of disk space or of file descriptors. These errors must not reach Pebble, which would
+// treat them as a failed disk or as corruption.
 func (g *guard) retry(path string, op func() error) error {
 	var waited time.Duration
 	for {
 		err := op()
 		if isNoDescriptor(err) && g.armed.Load() {
-			// Descriptors may be freed soon, as connections close. During Open the error is returned instead.
+			// Wait, because closing connections may soon free descriptors. Until Open has finished, the error is returned without
+			// a wait.
 			const pause = 20 * time.Millisecond
 			if waited >= descriptorWait {
 				g.failed(path, err)
@@ -70,9 +71,9 @@ func (g *guard) retry(path string, op func() error) error {
 	}
 }
 
-// check terminates the process if err is from a failed write to a segment or a manifest, unless Open is still running. Otherwise
-// check returns err. Pebble would stop too, but on some paths by panicking with locks held, and with a message that does not
-// mention the disk.
+// check terminates the process if err is from a failed write to a log segment or a manifest, unless Open is still running.
+// Otherwise check returns err. The error is not left to Pebble, because Pebble sometimes stops by panicking with locks held, and
+// with a message that does not mention the disk.
 func (g *guard) check(path string, err error) error {
 	if err != nil && g.armed.Load() {
 		switch disk.ClassOf(path) {
@@ -89,7 +90,8 @@ const compactionCategory vfs.DiskWriteCategory = "pebble-compaction"
 func (g *guard) Create(name string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
 	compaction := category == compactionCategory
 	if compaction && g.compactionFailed.Swap(false) {
-		// Pebble restarts a failed compaction immediately, and would spin without this wait; see shouldRetry.
+		// The previous compaction ran out of disk space. Wait for space here, because Pebble restarts a failed compaction
+		// immediately, and would otherwise spin.
 		g.space.wait(name)
 	}
 	err = g.retry(name, func() (err error) { f, err = g.FS.Create(name, category); return err })
@@ -169,8 +171,9 @@ func (g *guard) manifestSynced(path string, size int64) {
 	dir := g.PathDir(path)
 	m := manifestWatermark{name: g.PathBase(path), size: size}
 	if g.manifests[dir].name != m.name {
-		// This is a new manifest, which Pebble syncs before updating the marker file. After a crash between the two steps the old
-		// manifest is still in use, and a watermark for the new manifest would make that look like damage.
+		// This manifest is new, and is not in use until Pebble names it in the marker file. Hold its length back until then.
+		// After a crash before that step the old manifest is still in use, and Open would report damage if it expected the new
+		// one.
 		g.nextManifest = m
 		return
 	}
@@ -206,9 +209,9 @@ type guardFile struct {
 
 // shouldRetry waits for disk space if err is ENOSPC or EDQUOT, and reports whether to repeat the write.
 //
-// A compaction fails instead of waiting. Its partial output would hold the last free bytes, which the writes that delete messages
-// need, and the complete output might never fit. Pebble removes the output and starts another compaction, which waits in
-// guard.Create.
+// A compaction fails instead of waiting. While it waited, its partial output would occupy the last free bytes, and so block the
+// writes that delete messages. The complete output might also never fit. After the failure, Pebble removes the output and starts
+// another compaction, which waits in guard.Create.
 func (f *guardFile) shouldRetry(err error) bool {
 	if !isNoSpace(err) {
 		return false
@@ -245,9 +248,12 @@ func (f *guardFile) WriteAt(p []byte, off int64) (n int, err error) {
 	}
 }
 
-// Sync never retries, because a successful sync after a failed sync guarantees nothing. A failed sync of a segment or a manifest
-// is fatal; see guard.check. For other files, Sync waits for disk space before returning ENOSPC, so that a flush that restarts
-// with a new file does not spin. The output of a compaction fails without the wait; see shouldRetry.
+// Sync never retries, because a successful sync after a failed sync guarantees nothing. What happens after a failure depends on
+// the file:
+//   - For a segment or a manifest, the process terminates; see guard.check.
+//   - For the output of a compaction, Sync returns the error at once; see shouldRetry.
+//   - For other files, Sync waits for disk space before returning ENOSPC, so that a flush that restarts with a new file does not
+//     spin.
 func (f *guardFile) Sync() error { return f.sync(f.File.Sync) }
 
 func (f *guardFile) SyncData() error {
@@ -269,7 +275,8 @@ func (f *guardFile) sync(op func() error) error {
 		return err
 	}
 	if f.manifest {
-		// The next update of the watermarks records this length; see verifyManifest.
+		// The synced length is later stored in the watermark file, so that Open can detect a truncated manifest; see
+		// verifyManifest.
 		f.g.manifestSynced(f.name, f.written)
 	}
 	return nil

@@ -17,9 +17,10 @@ const hashLen = 8
 // depends on the number of keys. If keys counted only their size, hashing at the default rate would keep a core busy.
 const minKeyCost = 256
 
-// Hash returns a hash of the caller's keys and values, in hexadecimal. Replicas that have applied the same entries have the same
-// hash, wherever the payloads are stored. Payloads are not read, because each Pointer contains the payload's checksum, and the
-// scrub verifies the files. Replicas of different versions compare hashes, so a change to the calculation is a format change.
+// Hash returns a hash of the keys and values that the application has set, in hexadecimal. Replicas that have applied the same
+// entries have the same hash, wherever they store the payloads (the bytes that a Pointer identifies). Payloads are not read,
+// because each Pointer contains the payload's checksum, and the scrub verifies the files. Replicas of different versions compare
+// hashes, so a change to the calculation is a format change.
 //
 // Hash shares Config.ScrubRate with the scrub, and calls progress with the number of bytes read so far. After the export is
 // closed, the error is ErrExportGone.
@@ -36,8 +37,8 @@ func (e *Export) Hash(ctx context.Context, progress func(read int64)) (string, e
 		progress(read)
 		cost := part.cost
 		if e.s.Space().Level >= SpaceLow {
-			// The export pins obsolete files, and publishers need the disk space. So ignore minKeyCost, and spend more CPU time
-			// to finish sooner.
+			// Disk space is low, and an open export keeps obsolete files from being deleted. So finish sooner at the expense of
+			// CPU time, by charging the rate limiter only the real size instead of minKeyCost per key.
 			cost = part.size
 		}
 		if err := e.s.scrubLimiter.WaitN(ctx, min(cost, scrubBurst)); err != nil {
@@ -54,7 +55,8 @@ type hashedPart struct {
 	next []byte // the first key that was not hashed, or nil if none remains
 }
 
-// hashPart adds keys and values to h, beginning at the key start, until the cost reaches scrubBurst.
+// hashPart adds keys and values to h, beginning at the key start, until the cost reaches the rate limiter's burst size,
+// scrubBurst.
 func (e *Export) hashPart(h hash.Hash, start []byte) (part hashedPart, err error) {
 	leave, err := e.s.enter()
 	if err != nil {

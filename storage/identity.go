@@ -15,8 +15,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Identity identifies a data directory. An empty directory is a new replica even under an old node name, because the old
-// replica's votes and acknowledged entries are lost.
+// Identity identifies a data directory. A node that starts with an empty directory counts as a new replica even if it keeps its
+// name, because the old replica's votes and acknowledged entries are lost.
 type Identity struct {
 	Cluster string `json:"cluster"`
 	Node    string `json:"node"`

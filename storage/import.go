@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// tableBytes is the size at which an import closes a staged table.
+// tableBytes is the size at which an Import closes a Pebble table and starts the next.
 const tableBytes = 32 << 20
 
 // Restored identifies the export that a state was imported from.
@@ -21,23 +21,25 @@ type Restored struct {
 	Index uint64
 }
 
-// Import stages the chunks of one Export on disk, and then atomically replaces the group's state with the staged data. An Import
-// is not safe for concurrent use.
+// Import stages the chunks of one Export, which means writing them to disk beside the group's state. It then atomically replaces
+// the state with the staged data. An Import is not safe for concurrent use.
 //
 // Chunks are written directly into Pebble tables, so each byte is written once. A table is closed when it reaches 32 MiB. An
 // interrupted import resumes after the last closed table, unless the Store was closed meanwhile; see staging.go.
 //
-// The tables are not read back. Pebble's ingestion rejects a missing or truncated table. Other damage is found by the block
-// checksums, as in any table of the state: when the block is read, or by the scrub.
+// Import does not verify the tables after writing them. Pebble rejects a missing or truncated table when it ingests the tables
+// (adds them to the database). Other damage is found by the block checksums, as in any table of the state: when the block is
+// read, or by the scrub.
 type Import struct {
 	st         *State
 	dir        string
 	tableBytes int64
-	progress   *progress      // shared with State.staged, which outlives the Import
-	pos        exportPosition // the position after the last accepted chunk
-	w          *sstable.Writer
-	err        error // sticky, because the staged files are in an unknown state
-	closed     bool
+	// progress records how much is staged. State.staged points to the same value, so that a later Import can resume.
+	progress *progress
+	pos      exportPosition // the position after the last accepted chunk
+	w        *sstable.Writer
+	err      error // err is the first staging error. Later calls return it too, because the staged files are in an unknown state.
+	closed   bool
 }
 
 // Import starts or resumes the import of the export that h describes. It removes the staged files of any other export.
@@ -172,7 +174,7 @@ func (im *Import) beginTable(name string) error {
 	}
 	o := im.st.s.stateOptions()
 	o.EnsureDefaults()
-	const lowest = 6 // the level that will most likely hold the table
+	const lowest = 6 // Pebble's bottom level, which will most likely hold the table
 	im.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o.MakeWriterOptions(lowest, im.st.s.stateDB.TableFormat()))
 	return nil
 }
@@ -203,9 +205,10 @@ func (im *Import) checkpoint(complete bool) error {
 	return nil
 }
 
-// Finish atomically and durably replaces the group's keys, applied index, snapshot record and Restored marker. r.Index must not
-// exceed the export's index. Finish blocks for disk I/O, and closes the Import on success. If Pebble cannot ingest the staged
-// files, for example because of damage, Finish removes the files and the import must restart.
+// Finish atomically and durably replaces the group's keys and applied index with the export's. In the same step it stores r as
+// the snapshot record, and a Restored value that identifies the export. r.Index must not exceed the export's index. Finish blocks
+// for disk I/O, and closes the Import on success. If Pebble cannot ingest the staged files, for example because of damage, Finish
+// removes the files and the import must restart.
 //
 // No commit may run concurrently, and the group's Iters must be closed. Finish closes the group's Exports.
 func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
@@ -270,10 +273,10 @@ func (im *Import) stageMeta(r SnapshotRecord) error {
 // errStaged indicates that Pebble rejected the staged tables. The state is unchanged.
 var errStaged = errors.New("staged files are damaged")
 
-// replace replaces all of the group's data with tables, in one manifest update. From then on no payload up to restored.Index is
-// read from a segment.
+// replace atomically replaces all of the group's data with the given tables. From then on, the payloads (bytes that keys point
+// to) of the entries up to restored.Index are read from the state database, and never from the log's segments.
 //
-// The error is ctx's cause or errStaged, and the old state is then still in place. Other failures terminate the process.
+// If the error is ctx's cause or errStaged, the old state is still in place. Other failures terminate the process.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
 	applied := restored.Index
 	defer st.endExports()()
@@ -284,8 +287,8 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	if err := ctx.Err(); err != nil {
 		return context.Cause(ctx)
 	}
-	// The imported state may have a lower applied index. Lower the watermark first, so that the watermark never exceeds the
-	// stored state.
+	// The imported state may have a lower applied index than the old state. Lower the watermark (the stored lower bound on that
+	// index) first, or a crash could leave the state below its watermark, which counts as damage.
 	st.watermarkLimit.Store(applied)
 	st.s.fail("cannot write watermarks", st.s.updateWatermarks())
 	disk.Point(st.s.cfg.FS, "import.before")
@@ -293,9 +296,11 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	span := pebble.KeyRange{Start: lower, End: upper}
 	_, err := st.s.stateDB.IngestAndExcise(context.WithoutCancel(ctx), tables, nil, nil, span)
 	if err != nil {
-		// Ingestion is atomic, and guard has already terminated the process if a write to the manifest failed.
+		// Ingestion is atomic, so either the old or the new state is in place. The files can be trusted to show which, because a
+		// failed write to Pebble's manifest would already have terminated the process.
 		m, e := st.durableMeta()
-		// If the Restored marker shows that the old state is still in place, the import can restart. Any other outcome is fatal.
+		// If the stored Restored value does not name this export, the old state is still in place, and the import can restart. If
+		// it does, or cannot be read, the error is fatal.
 		unchanged := e == nil && (!m.hasRestored || m.restored.ID != restored.ID)
 		if unchanged {
 			st.watermarkLimit.Store(^uint64(0))
@@ -312,7 +317,7 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	st.s.fail("cannot replace state", err)
 	st.applied.Store(applied)
 	st.restored.Store(&restored)
-	st.collector = collector{st: st} // the collector's extents describe the old state
+	st.collector = collector{st: st} // Reset the collector (collect.go), because what it has measured describes the old state.
 	st.watermarkLimit.Store(^uint64(0))
 	st.s.markDirty()
 	return nil
@@ -326,7 +331,9 @@ func (im *Import) Close() error {
 		case im.w == nil:
 			return nil
 		case im.err != nil:
-			return im.endTable() // im.progress does not count this table, so Import.open will remove it
+			// After an error the table may be incomplete. Close it without counting it in im.progress, so that Import.open
+			// removes it.
+			return im.endTable()
 		}
 		return im.checkpoint(im.progress.complete)
 	})

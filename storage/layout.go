@@ -8,13 +8,13 @@ import (
 // These are the keys of the state database. Each key starts with the 4-byte big-endian group number, so a group's keys are
 // contiguous.
 //
-//	group | stateMeta | name                applied index, snapshot record, Restored marker
-//	group | stateUser | key                 the caller's keys
-//	group | stateSummary | index            a summary of the references to an entry's payloads; see references.go
-//	group | stateSummary | index | suffix   a supplement: the references that a later entry has added
-//	group | statePayload | index | offset   a payload that is not in a segment
+//	group | stateMeta | name                applied index, SnapshotRecord, Restored
+//	group | stateUser | key                 the caller's keys, as passed to a Batch
+//	group | stateSummary | index            a summary: which of the caller's keys point into the log entry at index
+//	group | stateSummary | index | suffix   a supplement: further such keys, which a later entry has added
+//	group | statePayload | index | offset   a payload (bytes that such a key points to) that is not read from the log's files
 //
-// Only the caller's keys are the same on all replicas.
+// Only the caller's keys are the same on all replicas. references.go explains summaries.
 const (
 	stateMeta    = 0x00
 	stateUser    = 0x01
@@ -95,7 +95,8 @@ func parseFixed(b []byte, numbers ...*uint64) error {
 	return nil
 }
 
-// hardState is a group's generation, current term and vote, which must never be lost.
+// hardState is a group's current term, vote and generation (how often the replica was reset; see Log.Generation). It must never
+// be lost.
 type hardState struct {
 	generation uint64
 	term       uint64

@@ -11,12 +11,13 @@ const BaseFeatureLevel = 1
 // ExchangesLevel is the feature level that adds exchanges, bound queues and exclusive queues.
 const ExchangesLevel = 2
 
-// ForkInheritanceLevel is the feature level from which an edited subscription that moves to a separate feed of its shard keeps
-// the deduplication keys of the old feed, and the room that prepared transactions have reserved there.
+// ForkInheritanceLevel is the feature level that changes how a subscription is edited. An edit can move the subscription to a
+// feed (a shard's log of messages) of its own. From this level on, the new feed inherits the old feed's deduplication keys, and
+// the room that prepared transactions have reserved in the old feed.
 const ForkInheritanceLevel = 2
 
-// ObservedJumpsLevel is the feature level from which a group's timeline distinguishes a jump of the wall clocks from downtime;
-// see clustertime.Jump.Observed.
+// ObservedJumpsLevel is the feature level from which a group records whether a leader saw the wall clocks jump. The record
+// distinguishes a real jump from time that passed while the group was down; see clustertime.Jump.Observed.
 const ObservedJumpsLevel = 2
 
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for files, commands

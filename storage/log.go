@@ -25,36 +25,38 @@ type Entry struct {
 // writes of the term and vote, but the two kinds of write do not wait for each other. Reads wait for neither kind.
 //
 // The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. Entries are stored
-// in segment files (segment.go). A segment stays on disk after TruncateBefore for as long as the group's State points into the
-// segment.
+// in segment files (segment.go), and a separate file, the segment list, says which segments and entries are valid. A segment
+// whose entries were all removed by TruncateBefore is called retired. It stays on disk for as long as the group's State points
+// into it.
 //
+// The log's watermark (watermarks.go) records how far the log has been synced, so that Open can tell damage from a torn write.
 // Three ordering rules make a crash safe:
 //   - A segment is in the durable segment list before an entry is written to the segment.
-//   - An entry is synced before a watermark (watermarks.go) covers the entry. Only StartAppend lets readers see an unsynced
-//     entry.
-//   - A truncation of the tail lowers the watermark, then writes the segment list, and only then deletes files.
+//   - An entry is synced before the watermark covers the entry. Only StartAppend lets readers see an unsynced entry.
+//   - A truncation of the tail (the newest entries) lowers the watermark, then writes the segment list, and only then deletes
+//     files.
 type Log struct {
 	s     *Store
 	group uint32
 
 	wmu ioMutex // held while writing and syncing entries
-	// writer appends to the last segment. It is nil unless this process created the segment and has not sealed it. Guarded by
-	// wmu.
+	// writer appends to the last segment. It is nil after a restart, and once that segment is sealed (closed for appends).
+	// Guarded by wmu.
 	writer *segmentWriter
-	vmu    sync.Mutex // held while writing and syncing the hard state; acquired after wmu
+	vmu    sync.Mutex // held while writing and syncing the term and vote; acquired after wmu
 
 	listMu      sync.Mutex // held while writing the segment list; acquired after wmu
 	listedFirst uint64     // the first index in the segment list on disk; guarded by listMu
 
-	mu             sync.RWMutex // guards the fields below; writers also hold wmu, except to delete retired segments
+	mu             sync.RWMutex // mu guards the fields below. Changing them also requires wmu, except when retired segments are deleted.
 	list           segmentList
 	last, lastTerm uint64    // 0 if the log is empty
 	watermarkLimit watermark // the highest watermark that may be written for this log
 	recent         recentEntries
 	unwritten      []Entry   // the entries of StartAppend, until they are written to the last segment
-	hard           hardState // written with vmu held instead of wmu
-	damage         error     // see Damage; written with wmu and vmu held
-	payloadDamage  error     // like damage, but the entries, term and vote are intact
+	hard           hardState // term, vote and generation; written with vmu held instead of wmu
+	damage         error     // set if synced entries or votes were lost; written with wmu and vmu held
+	payloadDamage  error     // set if a retired segment is damaged; the entries, term and vote are intact
 }
 
 func newLog(s *Store, group uint32) *Log {
@@ -76,7 +78,8 @@ func (l *Log) Last() uint64 {
 func (l *Log) bounds() (first, last uint64) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	// startSegment sets list.first before the first append to an empty log completes. Until then both bounds are 0.
+	// During the first append to an empty log, list.first is already set while l.last is still 0. Taking the minimum reports both
+	// bounds as 0 until the entries are visible.
 	return min(l.list.first, l.last), l.last
 }
 
@@ -108,7 +111,7 @@ func (l *Log) read(i uint64) (Entry, error) {
 	for {
 		l.mu.RLock()
 		g, ok := l.list.find(i)
-		ok = ok && i >= l.list.first && i <= l.last // a segment can hold entries that have left the log
+		ok = ok && i >= l.list.first && i <= l.last // a segment can still hold entries that were truncated
 		l.mu.RUnlock()
 		if !ok {
 			return Entry{}, ErrNotFound
@@ -140,15 +143,15 @@ func (l *Log) readRecord(g *segment, i uint64) (Entry, error) {
 	return e, err
 }
 
-// ioMutex is a mutex that is held during I/O. The channel must have a capacity of 1. A simulation's virtual time advances while a
-// goroutine waits for a channel, but not for a sync.Mutex, so ioMutex lets a simulation have a slow disk.
+// ioMutex is a mutex that is held during I/O. The channel must have a capacity of 1. A channel is used so that tests can simulate
+// a slow disk: their virtual time advances while a goroutine waits for a channel, but not while it waits for a sync.Mutex.
 type ioMutex chan struct{}
 
 func (m ioMutex) Lock()   { m <- struct{}{} }
 func (m ioMutex) Unlock() { <-m }
 
-// writable enters the Store and acquires wmu for a call that changes the entries. done releases both. writable fails if the Store
-// is closed or the log is damaged.
+// writable prepares for a call that changes the entries: it acquires wmu, and makes Store.Close wait. The returned function
+// undoes both. writable fails if the Store is closed or the log is damaged.
 func (l *Log) writable() (done func(), err error) {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -234,8 +237,8 @@ func (l *Log) checkAppend(entries []Entry) error {
 // prepareSegment ensures that the last segment can take the entries from index first on.
 func (l *Log) prepareSegment(first uint64) {
 	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
-		// The segment is full, or there is no writer because of a restart or a truncation of the tail. In the latter cases the
-		// old file may end with invalid records, so it is never appended to again.
+		// The segment is full, or there is no writer because of a restart or a truncation of the tail. After a restart or
+		// truncation, the old file may end with invalid records, so it is never appended to again.
 		l.startSegment(first)
 	}
 }
@@ -320,7 +323,8 @@ func (l *Log) startSegment(first uint64) {
 	l.writer = &segmentWriter{number: g.number, file: f, seed: l.checksumSeed(g.number), tail: tail, tailSeed: l.checksumSeed(0)}
 	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
 	l.mu.Lock()
-	removed := l.list.cut(first) // an emptied log can restart below the end of its retired segments
+	// A log that was emptied can restart at an index that its retired segments already contain. Cut off the overlap.
+	removed := l.list.cut(first)
 	l.list.segments = append(l.list.segments, g)
 	l.list.created = g.number
 	if l.last == 0 {
@@ -330,8 +334,8 @@ func (l *Log) startSegment(first uint64) {
 	l.writeList(removed)
 }
 
-// sealSegment closes the last segment for appends and writes the offset table. An empty segment gets no table, because it will be
-// deleted. The caller must write the segment list afterwards.
+// sealSegment closes the last segment for appends, and adds a table of the entries' file offsets to the file. An empty segment
+// gets no table, because it will be deleted. The caller must write the segment list afterwards.
 func (l *Log) sealSegment() {
 	l.s.fail("cannot write log", l.closeWriter())
 	l.mu.RLock()
@@ -351,7 +355,9 @@ func (l *Log) sealSegment() {
 	defer l.mu.Unlock()
 	g.table = g.size
 	g.size += int64(len(table))
-	l.list.setFirst(l.list.first) // retires g if all its entries left the log while g was unsealed
+	// Only a sealed segment can be retired. So set the first index again, which retires g if all its entries are already
+	// truncated.
+	l.list.setFirst(l.list.first)
 }
 
 func (l *Log) closeWriter() (err error) {
@@ -371,8 +377,8 @@ func (l *Log) Vote() (term uint64, candidate string, ok bool) {
 	return h.voteTerm, h.candidate, h.voted
 }
 
-// Generation returns how many times the group has been reseeded in this data directory. A reseeded replica is a new Raft member,
-// so the Raft server ID must include both Identity.Replica and the generation. Generation does not block.
+// Generation returns how many times the replica has been reset by Reseed or Discard in this data directory. A reset replica is a
+// new Raft member, so the Raft server ID must include both Identity.Replica and the generation. Generation does not block.
 func (l *Log) Generation() uint32 { return uint32(l.hardState().generation) }
 
 func (l *Log) hardState() hardState {
@@ -407,8 +413,8 @@ func (l *Log) SetVote(term uint64, candidate string) error {
 	})
 }
 
-// updateHard applies change to a copy of the hard state, and syncs the copy if anything has changed. point is the prefix of the
-// crash points for tests.
+// updateHard applies change to a copy of the hard state (term, vote and generation), and syncs the copy if anything has changed.
+// The parameter point prefixes the names of the places where tests can inject a crash.
 func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -418,7 +424,9 @@ func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	l.vmu.Lock()
 	defer l.vmu.Unlock()
 	if l.damage != nil {
-		return l.damage // the replica may have lost a vote, or entries that a candidate must have to get its vote
+		// A damaged replica must not vote. It may have forgotten an earlier vote, or lost entries and so accept a candidate that
+		// lacks them.
+		return l.damage
 	}
 	before := l.hard
 	next := before
@@ -429,7 +437,8 @@ func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	l.storeHard(next)
 	disk.Point(l.s.cfg.FS, point+".synced")
 	if before.term == 0 {
-		// Open assumes that a group without a watermark has never voted, so write a watermark before the first term is used.
+		// This is the group's first term. Write a watermark before the term is used, because Open assumes that a group without a
+		// watermark has never voted, and would not notice a lost vote.
 		l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	}
 	return nil

@@ -54,7 +54,8 @@ func (l *Log) segments() []segment {
 	return list
 }
 
-// segmentOf returns a copy of the segment that has the entry at index i, even if the entry has left the log.
+// segmentOf returns a copy of the segment that has the entry at index i, even if TruncateBefore has removed the entry from the
+// log.
 func (l *Log) segmentOf(i uint64) (segment, bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()

@@ -10,7 +10,8 @@ import (
 )
 
 // loadLogs reads and verifies every log, because a damaged entry in the middle of a log must be found before the replica votes.
-// For the retired segments, which hold the backlog, loadLogs checks only the size. The scrub verifies their contents.
+// For retired segments (files whose entries have all left the log, but that still hold stored messages), loadLogs checks only the
+// size. The scrub verifies their contents.
 func (s *Store) loadLogs() error {
 	if err := s.makeDirectory(s.path(disk.LogDir)); err != nil {
 		return err
@@ -31,7 +32,8 @@ func (s *Store) loadLogs() error {
 			add(group)[suffix] = true
 		}
 	}
-	// A group that has lost all its files must be loaded too, so that the loss is detected.
+	// Also load the groups that appear only in the watermarks (the record of what was synced) or in the votes file. Otherwise the
+	// loss of all of a group's files would go undetected.
 	for group := range s.watermarks.last.groups {
 		add(group)
 	}
@@ -52,7 +54,8 @@ func (s *Store) loadLogs() error {
 //
 // The segments and the votes file show what the replica has now, and the watermark shows what the replica had synced. For
 // example, a log that ends at entry 90 with a watermark at entry 100 of the same term has lost 10 synced entries. In such a case
-// load sets l.damage and returns nil, so that the node still starts and can reseed the group.
+// load sets l.damage and returns nil, so that the node still starts and can reset the replica with Reseed. Each Reseed increments
+// the log's generation.
 func (l *Log) load(files map[string]bool) error {
 	l.hard = l.s.votes.groups[l.group]
 	damage := &DamagedError{Group: l.group}
@@ -72,16 +75,17 @@ func (l *Log) load(files map[string]bool) error {
 	onlyGeneration := m == (watermark{generation: m.generation, applied: m.applied}) // m has no entry and no term
 	switch {
 	case m.generation < l.hard.generation:
-		// The newer slot of the watermark file was lost. m is from before a Reseed, and says nothing about this log.
+		// The watermark file keeps its last two versions, and the newer version was lost. So m is from before a Reseed, and says
+		// nothing about this log. Use the log's present end instead.
 		m = l.watermarkLimit
 	case m.generation > l.hard.generation && onlyGeneration:
-		// A crash has interrupted Reseed, which writes such a watermark first and the votes last. Finish the Reseed. Any damage
-		// in the segments does not matter, because they are discarded.
+		// A crash has interrupted Reseed, which first writes an empty watermark with the new generation, and updates the votes
+		// file last. Finish the Reseed. Any damage in the segments does not matter, because they are discarded.
 		l.watermarkLimit = watermark{generation: m.generation}
 		return l.startGeneration(m.generation, false)
 	case damage.Err == nil:
-		// The files are readable, but damage at the end of the log looks like a torn write. Only the watermarks distinguish the
-		// two.
+		// The files are readable, but damage at the end of the log looks like a torn write. So check that the log reaches the
+		// watermark, after raising m to the last entry that is known to be synced.
 		m = l.raiseToTail(m)
 		damage.Path, damage.Err = l.checkWatermark(m)
 	}
@@ -136,8 +140,9 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
-		// intactFrom is 0 unless a damage record names a retired segment. The list may not show the truncation that retired the
-		// segment. Repeat the truncation, so that the damaged segment is not read as part of the log.
+		// If a damage record (a file left by the process that found corruption) names a retired segment, intactFrom is the log's
+		// first index at that time, and otherwise 0. The list on disk may not show that truncation yet. Repeat the truncation, so
+		// that the damaged segment is not read as part of the log.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {
@@ -155,8 +160,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	return "", nil
 }
 
-// loadSegment verifies a segment of the list, sets g.offsets, and updates l.lastTerm. For an unsealed segment, loadSegment also
-// finds the last entry. For a retired segment, whose entries have all left the log, only the file's size is checked.
+// loadSegment verifies a segment of the list, sets g.offsets, and updates l.lastTerm. For an unsealed segment, which was still
+// open for appends, loadSegment also finds the last entry. For a retired segment, only the file's size is checked.
 func (l *Log) loadSegment(g *segment) error {
 	path := l.segmentPath(g.number)
 	info, err := l.s.fs.Stat(path)

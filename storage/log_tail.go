@@ -7,14 +7,16 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// tailWatermark identifies the last synced entry of a log's unsealed segment. The watermark file lags by about
-// Config.WatermarkInterval, 100 ms by default, and entries are acknowledged sooner. The tail watermark lets Open detect damage to
-// these newest entries too.
+// tailWatermark identifies the last synced entry of a log's unsealed segment, which is the file that is being appended to.
+//
+// Open detects lost entries by comparing the log with the watermark file, which records how far each log was synced. But that
+// file lags by about Config.WatermarkInterval, 100 ms by default, and entries are acknowledged sooner. The tail watermark covers
+// these newest entries.
 //
 // Append writes the tail watermark after syncing the segment and before returning, but never syncs the tail watermark, because a
 // second sync would double the latency of an append. So the tail watermark is exact after the process is killed, but may be
 // stale, torn or missing after a power loss. A truncation need not lower the tail watermark, because a truncation seals the
-// segment.
+// segment, and the tail watermark of a sealed segment is ignored.
 type tailWatermark struct {
 	segment     uint64
 	index, term uint64
@@ -28,8 +30,8 @@ func (t tailWatermark) encode(at checksumSeed) []byte {
 	return at.seal(b)
 }
 
-// raiseToTail returns m, raised to the log's tail watermark. A tail watermark that is unreadable or belongs to a sealed segment
-// is ignored.
+// raiseToTail returns the later of the watermark m and the log's tail watermark. A tail watermark that is unreadable or belongs
+// to a sealed segment is ignored.
 func (l *Log) raiseToTail(m watermark) watermark {
 	path := l.path(disk.Tail)
 	b, err := readFile(l.s.fs, path)
@@ -52,7 +54,8 @@ func (l *Log) raiseToTail(m watermark) watermark {
 	// Once the segment is sealed, a truncation may have removed the entry, and the tail watermark proves nothing.
 	g := l.list.unsealed()
 	stillUnsealed := g != nil && g.number == t.segment
-	// A segment is added to the list before its first append, so a number above list.created means that the list was lost.
+	// A segment is added to the segment list before its first append. So if the list has never had this segment, the list was
+	// lost, and raising m makes Open report the loss.
 	listLost := t.segment > l.list.created
 	if stillUnsealed || listLost {
 		m.index = t.index

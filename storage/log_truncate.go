@@ -8,8 +8,10 @@ import (
 )
 
 // TruncateBefore removes the entries below index i. It syncs only if the log becomes empty. Otherwise some removed entries may
-// reappear after a crash, contiguous with the rest of the log. The collector deletes a segment later, once the State has applied
-// the segment's entries and no longer needs the payloads there.
+// reappear after a crash, contiguous with the rest of the log.
+//
+// A segment file whose entries have all been removed is called retired. The collector (collect.go) deletes the file later, once
+// the State has applied the entries and no longer needs their payloads (the bytes that its keys point to).
 func (l *Log) TruncateBefore(i uint64) error {
 	done, err := l.writable()
 	if err != nil {
@@ -20,8 +22,9 @@ func (l *Log) TruncateBefore(i uint64) error {
 	case l.last == 0 || i <= l.list.first:
 		// No entry is below i.
 	case i > l.last:
-		// The log becomes empty and may restart at any index, so the old entries must not reappear. Cutting after the last entry
-		// keeps every nonempty segment, because the State may point into these segments.
+		// The log becomes empty and may restart at any index, so the old entries must not reappear after a crash. truncateTail
+		// empties the log durably. Passing l.last+1 keeps every nonempty segment file, because the State may point into these
+		// files.
 		l.truncateTail(l.last+1, Entry{})
 	default:
 		l.mu.Lock()
@@ -75,7 +78,8 @@ func (l *Log) TruncateFrom(i uint64) error {
 	if l.last == 0 || i > l.last {
 		return nil
 	}
-	// The watermark needs the term of the new last entry. last stays zero if no entry remains.
+	// Read the entry that becomes the last, because the watermark (the record of how far the log is synced) needs its term. The
+	// variable last stays zero if no entry remains.
 	var last Entry
 	if i > l.list.first {
 		if last, err = l.read(i - 1); err != nil {
@@ -87,13 +91,13 @@ func (l *Log) TruncateFrom(i uint64) error {
 	return nil
 }
 
-// truncateTail durably removes the entries from index i on from the segments, and makes last the log's last entry. If
-// last is zero the log becomes empty, and all remaining segments are retired.
+// truncateTail durably cuts the segments so that they end before index i. The parameter last becomes the log's last entry. If it
+// is the zero Entry, the log becomes empty, and all remaining segments are retired.
 func (l *Log) truncateTail(i uint64, last Entry) {
 	// Lower the watermark first. Otherwise a crash could leave the log below the watermark, which Open reports as damage.
 	l.lowerWatermark(last.Index, last.Term)
-	// The removed records stay in the file. Seal the segment, because the list records the end of the valid records only for a
-	// sealed segment.
+	// The removed records stay in the file, so the segment list must say where the valid records end. The list does that only for
+	// a sealed segment (one that is closed for appends), so seal the segment.
 	l.sealSegment()
 	l.mu.Lock()
 	removed := l.list.cut(i)
@@ -108,7 +112,7 @@ func (l *Log) truncateTail(i uint64, last Entry) {
 
 // close persists the first index, so that the next Open does not read truncated entries, and closes the last segment.
 func (l *Log) close() error {
-	// The files of a damaged log are never changed; see load.
+	// The files of a damaged log are never changed, because they may be the best remaining copy.
 	if l.damage == nil && l.listedFirst != l.list.first {
 		l.writeList(nil)
 	}
@@ -130,7 +134,8 @@ func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	m := l.watermarkLimit
-	// The generations differ during a Reseed. l.hard.term then belongs to the old generation, and is about to be discarded.
+	// Include the current Raft term, except during a Reseed, when the generations (counts of Reseeds) differ. l.hard.term then
+	// belongs to the old generation, and is about to be discarded.
 	if m.generation == l.hard.generation {
 		m.current = max(m.current, l.hard.term)
 	}
@@ -177,14 +182,15 @@ func (l *Log) nextGeneration(emptyState bool) error {
 	return l.startGeneration(generation, emptyState)
 }
 
-// startGeneration empties the log and resets the hard state. The State is emptied too if it refers to payloads, or if emptyState
-// is set. The hard state is written last, so after a crash Open calls startGeneration again.
+// startGeneration empties the log, and resets the hard state (term, vote and generation). The State is emptied too if it refers
+// to payloads, or if emptyState is set. The hard state is written last, so after a crash Open still finds the old generation
+// there, and calls startGeneration again.
 func (l *Log) startGeneration(generation uint64, emptyState bool) error {
 	st, err := l.s.state(l.group)
 	if err != nil {
 		return err
 	}
-	// Discard the state first, so that no durable reference outlives its segment.
+	// Discard the state before the segments, so that a crash cannot leave keys that point into deleted files.
 	if err := st.discard(emptyState); err != nil {
 		return err
 	}
@@ -207,7 +213,8 @@ func (l *Log) startGeneration(generation uint64, emptyState bool) error {
 			l.removeFile(suffix)
 		}
 	}
-	l.s.fail("cannot write log", syncDir(l.s.fs, dir)) // the damage record must not reappear
+	// Sync the removals, or a crash could bring back the file that marks the log as damaged (see damageRecord).
+	l.s.fail("cannot write log", syncDir(l.s.fs, dir))
 	l.storeHard(hardState{generation: generation})
 	disk.Point(l.s.cfg.FS, "reseed.done")
 	l.mu.Lock()

@@ -15,8 +15,9 @@ const manifestPrefix = "MANIFEST-"
 
 func isManifest(base string) bool { return strings.HasPrefix(base, manifestPrefix) }
 
-// verifyManifest returns an error if the manifest in dir has lost data that was synced according to m. Pebble reads a manifest
-// only up to the first damaged record, and would silently revert to an old version of the database and delete the newer tables.
+// verifyManifest returns an error if the manifest (Pebble's list of the database's tables) in dir has lost synced data. m gives
+// the manifest's name and synced length as last recorded. Pebble itself reads a manifest only up to the first damaged record, and
+// would silently revert to an old version of the database and delete the newer tables.
 func verifyManifest(fs vfs.FS, dir string, m manifestWatermark) error {
 	name, err := currentManifest(fs, dir)
 	if err != nil {
@@ -27,7 +28,7 @@ func verifyManifest(fs vfs.FS, dir string, m manifestWatermark) error {
 		if manifestNumber(name) < manifestNumber(m.name) {
 			return fmt.Errorf("%s is older than %s, which was in use before", path, m.name)
 		}
-		return nil // the manifest was created after the last update of the watermarks
+		return nil // the manifest is newer than m, so its synced length is unknown
 	}
 	f, err := fs.Open(path)
 	if err != nil {

@@ -73,7 +73,8 @@ func (m *metrics) register(r prometheus.Registerer, s *Store) error {
 	return nil
 }
 
-// unregister removes only the collectors that register added, because another Store uses the same metric names.
+// unregister removes only the collectors that register added. Prometheus identifies a collector by its metric names, so
+// unregistering the rest could remove another Store's metrics.
 func (m *metrics) unregister(r prometheus.Registerer) {
 	for _, c := range m.registered {
 		r.Unregister(c)

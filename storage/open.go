@@ -14,11 +14,11 @@ import (
 )
 
 // Open opens a data directory, and initializes the directory if it is empty. Open verifies every Raft log, which can take a
-// while, but does not read the retired segments, which hold the backlog.
+// while. It does not read the retired segments: the files that have left the log, but still hold stored messages.
 //
-// On a full disk, Open logs the problem and waits for space until ctx is done. The directory then stays locked until space
-// appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and ErrIdentity
-// for a directory that belongs to another node.
+// On a full disk, Open logs the problem and waits for space until ctx is done. If ctx ends first, the directory stays locked
+// until space appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and
+// ErrIdentity for a directory that belongs to another node.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("storage: %w", err)
@@ -30,7 +30,8 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		if cfg.FS, err = disk.Overlay(cfg.FS, cfg.Dir); err != nil {
 			return nil, fmt.Errorf("open storage: %w", err)
 		}
-		cfg.Reserve = -1 // the overlay would keep the reserve file in memory
+		// A dry run keeps written files in memory, so do not create the reserve file, whose only purpose is to occupy disk space.
+		cfg.Reserve = -1
 	}
 	s := newStore(cfg, volume)
 	// A write to a full or failed disk cannot be interrupted, so another goroutine does the work. If Open stops waiting, that
@@ -41,7 +42,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	go func() {
 		err := s.open()
 		if c := s.openErr.Load(); c != nil {
-			err = c // the corruption that Pebble reported explains any other error
+			err = c // Pebble reported corruption, which is the likely cause of any error from open
 		}
 		if err != nil {
 			s.releaseAll()
@@ -113,12 +114,12 @@ func (s *Store) open() error {
 	if err := s.prepareRestore(); err != nil {
 		return err
 	}
-	// The directory is locked, so the space monitor may now manage the reserve file.
+	// The directory is locked, so no other process uses the reserve file, and the space monitor may create or delete it.
 	s.space.own()
 	if err := s.loadIdentity(); err != nil {
 		return err
 	}
-	// The staged files may have filled the disk, so remove them before the steps that need space.
+	// Remove the files of unfinished imports before the steps that need space, because these files may have filled the disk.
 	if err := s.emptyStaging(); err != nil {
 		return err
 	}
@@ -126,7 +127,7 @@ func (s *Store) open() error {
 	if s.watermarks, err = openWatermarks(s.fs, s.cfg.Dir); err != nil {
 		return err
 	}
-	s.cache = pebble.NewCache(s.MemoryBudget()) // Pebble takes the memtables' memory out of the cache
+	s.cache = pebble.NewCache(s.MemoryBudget()) // Pebble charges the memtables to the cache, so the size includes them
 	if err = s.openVotes(); err != nil {
 		return err
 	}
@@ -136,7 +137,7 @@ func (s *Store) open() error {
 	if err := s.loadLogs(); err != nil {
 		return err
 	}
-	// Sync the new epoch before the caller can send it to a peer.
+	// Increment and sync Identity.Epoch, the count of Opens, before the caller can send it to a peer.
 	s.identity.start(Now())
 	if err := s.identity.write(s.fs, s.cfg.Dir); err != nil {
 		return err
@@ -144,8 +145,8 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
-	// A dry run does not watch for missing files (see presence.go), because no other node relies on the replica, and because the
-	// overlay moves a file into memory when the file is written.
+	// Watch for files that are deleted or replaced while in use (see presence.go). A dry run skips this, because no other node
+	// relies on the replica, and because a dry run itself replaces each file that it writes with a copy in memory.
 	if !s.cfg.DryRun {
 		if err := s.watchPresence(); err != nil {
 			return err
@@ -156,7 +157,8 @@ func (s *Store) open() error {
 	if c := s.openErr.Load(); c != nil {
 		return c
 	}
-	// The first round of watermarkLoop must mirror the votes, and record what opening has changed.
+	// Make watermarkLoop run a round, to write the second copy of the votes (see votesFile.mirror), and to update the record of
+	// what is synced after the changes that opening has made.
 	s.markDirty()
 	s.wg.Go(s.watermarkLoop)
 	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })
@@ -206,7 +208,8 @@ func (s *Store) makeDirectory(dir string) error {
 	if err := s.fs.MkdirAll(dir, 0o750); err != nil {
 		return err
 	}
-	// A sync needs permission to read the parent, which the node's user may lack above the data directory.
+	// Ignore a permission error. The sync needs to read the parent, and the node's user may not be allowed to read the
+	// directories above the data directory.
 	if err := syncDir(s.fs, parent); err != nil && !errors.Is(err, iofs.ErrPermission) {
 		return err
 	}

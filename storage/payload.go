@@ -14,10 +14,12 @@ import (
 
 // Pointer identifies a payload: a range of bytes in the Data of an applied log entry. A State stores the Pointer instead of a
 // second copy of the bytes. A Pointer is the same on every replica, and stays valid after the entry has left the log, for as long
-// as a key refers to the payload (see Batch.SetReference).
+// as the payload is live. A payload is live while it has a reference, which is a key that stores the Pointer (see
+// Batch.SetReference).
 //
-// The location of the bytes can differ between replicas. A payload stays in its segment, unless the collector has moved the
-// payload into the state database, or the payload was imported with a Raft snapshot.
+// The location of the bytes can differ between replicas. A payload normally stays in its segment, the log file that holds the
+// entry. It is in the state database instead if it was imported with a Raft snapshot, or if the collector (collect.go) has moved
+// it there in order to delete the segment.
 type Pointer struct {
 	Index    uint64 // index of the entry
 	Offset   uint32 // byte offset in Entry.Data
@@ -41,8 +43,8 @@ func (p Pointer) Append(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, p.Checksum)
 }
 
-// CutPointer splits a value that Batch.SetReference has stored into the pointer and the caller's value. The returned value
-// aliases stored. Any error wraps ErrCorrupt.
+// CutPointer splits a value that Batch.SetReference has stored into the pointer and the caller's value. The returned value shares
+// memory with the argument. Any error wraps ErrCorrupt.
 func CutPointer(stored []byte) (p Pointer, value []byte, err error) {
 	r := reader{b: stored}
 	p = Pointer{Index: r.uvarint(), Offset: uint32(r.uvarint()), Length: uint32(r.uvarint()), Checksum: r.uint32()}
@@ -106,7 +108,7 @@ func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
 	if err == nil || !slices.Contains(st.readWindow(view, p.Index, p.Index).live, p) {
 		return payload[0]
 	}
-	// Report the damage where the last attempt read, because a segment and the state database have different remedies.
+	// Blame the place that the last attempt read, because a damaged segment and a damaged state database have different remedies.
 	c := &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: err}
 	if r.segment.number != 0 {
 		c = st.log.segmentError(r.segment, err)
@@ -121,9 +123,11 @@ type payloadReader struct {
 	st   *State
 	view pebble.Reader
 
-	segment   segment // zero while reading from the state database
-	file      vfs.File
-	table     []byte // part of a retired segment's offset table
+	segment segment // zero while reading from the state database
+	file    vfs.File
+	// table caches part of the file's table of entry offsets. It is used only for a retired segment, whose entries have all left
+	// the log.
+	table     []byte
 	tableFrom uint64 // the index of the entry whose offset is first in table
 }
 
@@ -133,8 +137,8 @@ const (
 	maxReadGap = 4 << 10
 	// maxReadWaste limits the sum of the gaps in one read, and so the temporary memory that the read needs.
 	maxReadWaste = 256 << 10
-	// maxRetainedGap is the largest average gap, in bytes, at which the payloads are returned in the read buffer. With larger
-	// gaps the payloads are copied, so that the caller does not retain the gaps.
+	// maxRetainedGap is the largest average gap, in bytes, at which the payloads are returned as slices of the read buffer. With
+	// larger gaps the payloads are copied out, so that the caller does not keep a mostly unused buffer in memory.
 	maxRetainedGap = 160
 	// tableReadEntries is how many offsets are read from a segment's offset table at a time.
 	tableReadEntries = 256
@@ -153,7 +157,8 @@ func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error
 	} else if err == nil {
 		n, err = r.readMoved(p, out)
 	}
-	// Missing or invalid data can result from a race, which retryPayload resolves. An I/O error cannot, and is fatal.
+	// Missing or invalid data may only mean that the payload was just moved or deleted, so the caller retries with retryPayload.
+	// An I/O error has no such explanation, and is fatal.
 	if err != nil && !isDamage(err) {
 		r.st.s.fatal("cannot read log", err)
 	}
@@ -162,8 +167,8 @@ func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error
 
 // open opens the segment that holds the payloads of the entry at index. If no segment does, r.file is nil afterwards.
 func (r *payloadReader) open(index uint64) (err error) {
-	// Ignore segments up to the index of an imported snapshot. This replica never applied these entries, which may even be
-	// uncommitted.
+	// If the state was imported from a Raft snapshot, do not read the entries up to restored.Index from segments. This replica
+	// never applied its own copies of those entries, which may even be uncommitted.
 	restored, _ := r.st.Restored()
 	if r.file != nil && index > restored.Index && index >= r.segment.first && index <= r.segment.last {
 		return nil // the open segment has the entry
@@ -203,7 +208,8 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		at, err := r.position(p)
 		gap := at - end
 		isNearby := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
-		// Leave this payload to the next read, which also reports any error. The condition is never true for the first payload.
+		// Leave this payload to the next read, which also reports any error. The first payload is never left, so every call makes
+		// progress.
 		if err != nil || !isNearby {
 			break
 		}

@@ -13,8 +13,8 @@ import (
 )
 
 // Writes to an open file keep succeeding after the file or its directory was deleted, replaced or unmounted, although a restart
-// will not find the data. Such writes must not count towards a quorum (G1). So the Store checks once per Config.SpaceInterval
-// that each path still leads to the same file.
+// will not find the data. Such writes must not count towards a quorum, because an accepted message must really be stored on a
+// quorum (guarantee G1). So the Store checks once per Config.SpaceInterval that each path still leads to the same file.
 
 // lockFile is the name of the file that pebble.LockDirectory creates.
 const lockFile = "LOCK"
@@ -36,8 +36,9 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 // watchPresence starts a goroutine that terminates the process once the data directory, or a file that a restart needs,
 // is no longer at its path.
 func (s *Store) watchPresence() error {
-	// The Store never replaces these files and directories, and keeps the files open, so no other file can reuse the inodes.
-	// Pebble's lock file represents the contents of the state directory; a single missing table is left to the scrub.
+	// Comparing inodes is reliable for these paths, because the Store never replaces them, and keeps the files open, so that no
+	// other file can reuse the inodes. Within the state directory only Pebble's lock file is checked. A single missing table is
+	// left to the scrub.
 	known := map[string]fileID{}
 	stateLock := s.fs.PathJoin(disk.StateDir, lockFile)
 	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir, stateLock, disk.Votes, disk.Watermarks} {
@@ -49,7 +50,7 @@ func (s *Store) watchPresence() error {
 	}
 	check := func() {
 		for path, want := range known {
-			// Any other error, such as a lack of memory, says nothing about the file.
+			// Fail only if the file is missing or was replaced. An error such as a lack of memory says nothing about the file.
 			id, err := identify(s.space.fs, path)
 			if errors.Is(err, iofs.ErrNotExist) || (err == nil && id != want) {
 				s.failMissing(path)
@@ -73,7 +74,7 @@ func (s *Store) checkLogFiles() {
 		if _, found := slices.BinarySearch(names, groupFile(l.group, suffix)); found {
 			return false
 		}
-		// The file may have been created or replaced since the listing began.
+		// Confirm with a Stat, because the listing may have missed a file that was created or replaced meanwhile.
 		_, err := s.space.fs.Stat(l.path(suffix))
 		return isNotExist(err)
 	}
@@ -87,7 +88,8 @@ func (s *Store) checkLogFiles() {
 			if !isMissing(l, segmentSuffix(g.number)) {
 				continue
 			}
-			// The Log may have deleted the file on purpose. In that case the segment was removed from the list first.
+			// Fail only if the segment is still in the list. When the Log deletes a file on purpose, it removes the segment from
+			// the list first.
 			if now, _ := l.segmentOf(g.first); now.number == g.number {
 				s.failMissing(l.segmentPath(g.number))
 			}
@@ -95,8 +97,8 @@ func (s *Store) checkLogFiles() {
 	}
 }
 
-// failMissing terminates the process because path is gone, unless the Store is closing. No damage record is written, so that the
-// operator can still put the file back.
+// failMissing terminates the process because path is gone, unless the Store is closing. It does not mark the data as damaged (see
+// damageRecord), so that the operator can put the file back and restart.
 func (s *Store) failMissing(path string) {
 	if !s.closing.Load() {
 		s.fatal("disk failure", fmt.Errorf("%s was deleted, replaced or unmounted while the node was running; put it back and "+

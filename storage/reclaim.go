@@ -11,12 +11,16 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Pebble compacts L0 only when enough tables overlap. A node with few writes never reaches that threshold, so up to a whole L0 of
-// deleted keys would stay on disk. The Store therefore compacts recently deleted ranges explicitly, if the ranges still take up
-// space.
+// Deleted keys free their disk space only in a compaction, and Pebble compacts L0 (the level that receives flushed memtables)
+// only when enough tables overlap. A node with few writes never reaches that threshold, so up to a whole L0 of deleted keys would
+// stay on disk. The Store therefore compacts recently deleted ranges explicitly, if the ranges still take up space.
 const (
-	reclaimInterval  = 3 * time.Second // longer than FlushDelayDeleteRange and the lifetime of the collector's snapshot
-	maxTrackedRanges = 64              // further ranges are ignored, because with that many ranges each is small
+	// reclaimInterval is long enough for a deletion to be flushed (see FlushDelayDeleteRange), and for the collector (collect.go)
+	// to close the Pebble snapshot that still sees the deleted keys.
+	reclaimInterval = 3 * time.Second
+	// maxTrackedRanges limits the ranges that are remembered per interval. Further ranges are ignored, because when there are
+	// that many, each range is small.
+	maxTrackedRanges = 64
 )
 
 // deletions tracks the recently deleted ranges of the state database.

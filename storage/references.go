@@ -13,12 +13,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// A reference is a key whose value starts with a Pointer. A payload is live while a reference to the payload exists. The last
-// eight bytes of a reference's key are its number, and the bytes before the number name its series.
+// A reference is a key whose value starts with a Pointer to a payload, which is a range of bytes in a log entry. A payload is
+// live while a reference to the payload exists. The last eight bytes of a reference's key are its number. References whose keys
+// differ only in the number form a series.
 //
-// References are deleted by key range, without being read, so reference counting would add a read and a write for each deleted
-// reference. Instead each entry has one summary, which lists the key ranges of the references that were created for the entry.
-// Reading these ranges yields the entry's live payloads. If all the references have been deleted, that takes one seek per range.
+// This file finds the live payloads. Reference counting would add a read and a write for each deleted reference, because
+// references are deleted by key range, without being read. Instead each entry has one summary, which lists the key ranges of the
+// references that were created for the entry. Reading these ranges yields the entry's live payloads. If all the references have
+// been deleted, that takes one seek per range.
 //
 //	summary:  version 1 | references | their payload bytes | for each series: length, series, first number, last number
 //
@@ -92,8 +94,8 @@ func (s *summary) merge(b []byte) error {
 	return r.err
 }
 
-// A window ends with the entry at which the merged summaries reach either limit. The limits bound the memory that the window's
-// pointers and payloads take.
+// Entries are processed in ranges called windows. A window ends with the entry at which its references or its payload bytes reach
+// one of these limits, which bounds the memory that the window takes.
 const (
 	windowReferences = 16 << 10
 	windowBytes      = 1 << 20
@@ -103,7 +105,7 @@ const (
 type window struct {
 	first, last uint64
 	summaries   [][]byte        // the keys of the entries' summaries, in order
-	emptySeries map[string]bool // true for each series that no longer refers to these entries
+	emptySeries map[string]bool // true for each series that no longer points into the window
 	live        []Pointer       // the live payloads, sorted and without duplicates
 	weight      int64           // total Pointer.weight of the remaining references
 	size        int64           // like weight, but a payload with several references counts once
@@ -117,8 +119,8 @@ func comparePointers(a, b Pointer) int {
 	return cmp.Or(cmp.Compare(a.Index, b.Index), cmp.Compare(a.Offset, b.Offset))
 }
 
-// readCurrentWindow calls readWindow on a snapshot of the current state. Without the snapshot, readWindow could miss a payload
-// whose reference is copied and then deleted between two reads.
+// readCurrentWindow calls readWindow on a snapshot of the current state. Without the snapshot, readWindow could miss a live
+// payload: after the summaries were read, a reference could be copied to another series, and the original deleted.
 func (st *State) readCurrentWindow(first, last uint64) window {
 	view := st.s.stateDB.NewSnapshot()
 	w := st.readWindow(view, first, last)
@@ -163,13 +165,13 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 			}
 		}
 		w.emptySeries[series] = len(w.live) == before
-		if err = errors.Join(err, it.it.Error()); err != nil { // the next seek would clear the iterator's error
+		if err = errors.Join(err, it.it.Error()); err != nil { // check now, because the next seek would clear the error
 			break
 		}
 	}
 	st.check(errors.Join(err, it.Close()))
-	// Before duplicates are removed, w.live has one element per remaining reference. Compare that with the number of references
-	// created.
+	// The window is intact if as many references remain as were created. Compare before removing duplicates, while w.live still
+	// has one element per reference.
 	w.intact = uint64(len(w.live)) == all.references
 	slices.SortFunc(w.live, comparePointers)
 	w.live = slices.Compact(w.live)

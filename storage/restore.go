@@ -31,8 +31,8 @@ func CheckRestore(cfg Config, size int64) error {
 	fs := disk.VFS(cfg.FS)
 	leftovers, err := restoreLeftovers(fs, cfg.Dir)
 	if err != nil || len(leftovers) > 0 {
-		// Skip the space check, because the leftovers occupy space that the restore will free. An Import fails before it fills
-		// the disk anyway.
+		// If an interrupted restore has left files, skip the space check, because it would not count the space that deleting them
+		// frees. Skipping is safe, because an Import fails before it fills the disk.
 		return err
 	}
 	return cfg.checkSpace("restore", size+max(cfg.Reserve, 0))

@@ -21,8 +21,8 @@ import (
 // scrubBurst is the burst size of the scrub's rate limiter, in bytes.
 const scrubBurst = 256 << 10
 
-// scrubLoop verifies all segments and tables at startup, and then once per Config.ScrubInterval. A file can go unread for weeks,
-// so without a scrub, damage might be found only when no other replica is left.
+// scrubLoop verifies all log segments and Pebble tables at startup, and then once per Config.ScrubInterval. A file can go unread
+// for weeks, so without a scrub, damage might be found only when no other replica is left.
 func (s *Store) scrubLoop() {
 	for pause := time.Duration(0); tick.Sleep(s.ctx, pause); pause = s.cfg.ScrubInterval {
 		start := time.Now()
@@ -80,11 +80,13 @@ func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) er
 func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 	for _, g := range l.segments() {
 		if g.empty() || l.Damage() != nil {
-			// An empty segment may have no file after a crash. Known damage must not terminate the process again.
+			// Skip an empty segment, which may have no file after a crash. Also skip a log that is known to be damaged, because
+			// finding the damage again would terminate the process.
 			continue
 		}
 		path := l.segmentPath(g.number)
-		f, err := l.s.fs.FS.Open(path, vfs.SequentialReadsOption) // bypass the guard, as scrubTable does
+		// Bypass the wrapper l.s.fs (see guard), which would terminate the process if no file descriptor became free.
+		f, err := l.s.fs.FS.Open(path, vfs.SequentialReadsOption)
 		if err == nil {
 			_, _, err = g.verify(pacedFile{File: f, p: p}, l.checksumSeed(g.number))
 			err = errors.Join(err, f.Close())
@@ -93,7 +95,8 @@ func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 			// The scrub was stopped or could not run, which says nothing about the data. EIO counts as damage.
 			return fmt.Errorf("%s: %w", path, err)
 		}
-		// The scrub does not pin segments, so an error is expected if the segment has been deleted meanwhile.
+		// Report damage only if the segment is still in the log's segment list. A segment can be deleted during the scrub, and an
+		// error is then expected.
 		now, _ := l.segmentOf(g.first)
 		stillListed := now.number == g.number
 		if err != nil && stillListed {
@@ -124,7 +127,7 @@ func (s *Store) scrubDatabase(p *scrubPass) error {
 			return fmt.Errorf("%s: %w", path, err)
 		}
 		if now, err := backingTables(s.stateDB); err != nil || !now[table] {
-			continue // a compaction has replaced the table, or that cannot be ruled out
+			continue // not damage if a compaction has replaced the table, or may have
 		}
 		s.corrupt(&CorruptError{Path: path, Remedy: remedyState, Err: err})
 	}
@@ -147,7 +150,8 @@ func backingTables(db *pebble.DB) (map[string]bool, error) {
 }
 
 func (s *Store) scrubTable(p *scrubPass, path string) (err error) {
-	// Bypass the guard, which would terminate the process if no file descriptor became free. The scrub is skipped instead.
+	// Bypass the wrapper s.fs (see guard), which would terminate the process if no file descriptor became free. Here a lack of
+	// descriptors only ends this scrub.
 	f, err := s.fs.FS.Open(path, vfs.SequentialReadsOption)
 	if err != nil {
 		return err

@@ -25,21 +25,23 @@ import (
 // A segment goes through three stages:
 //  1. Unsealed. Only the last segment of a log is appended to, and only by the process that created the segment.
 //  2. Sealed. The offset table has been added, and the file never changes again.
-//  3. Retired. All entries have left the log, and the file remains only for the payloads. The collector deletes the file; see
-//     collect.go.
+//  3. Retired. All entries have left the log, and the file remains only for the payloads (the bytes that the State points to). A
+//     background task deletes the file; see collect.go.
 //
-// Entries that a truncation or a crash has cut off stay in the file, but the segment list excludes them. Nothing is ever appended
-// after such entries, so they cannot reappear.
+// Entries that a truncation or a crash has cut off stay in the file, but the segment list (a separate file that records the valid
+// entries) excludes them. Nothing is ever appended after such entries, so they cannot reappear.
 //
 // The checksum covers the rest of the record and a checksumSeed, which identifies the data directory, the group and the segment's
-// number. The index fixes the record's position within the segment. The table needs no checksum, because a read at a wrong offset
-// fails the checksum of the data.
+// number. So a record in the wrong file fails its checksum, and a record in the wrong position has the wrong index. The table
+// needs no checksum, because a read at a wrong offset fails the checksum of the data.
 const (
 	segmentMagic    = "PHSEG001"
 	recordHeaderLen = 4 + 8 + 8 + 8 + 1 + 1 + 4 + 4
 	offsetLen       = 4
 
-	recordEndsAppend = 1 << 0 // flags the last record of an Append, which makes the Append atomic
+	// recordEndsAppend flags the last record of an Append. After a crash, the records after the last such flag are dropped, which
+	// makes an Append atomic.
+	recordEndsAppend = 1 << 0
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -207,7 +209,8 @@ func (g segment) verify(f io.ReaderAt, p checksumSeed) (offsets []uint32, lastTe
 }
 
 // recover finds the end of an unsealed segment, which is the end of the last complete Append, and returns the last entry's term.
-// Only the watermarks can tell whether more entries had been synced.
+// It cannot tell a torn write from damage to synced entries. The caller does that with the watermarks, which record how far the
+// log was synced.
 func (g *segment) recover(f io.ReaderAt, p checksumSeed, size int64) (lastTerm uint64, err error) {
 	offsets := []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, p, size, g.first, math.MaxUint64, func(e *Entry, flags byte, end uint32) {
@@ -221,7 +224,8 @@ func (g *segment) recover(f io.ReaderAt, p checksumSeed, size int64) (lastTerm u
 	g.offsets = offsets[:g.last+2-g.first]
 	g.size = int64(g.offsets[len(g.offsets)-1])
 	if isDamage(err) {
-		// The scan has no last index, so it always ends at an invalid record or at the end of the file.
+		// The error is expected, because the scan has no last index, and so always ends at an invalid record or at the end of the
+		// file.
 		err = nil
 	}
 	return lastTerm, err
@@ -232,7 +236,7 @@ type segmentWriter struct {
 	number    uint64 // the segment's number
 	file      vfs.File
 	seed      checksumSeed
-	tail      vfs.File // the file with the log's tailWatermark
+	tail      vfs.File // the file that records the last synced entry; see tailWatermark
 	tailSeed  checksumSeed
 	size      int64
 	allocated int64
@@ -267,7 +271,7 @@ func (w *segmentWriter) writeRecords(entries []Entry) error {
 	return w.write(b)
 }
 
-// markSynced writes the tail watermark. The entry last must already be synced.
+// markSynced records the given entry, which must already be synced, in the tail watermark file.
 func (w *segmentWriter) markSynced(last *Entry) error {
 	_, err := w.tail.WriteAt(tailWatermark{segment: w.number, index: last.Index, term: last.Term}.encode(w.tailSeed), 0)
 	return err
@@ -281,7 +285,7 @@ func (w *segmentWriter) write(parts ...[]byte) error {
 			w.allocated = end + end/8
 			_ = w.file.Preallocate(w.size, w.allocated-w.size) // best effort; WriteAt handles a full disk
 		}
-		if _, err := w.file.WriteAt(b, w.size); err != nil { // not Write, which vfs allows to modify b
+		if _, err := w.file.WriteAt(b, w.size); err != nil { // WriteAt, because vfs allows Write to modify b
 			return err
 		}
 		w.size += int64(len(b))

@@ -14,9 +14,9 @@ import (
 // groupFile returns the name of a group's file in the log directory. Each name starts with the group's number in hexadecimal:
 //
 //	0000002a.list              the segment list
-//	0000002a.0000000007.seg    segment 7
-//	0000002a.tail              the tail watermark
-//	0000002a.damaged           the damage record, if any
+//	0000002a.0000000007.seg    segment 7, a file of consecutive entries
+//	0000002a.tail              the tail watermark, a lower bound on how far the newest entries are synced
+//	0000002a.damaged           a record of the log's corruption, if any was found
 func groupFile(group uint32, suffix string) string { return fmt.Sprintf("%08x.%s", group, suffix) }
 
 // parseGroupFile is the inverse of groupFile.
@@ -35,8 +35,11 @@ func (l *Log) path(suffix string) string {
 func (l *Log) segmentPath(number uint64) string { return l.path(segmentSuffix(number)) }
 
 // segmentList records which segments a log has, and which entries in each segment are valid. The list's file is replaced
-// atomically when a segment is added, cut or deleted. An append does not rewrite the file, so Open reads the last segment to find
-// the end of the log.
+// atomically when a segment is added or deleted, or loses its last entries. An append does not rewrite the file, so Open reads
+// the last segment to find the end of the log.
+//
+// A segment is sealed once its file is complete and takes no more appends. It is retired once all its entries have been truncated
+// from the front of the log. A retired segment stays in the list, because the state may still point to payloads in the file.
 type segmentList struct {
 	first    uint64     // the first index of the log, or 0 if the log is empty
 	created  uint64     // the highest segment number that has been used
@@ -73,7 +76,7 @@ func parseSegmentList(b []byte, at checksumSeed) (sl segmentList, err error) {
 	sl.first, sl.created = r.uvarint(), r.uvarint()
 	for len(r.b) > 0 && r.err == nil {
 		g := &segment{number: r.uvarint(), first: r.uvarint(), table: int64(r.uvarint())}
-		g.last = g.first - 1 // an unsealed segment stays empty until recover finds its end
+		g.last = g.first - 1 // An unsealed segment counts as empty until segment.recover has read the file and found the last entry.
 		if g.sealed() {
 			g.last += r.uvarint()
 			g.size = g.table + int64(r.uvarint())
@@ -127,7 +130,7 @@ func (sl *segmentList) cut(i uint64) (removed []*segment) {
 }
 
 // setFirst makes i the first index of the log, and retires the sealed segments that end before i, which frees their in-memory
-// offsets. A retired segment stays in the list. If i is 0, the log is empty and all sealed segments are retired.
+// entry offsets. If i is 0, the log is empty and all sealed segments are retired.
 func (sl *segmentList) setFirst(i uint64) {
 	sl.first = i
 	for _, g := range sl.segments {
@@ -148,7 +151,7 @@ func (l *Log) writeList(removed []*segment) {
 	l.s.fail("cannot write log", replaceFile(l.s.fs, l.s.path(disk.LogDir), groupFile(l.group, disk.SegmentList), b))
 	l.listedFirst = first
 	disk.Point(l.s.cfg.FS, "list.synced")
-	l.listMu.Unlock() // Deleting many files is slow, and must not delay an append that starts a new segment.
+	l.listMu.Unlock() // Unlock before the slow deletions, because an append that starts a new segment needs listMu.
 	for _, g := range removed {
 		l.removeFile(segmentSuffix(g.number))
 	}

@@ -150,8 +150,9 @@ func (sf *slotFile) put(b []byte) error {
 		if err == nil {
 			return nil
 		}
-		// A copy-on-write file system can need space even for an overwrite. The failed sync has already waited for
-		// space, but the data must be written again.
+		// Retry only if the disk was full: a copy-on-write file system can need space even for an overwrite. SyncData has already
+		// waited for space before returning the error. The retry repeats the write too, because a failed sync may lose the
+		// written data.
 		if !isNoSpace(err) {
 			return fmt.Errorf("sync %s: %w", sf.path, err)
 		}

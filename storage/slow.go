@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// minHangThreshold is the minimum time for which a disk operation must be blocked to be reported while it is still running. A
-// shorter delay is reported when the sync completes.
+// minHangThreshold is the shortest time after which a blocked disk operation is reported as a hang, while it is still running. A
+// slow sync that takes less time is reported only when it completes.
 const minHangThreshold = 2 * time.Second
 
 // onDiskHang is called by Pebble's disk health monitor, and must not block.
@@ -42,13 +42,13 @@ func (s *Store) onSync(path string, class disk.Class, took time.Duration) {
 	}
 }
 
-// SyncTimes reports the latency of the syncs of entries, votes and watermarks. completed is the duration of the slowest recent
-// sync; see syncTimer. running is the age of the oldest sync in progress, or 0. Waits for disk space are not included. SyncTimes
-// does not block.
+// SyncTimes reports the latency of the syncs of entries, votes and watermarks. The result completed is the duration of the
+// slowest recent sync, as defined at syncTimer. The result running is the age of the oldest sync in progress, or 0. Waits for
+// disk space are not included. SyncTimes does not block.
 func (s *Store) SyncTimes() (completed, running time.Duration) { return s.fs.syncs.times() }
 
-// outlierLifetime is how long a single slow sync affects SyncTimes. Raft extends its timeouts for slow disks, so an outlier can
-// delay the replacement of a hung leader by this long.
+// outlierLifetime is how long a single slow sync (an outlier) affects SyncTimes. Raft extends its timeouts while SyncTimes
+// reports a slow disk, so an outlier can delay the replacement of a hung leader by up to outlierLifetime.
 const outlierLifetime = 5 * time.Second
 
 // syncTimer measures the duration of syncs. Its estimate is the slowest of the last four syncs, ignoring old outliers. For

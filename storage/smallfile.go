@@ -19,8 +19,8 @@ var errChecksum = errors.New("checksum mismatch")
 // contains stale blocks of a deleted file.
 type checksumSeed uint32
 
-// noSeed is the seed for data whose content says where it belongs, such as a slot with its magic, and for data that moves between
-// nodes.
+// noSeed is the seed for two kinds of data: data that identifies itself, such as the votes file with its magic string, and data
+// that moves between nodes.
 const noSeed checksumSeed = 0
 
 // checksumSeed returns the seed for the log's segment with the given number. Number 0 stands for the log's other files.
@@ -48,7 +48,8 @@ func (p checksumSeed) checksum(b []byte) uint32 { return crc32.Update(uint32(p),
 func replaceFile(fs vfs.FS, dir, name string, content []byte) error {
 	for {
 		err := replaceFileOnce(fs, dir, name, content)
-		// A sync that failed with ENOSPC has already waited for space. Start over with a new file.
+		// If the disk was full (ENOSPC), start over with a new file. The loop does not spin, because a sync waits for space
+		// before returning that error.
 		if err == nil || !isNoSpace(err) {
 			return err
 		}

@@ -36,7 +36,7 @@ type Space struct {
 	Free    int64 // bytes available to this user; unknown if Total is 0
 	Total   int64
 	Level   SpaceLevel
-	Reserve int64 // size of the reserve file; 0 after it has been released
+	Reserve int64 // Size of the reserve file, which is deleted to free space when the disk is full. 0 after the deletion.
 	Waiting bool  // writes are waiting for space
 }
 
@@ -75,7 +75,7 @@ func isNoSpace(err error) bool {
 // With a quota, the disk can report enough free space although writes fail, and a new reserve file might fill the disk again. In
 // that case step 4 is delayed by 30 s. The delay doubles each time the disk fills up again, to at most 16 min.
 type spaceMonitor struct {
-	fs  vfs.FS // not wrapped by guard
+	fs  vfs.FS // Not wrapped by guard, so a write to a full disk fails instead of waiting.
 	cfg Config
 	log *slog.Logger
 
@@ -90,10 +90,10 @@ type spaceMonitor struct {
 	closed         bool          // the Store is closed
 	reserve        int64         // size of the reserve file
 	pollFailed     bool          // the last poll failed
-	hitFull        bool          // A write has hit ENOSPC. The first poll that finds full unset clears this flag.
+	hitFull        bool          // A write has hit ENOSPC. The next poll at which sp.full is false clears hitFull.
 	creating       bool          // the reserve file is being created
 	created        time.Time     // When this process created the reserve file, or zero if it has not created the file.
-	backoff        time.Duration // the last delay before recreating the reserve
+	backoff        time.Duration // the most recent delay before recreating the reserve file
 	initialBackoff time.Duration // initialReserveBackoff, except in tests
 	retryAfter     time.Time     // when to try creating the reserve again
 
@@ -142,8 +142,8 @@ func (sp *spaceMonitor) start() {
 	})
 }
 
-// own enables polling, and must be called after the Store has locked the directory. Until then the reserve file may belong to
-// another process.
+// own enables polling, which may create the reserve file. It must be called only after the Store has locked the directory,
+// because until then another process may be using the reserve file.
 func (sp *spaceMonitor) own() {
 	sp.mu.Lock()
 	sp.findReserveLocked()
@@ -178,8 +178,8 @@ func (sp *spaceMonitor) wait(path string) bool {
 		freed := sp.reserve
 		sp.reserve = 0
 		if time.Since(sp.created) > maxReserveBackoff {
-			// The reserve file has existed for a long time, or an earlier process created it. So creating the file is not what
-			// filled the disk, and the backoff starts over.
+			// The backoff guards against a new reserve file that fills the disk. This file is old, or comes from an earlier
+			// process, so its creation did not fill the disk. Reset the backoff.
 			sp.backoff = 0
 		}
 		err := sp.fs.Remove(sp.reservePath())
@@ -215,20 +215,21 @@ func (sp *spaceMonitor) wait(path string) bool {
 	return !closed
 }
 
-// hasWaiters reports whether a writer is blocked right now. Space.Waiting stays set a little longer.
+// hasWaiters reports whether a writer is blocked right now. In contrast, Space.Waiting stays set until a whole tick has passed
+// without a blocked writer.
 func (sp *spaceMonitor) hasWaiters() bool {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
 	return sp.waiters > 0
 }
 
-// wakeWaiters lets the waiting writers retry. Only a write can tell whether there is space, because quotas and reserved
-// blocks do not show in the free bytes.
+// wakeWaiters lets the waiting writers retry, whatever the reported free space is. Only a write can tell whether there is space,
+// because the free bytes do not reflect quotas, or the blocks that the file system reserves.
 func (sp *spaceMonitor) wakeWaiters() {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
-	// A writer that has been woken is not counted in waiters while it retries, so also check newWaiters, which shows whether a
-	// retry has failed since the last tick.
+	// The disk stops counting as full when no writer is blocked (waiters) and none has blocked since the last tick (newWaiters).
+	// Checking waiters alone would miss a writer that is in the middle of a retry.
 	if sp.full && sp.waiters == 0 && sp.newWaiters == 0 {
 		sp.full = false
 		sp.log.Info("disk space is available again; writes resumed")
@@ -270,8 +271,9 @@ func (sp *spaceMonitor) poll() {
 		Reserve: sp.reserve, Waiting: sp.full,
 	}
 	sp.publishLocked(next)
-	// The released space is for the blocked writers, not for a new reserve file. Normally reserveFits ensures that. But with
-	// quotas or reserved blocks, the disk reports enough free space although a write has just failed, so use a backoff instead.
+	// The disk has just been full. Do not recreate the reserve file yet, because it would take back the space that was released
+	// for the writers. Normally reserveFits is false here, which prevents that. If reserveFits is true, the reported free space
+	// is unreliable, for example because of a quota, so delay the creation with a backoff.
 	if sp.hitFull && !sp.full {
 		sp.hitFull = false
 		if sp.reserveFits(next) {
@@ -281,8 +283,8 @@ func (sp *spaceMonitor) poll() {
 	sp.maybeCreateReserveLocked(next)
 }
 
-// reserveFits reports whether the reported free space would stay an eighth above Config.LowSpace after creating the reserve file.
-// It returns true if the free space is unknown.
+// reserveFits reports whether the reported free space would still be at least 9/8 of Config.LowSpace after creating the reserve
+// file. That is the amount at which SpaceLow ends. The result is true if the free space is unknown.
 func (sp *spaceMonitor) reserveFits(now Space) bool {
 	return now.Total == 0 || now.Free >= sp.cfg.LowSpace+sp.cfg.LowSpace/8+sp.cfg.Reserve
 }
@@ -346,8 +348,8 @@ func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 	}
 	sp.creating = true
 	sp.wg.Go(func() {
-		// Writing the file is slow, so do it without the lock. Rename with the lock held, so that wait always finds sp.reserve
-		// consistent with the file.
+		// Writing the file is slow, so do it without the lock. Rename with the lock held, so that spaceMonitor.wait always finds
+		// sp.reserve consistent with the file.
 		err := sp.createReserve()
 		sp.mu.Lock()
 		defer sp.mu.Unlock()

@@ -6,13 +6,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// An import stages its tables in staging/<group in hex>/. The import's progress is recorded only in memory, so an interrupted
-// import can resume while the Store stays open, but starts over after a restart.
+// An import replaces a group's state with an export, which is a copy of a state that arrives in chunks. The import first stages
+// the chunks: it writes them as Pebble tables to staging/<group in hex>/. The import's progress is recorded only in memory, so an
+// interrupted import can resume while the Store stays open, but starts over after a restart.
 //
 // Nothing durable refers to a staged file. Pebble's ingestion links or copies the synced tables into state/, syncs that
-// directory, and only then adds the tables to the manifest. After a crash at any step, the group therefore has either the old
-// state or the new state, and needs nothing from staging/. For that reason Open can empty staging/, and the staging directories
-// are never synced.
+// directory, and only then adds the tables to Pebble's manifest. After a crash at any step, the group therefore has either the
+// old state or the new state, and needs nothing from staging/. For that reason Open can empty staging/, and the staging
+// directories are never synced.
 
 // metaName is the staged table that holds the group's metadata.
 const metaName = "meta.sst"
@@ -48,7 +49,7 @@ func (s *Store) emptyStaging() error {
 		if err := s.fs.RemoveAll(dir); err != nil {
 			return err
 		}
-		s.space.poll() // the disk may no longer be full
+		s.space.poll() // The removal has freed space, so update the space level.
 	}
 	return nil
 }
@@ -59,9 +60,9 @@ func (st *State) removeStaged() error {
 	return st.s.fs.RemoveAll(st.stagingDir())
 }
 
-// RemoveObsoleteImport removes the staged files of an interrupted import if the state has reached the import's index by other
-// means. remaining reports whether files were kept, so that the caller should try again later. The files of an open Import are
-// kept, and no Import may start during the call. RemoveObsoleteImport blocks for disk I/O.
+// RemoveObsoleteImport removes the staged files of an interrupted import if the state's applied index has meanwhile reached the
+// export's index. The result remaining is true if files were kept, and the caller should then try again later. The files of an
+// open Import are kept, and no Import may start during the call. RemoveObsoleteImport blocks for disk I/O.
 func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -78,7 +79,7 @@ func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 		// The staged export is still ahead of the state, so resuming the import may be useful.
 		return true, nil
 	}
-	// Check the disk, because a failed removal leaves files that st.staged does not describe.
+	// Look for files even if st.staged is nil, because removeStaged clears st.staged even when the removal fails.
 	if found, err := exists(st.s.fs, st.stagingDir()); !found {
 		return false, err
 	}

@@ -14,6 +14,9 @@ import (
 // State is the replicated state of one group: an ordered key space, and the index of the last applied entry. Keys are compared
 // bytewise. All groups share one database, and State adds and removes the group's key prefix internally.
 //
+// A key can be a reference, whose value points to a payload (a range of bytes) in the log's segment files. A background task, the
+// collector, frees the disk space of the payloads that no longer have a reference.
+//
 // Commits are not synced. After a crash the State is at some earlier commit, and Raft replays the log from there. A State is safe
 // for concurrent use, and commits are serialized.
 type State struct {
@@ -21,18 +24,21 @@ type State struct {
 	group uint32
 	log   *Log
 
-	collectMu sync.Mutex // held during a step of the collector, and while replacing the state; acquired before mu
+	collectMu sync.Mutex // Held while the collector works on this state, and while replacing the state. Acquired before mu.
 	collector collector
 
-	mu             sync.Mutex        // held while committing or replacing the state
-	deletedRanges  []pebble.KeyRange // references deleted since the collector's last round; guarded by mu
-	copied         numberRange       // The entries that have gained references since the collector's last round. Guarded by mu.
-	applied        atomic.Uint64
-	restored       atomic.Pointer[Restored]
-	watermarkLimit atomic.Uint64 // upper bound for the watermark of the applied index
-	importer       *Import       // guarded by Store.mu
-	replacing      bool          // The state is being replaced, so no export may start. Guarded by Store.mu.
-	staged         *progress     // The progress of the open or interrupted import, or nil. Owned by importer.
+	mu            sync.Mutex        // held while committing or replacing the state
+	deletedRanges []pebble.KeyRange // The key ranges of the references that were deleted since the collector last ran. Guarded by mu.
+	// The log entries whose payloads have gained references (Batch.CopyReference) since the collector last ran. Guarded by mu.
+	copied   numberRange
+	applied  atomic.Uint64
+	restored atomic.Pointer[Restored]
+	// Caps the state's watermark, which is a lower bound on the durable applied index that Open checks. The cap is set while the
+	// state is being replaced or emptied, because that can lower the applied index.
+	watermarkLimit atomic.Uint64
+	importer       *Import   // guarded by Store.mu
+	replacing      bool      // The state is being replaced, so no Export (a copy of the state) may start. Guarded by Store.mu.
+	staged         *progress // The progress of the open or interrupted import, or nil. Owned by importer.
 }
 
 // loadState reads and validates a group's metadata.
@@ -53,12 +59,12 @@ func (s *Store) loadState(group uint32) (*State, error) {
 			Err: fmt.Errorf("state of group %d: %w", group, fmt.Errorf(format, args...))}
 	}
 	if durable.hasRecord && durable.applied < durable.record.Index {
-		// Raft replays only the entries after the record's index, so the entries between the two indexes would silently be
-		// skipped.
+		// The snapshot record claims entries that the state has not applied. Raft replays only the entries after the record's
+		// index, so the missing entries would never be applied.
 		return nil, refuse("applied index %d is below the snapshot record's index %d", durable.applied, durable.record.Index)
 	}
 	if marked := s.watermarks.get(group).applied; durable.applied < marked {
-		// A crash never undoes a flush, so the database has lost data.
+		// The watermark shows that a higher index had been flushed. A crash never undoes a flush, so the database is damaged.
 		return nil, refuse("it was flushed up to index %d, but is now at %d", marked, durable.applied)
 	}
 	return st, nil
@@ -137,8 +143,8 @@ func (st *State) DurableApplied() (uint64, error) {
 	return m.applied, err
 }
 
-// DiskUsage estimates the bytes that the group's segments and flushed keys take on disk, and how many of these bytes Log.Reseed
-// would free. It may read from disk.
+// DiskUsage estimates the bytes that the group's segments and flushed keys take on disk, and how many of these bytes would be
+// freed by discarding the log with Log.Reseed. It may read from disk.
 func (st *State) DiskUsage() (total, freedByReseed int64, err error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -211,9 +217,9 @@ func (st *State) takeCopied() (entries numberRange) {
 	return entries
 }
 
-// discard prepares the state for the deletion of the log's segments. It durably empties the state if always is set, or if the
-// state refers to payloads. Otherwise the state does not depend on the segments and is only flushed, so that a crash cannot bring
-// back a deleted reference.
+// discard prepares the state for the deletion of the log's segments. It durably empties the state if the parameter always is
+// true, or if the state refers to payloads. Otherwise discard only flushes the state. Without the flush, a crash could undo the
+// recent deletion of a reference, which would then point into a deleted segment.
 func (st *State) discard(always bool) error {
 	defer st.endExports()()
 	st.collectMu.Lock()

@@ -17,8 +17,9 @@ type SnapshotRecord struct {
 	Configuration []byte
 }
 
-// PutSnapshotRecord replaces the snapshot record, flushes the state, and returns when both are durable. It raises the applied
-// index to at least r.Index, because Raft's no-op entries are never applied. The call can run concurrently with commits.
+// PutSnapshotRecord replaces the snapshot record, flushes the state, and returns when both are durable. The call can run
+// concurrently with commits. It raises the applied index to at least r.Index, because r.Index can be that of a Raft no-op entry,
+// which is never applied to the state.
 //
 // If ctx ends first, the record may still become durable. If r.Index is lower than the previous record's index, the error is
 // ErrAppliedBackwards.
@@ -122,8 +123,9 @@ func (m *stateMetadata) parse(name, value []byte) (err error) {
 	return err
 }
 
-// watermark returns the applied index to store in the watermark file: the durable applied index, capped by watermarkLimit while
-// an import or discard is about to lower the index.
+// watermark returns the applied index to store in the watermark file, normally the durable applied index. Open reports damage if
+// the state is below the stored index, so watermarkLimit caps the result while an import or State.discard is about to lower the
+// applied index.
 func (st *State) watermark() (uint64, error) {
 	m, err := st.durableMeta()
 	return min(m.applied, st.watermarkLimit.Load()), err

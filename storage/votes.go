@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The votes file holds the hard state (generation, term and vote) of all groups. The file is overwritten in place, so a node can
-// still vote when the disk is completely full and other writes are blocked. Like the watermark file, the votes file has two slots
-// that are written alternately (see slotFormat), and both files have room for the same number of groups.
+// The votes file holds the hard state of all groups: the Raft term, the vote, and the generation, which counts how often the
+// group's log has been discarded. The file is overwritten in place, so a node can still vote when the disk is completely full and
+// other writes are blocked. The file has two slots that are written alternately (see slotFormat). Its size allows for as many
+// groups as the watermark file (watermarks.go).
 var votesFormat = slotFormat{name: disk.Votes, magic: "PHVOTES1", size: 256 << 10}
 
 func encodeVotes(groups map[uint32]hardState) []byte {
@@ -55,7 +56,7 @@ type votesFile struct {
 	io            sync.Mutex // guards the fields below; acquired before mu
 	slots         *slotFile
 	syncedVersion uint64 // the version that the file holds durably
-	needsMirror   bool   // the newest content may be in only one slot
+	needsMirror   bool   // The newest content may be in only one slot, so votesFile.mirror must copy it to the other slot.
 }
 
 func createVotes(fs vfs.FS, dir string) error {
@@ -75,8 +76,8 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	return v, nil
 }
 
-// openVotes opens the votes file. A file that is missing or has no intact slot is recreated empty, and the watermarks then
-// identify the groups that have lost a vote.
+// openVotes opens the votes file. A file that is missing or has no intact slot is recreated empty. The watermark file also
+// records each group's term, and so reveals which groups have lost a term or vote.
 func (s *Store) openVotes() (err error) {
 	s.votes, err = openVotes(s.fs, s.cfg.Dir)
 	var damage *CorruptError
@@ -129,7 +130,8 @@ func (v *votesFile) writeLocked() error {
 	if err := v.slots.write(content); err != nil {
 		return err
 	}
-	v.needsMirror = version != v.syncedVersion // A write without new changes has filled the second slot, so no mirror is needed.
+	// New changes are in only one slot after this write. A write without new changes has made both slots equal.
+	v.needsMirror = version != v.syncedVersion
 	v.syncedVersion = version
 	return nil
 }

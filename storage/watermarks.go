@@ -16,7 +16,7 @@ import (
 
 // The watermark file records how much data has been synced, so that Open can distinguish damage from the effects of a crash. The
 // logs and the database cannot show the difference themselves: damage at the end of a segment looks like a torn write, and a
-// truncated manifest looks like an older manifest.
+// truncated manifest (Pebble's list of tables) looks like an older manifest.
 //
 // A watermark is a lower bound. It is raised after the data is synced, and durably lowered before data is removed, so intact data
 // is never below its watermark. For example, suppose that a log's watermark is index 100, and Open finds an unreadable record. At
@@ -27,7 +27,7 @@ var watermarkFormat = slotFormat{name: disk.Watermarks, magic: "PHMARKS1", size:
 
 // watermark records what one group has synced.
 type watermark struct {
-	generation uint64 // number of times that the log has been reseeded
+	generation uint64 // number of times that the log has been discarded, as by Log.Reseed
 	index      uint64 // index of the last entry
 	term       uint64 // term of the last entry
 	current    uint64 // the group's current Raft term
@@ -43,7 +43,7 @@ func (m watermark) exceeds(index, term uint64) bool {
 // watermarkSet is the content of the watermark file.
 type watermarkSet struct {
 	groups   map[uint32]watermark
-	manifest manifestWatermark // of the state database; zero if unknown
+	manifest manifestWatermark // name and synced size of Pebble's manifest; zero if unknown
 }
 
 func (s watermarkSet) equal(o watermarkSet) bool {
@@ -83,10 +83,12 @@ func decodeWatermarks(b []byte) (watermarkSet, error) {
 type watermarkFile struct {
 	requested atomic.Uint64 // number of calls of update so far
 
-	io      sync.Mutex // guards the fields below
-	slots   *slotFile
-	last    watermarkSet
-	covered uint64 // Number of calls of update that began before last was gathered. These calls need no write of their own.
+	io    sync.Mutex // guards the fields below
+	slots *slotFile
+	last  watermarkSet
+	// The value of m.requested just before m.last was gathered. The calls of update up to this number need no write of their own,
+	// because m.last includes their changes.
+	covered uint64
 }
 
 // createWatermarks creates an empty watermark file.
@@ -183,8 +185,9 @@ func (s *Store) updateWatermarks() error {
 		s.mu.Unlock()
 		for g, l := range logs {
 			m := l.watermark()
-			m.applied = next.groups[g].applied // The next loop updates applied if the state has been opened.
-			// A log that was opened but never written gets no watermark. An existing watermark may be lowered to zero.
+			m.applied = next.groups[g].applied // Keep the stored value. The loop below updates it if the group's state is open.
+			// Do not add an all-zero watermark for a log that was opened but never written. But do overwrite an existing
+			// watermark, even with zeros.
 			if _, existed := next.groups[g]; existed || m != (watermark{}) {
 				next.groups[g] = m
 			}

@@ -7,10 +7,11 @@ import (
 )
 
 const (
-	// leaderlessTakeover is how long a shard may have no leader before this member runs the shard's broker rules.
+	// leaderlessTakeover is how long a shard may have no leader before this member runs the broker rules of the shard's
+	// addresses. Normally the shard's leader runs these rules.
 	leaderlessTakeover = 3 * time.Second
 	// handoverOverlap is how long a member keeps forwarding direct messages to a broker after the rule has moved to another
-	// member, so that publishers have a bridge while that member connects.
+	// member. The overlap covers the time that the other member needs to connect to the broker.
 	handoverOverlap = time.Second
 )
 

@@ -27,7 +27,8 @@ type brokenLink struct {
 func brokenLinks(reports []raft.Report) (broken []brokenLink) {
 	// The report of a member that is not live is out of date.
 	reports = slices.DeleteFunc(slices.Clone(reports), func(r raft.Report) bool { return !r.Live })
-	// Estimate each member's uptime, which is at least the member's longest contact with any other member.
+	// Estimate the uptimes. Link.Contact is how long the peer has responded without interruption, so both ends of the link have
+	// been up for at least that long.
 	upFor := map[string]time.Duration{}
 	for _, r := range reports {
 		for peer, link := range r.Links {
@@ -38,7 +39,7 @@ func brokenLinks(reports []raft.Report) (broken []brokenLink) {
 	for _, r := range reports {
 		for _, peer := range slices.Sorted(maps.Keys(r.Links)) {
 			if upFor[peer] == 0 {
-				continue // no member is in contact with the peer, so the peer is down
+				continue // No member is in contact with the peer, so the peer is down.
 			}
 			connecting := min(upFor[r.Node], upFor[peer]) < connectTime
 			if r.Links[peer].RaftLost {
@@ -69,7 +70,7 @@ func largestConnected(nodes []string, broken []brokenLink) int {
 	}
 	for _, l := range broken {
 		if slices.Contains(nodes, l.from) && slices.Contains(nodes, l.to) {
-			// The subset can contain only one end of this link.
+			// The subset can contain only one end of a broken link, so try leaving out each end.
 			return max(largestConnected(without(l.from), broken), largestConnected(without(l.to), broken))
 		}
 	}

@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// DescribeCluster fills c with this member's view of the cluster, except for the fields that only the node and its router know.
-// It does not block.
+// DescribeCluster fills c with this member's view of the cluster. The caller must fill in the fields that the waypoint does not
+// know, such as which routers are connected. DescribeCluster does not block.
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) { w.DescribeClusterWithRouters(c, nil) }
 
 // DescribeClusterWithRouters is like DescribeCluster, but also takes into account which members' routers are connected. If a
@@ -28,7 +28,8 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	groups := w.Groups()
 	refusals := w.cfg.Raft.Refusals()
 	for _, p := range roster.Nodes {
-		// memberState uses this text only if the member's replicas have stopped reporting.
+		// Prepare an explanation for every connected member, healthy or not. memberState uses the text only if the member's
+		// replicas have stopped reporting.
 		if connected[p.Name] && refusals[p.Name] == "" {
 			refusals[p.Name] = fmt.Sprintf("node %s is running, but its replicas do not report from %s; see its log for the reason", p.Name, p.Address)
 		}
@@ -40,7 +41,8 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 		c.AddConditions(replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
 	}
 	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
-		c.Conditions = c.Warnings() // Keep only the warnings, because the missing membership causes all other problems.
+		// This node is not a member, so any other problems that it sees are only symptoms. Keep just the warnings.
+		c.Conditions = c.Warnings()
 		c.AddConditions(admin.NotAMember.Newf("%s", problem))
 	}
 	if text := w.cfg.Raft.SecondCluster(); text != "" {
@@ -51,11 +53,13 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 // minReportedJump is the smallest clock jump that is reported as a condition. Time servers routinely make smaller corrections.
 const minReportedJump = 10 * time.Second
 
-// clockWarnings returns a condition if the clocks have jumped forward, and the stored messages have not yet aged by the jump.
+// clockWarnings returns a condition while a forward jump of the members' clocks is pending. A jump counts toward the age of
+// stored messages only after five minutes, so an operator has time to correct the clocks.
 func (w *Waypoint) clockWarnings() []admin.Condition {
 	var jump time.Duration
 	for _, g := range w.raftGroups() {
-		// Skip a replica without a leader, which would not learn that the jump was canceled or has taken effect.
+		// Skip a replica that is dormant (stored only by other members) or has no leader. Such a replica would not learn that the
+		// jump was canceled or has taken effect.
 		if !g.Dormant() && g.Leadership().LeaderNode != "" {
 			jump = max(jump, time.Duration(g.Timeline().PendingAging())*time.Millisecond)
 		}
@@ -170,7 +174,8 @@ func leaderConditions(groups []admin.Group) (conditions []admin.Condition) {
 }
 
 // memberState returns a member's state and, if the state is unhealthy, the conditions that explain why. groups holds the groups
-// that depend on the member (see dependsOn). refusal is the member's line in raft.Node.Refusals, or "".
+// in which the member should have a healthy replica. refusal says why the member responds but cannot take part, such as a wrong
+// cluster ID, or is "".
 func memberState(p raft.Peer, live bool, refusal string, groups []admin.Group) (admin.MemberState, []admin.Condition) {
 	var damage []admin.Condition
 	var joining, behind []string
@@ -244,7 +249,8 @@ func groupView(g Group) admin.Group {
 		}
 		if r.Voter {
 			out.Voters = append(out.Voters, r.Node)
-			// A voter with a full disk still responds, but a quorum that includes this voter cannot store messages.
+			// A voter with a full disk does not count as healthy. The voter still responds, but a quorum that needs this voter
+			// cannot store messages.
 			isIntact := replica.Problem == "" && !r.Comparison.Differs
 			if r.Live && r.CaughtUp && isIntact && r.DiskLevel < storage.SpaceFull {
 				healthy = append(healthy, r.Node)
@@ -260,7 +266,7 @@ func groupView(g Group) admin.Group {
 	return out
 }
 
-// quorumProblem describes why a group with the given replicas has no leader. The text follows the group's name.
+// quorumProblem describes why a group with the given replicas has no leader. The caller puts the group's name before the text.
 func quorumProblem(replicas []admin.Replica) string {
 	var down, causes []string
 	voters, usable := 0, 0
@@ -358,7 +364,8 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 	}
 	text := fmt.Sprintf("the cluster has not formed: a new cluster needs ALL %d of its nodes at its first start, and there is "+
 		"no contact with %s", len(roster.Nodes), strings.Join(s.WaitingFor, ", "))
-	// With TLS, an existing cluster of one member just refuses an unknown node, and so looks like one missing node.
+	// Suggest `cluster add` if the missing nodes could be an existing cluster. With TLS, even a single missing node could be one,
+	// because a cluster of one member just refuses an unknown node.
 	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 {
 		text += "; to join an existing cluster instead, " + add
 	}
@@ -392,8 +399,8 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
 		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: admin.Sentences(zoneWarnings(roster)),
 	}
-	// A new member has not been polled yet, so the member would appear to be down. Do not report the move to that member as
-	// blocked, nor the later moves of the same shard.
+	// This node has not yet polled a member that req adds, so the new member appears to be down, and moves to that member appear
+	// to be blocked. Clear Blocked on such a move, and on the later moves of the same shard.
 	unpolled := map[uint32]bool{}
 	for i, m := range change.Moves {
 		if unpolled[m.Shard] || slices.ContainsFunc(req.Add, func(p admin.Peer) bool { return p.Name == m.To }) {

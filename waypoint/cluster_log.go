@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A change is logged once the state has been stable for logSettleTime, so that all elections of one failover appear in one log
-// line. A state that keeps changing is logged every logMaxDelay.
+// A change of the leaders or of the cluster's health is logged once the new state has been stable for logSettleTime, so that all
+// elections of one failover appear in one log line. A state that keeps changing is logged every logMaxDelay.
 const (
 	logSettleTime = 1500 * time.Millisecond
 	logMaxDelay   = 10 * time.Second
@@ -21,10 +21,11 @@ const (
 
 // clusterLog logs changes of the leaders and of the cluster's health. One log line covers all groups.
 type clusterLog struct {
-	log       *slog.Logger
-	leaderGap func(group uint32) time.Duration // see raft.Group.LeaderGap
+	log *slog.Logger
+	// leaderGap returns how long this node had no leader of the group before the current leader.
+	leaderGap func(group uint32) time.Duration
 
-	leaders     map[uint32]groupLeader // as last logged
+	leaders     map[uint32]groupLeader // by group ID, as last logged
 	leaderState debouncer
 	healthState debouncer
 	degradedFor time.Duration
@@ -140,7 +141,7 @@ func groupNames(ids []uint32) string {
 // debouncer decides when to log a state that is sampled once per sampleInterval.
 type debouncer struct {
 	logged, last string
-	// stable is the time since the state last changed, and pending is the time since the state first differed from logged.
+	// stable is the time since the state last changed. pending is how long the state has differed from the last logged state.
 	stable, pending time.Duration
 }
 

@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// describeComparison adds the progress and the result of a group's replica comparison to view. reports[i] belongs to
-// view.Replicas[i]. request is raft.Roster.Compare, the latest comparison that an operator has requested.
+// describeComparison adds to view the progress and the result of a replica comparison, which checks that a group's replicas have
+// the same state. reports[i] belongs to view.Replicas[i]. request is the number of the latest comparison that an operator has
+// requested (raft.Roster.Compare).
 func describeComparison(view *admin.Group, reports []raft.Report, request uint64) {
 	live := 0
 	for _, r := range reports {
@@ -35,7 +36,9 @@ func describeComparison(view *admin.Group, reports []raft.Report, request uint64
 // nodes differ share a condition.
 func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
 	byNodes := map[string][]uint32{}
-	isInDoubt := false // Discarding a replica is safe advice only if a running majority of the voters agree with each other.
+	// The remedy suggests replacing a differing replica only if a running majority of the voters agree with each other. isInDoubt
+	// is set if some group lacks that majority, or has several differing replicas.
+	isInDoubt := false
 	for _, g := range groups {
 		var nodes []string
 		agreeing := 0

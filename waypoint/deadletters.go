@@ -19,13 +19,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. The messages go through
-// the node's store client, so the policy, limits and pressure of the target address apply as for any other publisher.
+// deadLetterPublisher publishes dead letters and requeued messages (both are called letters here) for the shard leaders on this
+// node. The letters go through the node's store client, so the policy, limits and throttling of the target address apply as for
+// any other publisher.
 type deadLetterPublisher struct{ w *Waypoint }
 
 // DeadLetterAddress returns the dead-letter address for address, or "" if there is none. It first consults the local replica of
-// meta, which is available as soon as a shard is. Because that replica may lag, the fallback is the policy that the store client
-// has acknowledged.
+// meta, which opens before the shards and the store client. That replica may lag, so if the replica gives no address, the store
+// client's copy of the policy decides.
 func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
 	expired := isExpiry(cause)
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
@@ -47,14 +48,15 @@ func (m deadLetterPublisher) IsDeadLetterAddress(address string) bool {
 	return policy != nil && policy.IsDeadLetterAddress(address)
 }
 
-// CheckDeadLetter returns an error if the message must not be dead-lettered from address to the address to. The check prevents a
-// user who may not receive from an address from reading its messages anyway, as the dead letters of a backlog that the user has
-// set up (G13).
+// CheckDeadLetter returns an error if a message that was published to address must not move from the backlog cur to the
+// dead-letter address in the parameter to. Without the check, a user who may not receive from an address could set up a backlog
+// there, and read its messages from the dead-letter queue (G13). The move is therefore denied if that user may read the
+// dead-letter queue, but not the address.
 func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
 	guard := m.w.cfg.Guard
 	user := cur.Payer // the owner of a subscription, or the creator of a queue
 	if cur.BoundQueue != "" {
-		user = cur.Owner // the owner chose the bindings
+		user = cur.Owner // The owner of a bound queue chose its bindings, and so decides which messages arrive.
 	}
 	isQueue := cur.Owner == model.QueueOwner
 	switch {
@@ -65,14 +67,16 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 	case isQueue && !m.creatorCanCause(cur, cause):
 		return nil
 	case !m.hasLease():
-		// This node may have missed a change of the roles. Allowing and denying could both be wrong, and neither can be undone.
+		// Without a lease, this node may have missed a change of the roles. Allowing and denying could both be wrong, and neither
+		// can be undone, so return an error that is not a denial.
 		return errNoLease
 	}
 	permissions := guard.User(user)
 	owner, source := cur.RuleKey(address)
 	queue := model.DeadLetterQueue(to, owner, source)
-	// The user's own dead-letter queue counts as readable even while the user is removed or has no roles, because the user may
-	// return with permission for only that queue. The same applies to the dead-letter queue of a queue that the user has bound.
+	// A dead-letter address with ${user} gives each owner a separate queue, so queue differs from the parameter to. Treat that
+	// queue as readable even while the owner is removed or has no roles, because the owner may later get permission for only that
+	// queue. The same applies to the separate dead-letter queue of a bound queue.
 	isOwn := !isQueue && queue != to
 	mayReadQueue := isOwn || permissions.Check(auth.Receive, queue) == nil
 	if mayReadQueue && permissions.Check(auth.Receive, address) != nil {
@@ -81,14 +85,16 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 	return nil
 }
 
-// creatorCanCause reports whether the creator of a queue can cause such a dead letter without help from another user.
+// creatorCanCause reports whether the creator of a queue can, without help from another user, make a message become a dead letter
+// for the given cause.
 func (m deadLetterPublisher) creatorCanCause(queue *shard.Cursor, cause model.Cause) bool {
 	if !isExpiry(cause) {
-		return false // the other causes need a consumer or an operator
+		return false // Causes other than expiry need a consumer or an operator.
 	}
-	// The creator may merely have been the first to use a queue that the policy declares.
+	// The creator controls expiry only if a client defined the queue or its limits. Otherwise the creator was merely the first to
+	// use a queue that the policy declares.
 	s := m.w.meta.machine.Named(&pb.SubscriptionRef{Id: queue.Sub})
-	return s == nil || s.IsDefinedByClient() // the local replica of meta may lag
+	return s == nil || s.IsDefinedByClient() // If the local replica of meta lags and lacks the queue, assume the worst.
 }
 
 func isExpiry(cause model.Cause) bool {
@@ -125,7 +131,8 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	case <-ctx.Done():
 		return errs
 	}
-	// A letter gets two results if reading its tail fails while the publish is being refused.
+	// Leave room for two results per letter, so that no sender blocks. The store client can refuse a large letter while
+	// tailReader also reports a read error for that letter.
 	results := make(chan publishResult, 2*len(letters))
 	pending := make(map[int]bool, len(letters))
 	for i := range letters {
@@ -137,8 +144,8 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.TargetSub, User: l.User,
 			DeadLetterOf: l.DeadLetterOf, Receipt: receipt{i, results}, Cancel: ctx.Done()}
 		if l.DeadLetterOf != 0 {
-			// Require the queue. Without the queue, the letter might match only the subscription that the letter came from, and
-			// be committed without being stored for any subscription.
+			// Require that the dead-letter address has a queue. Otherwise the letter might match only the subscription that the
+			// letter came from, and be committed without being stored for any subscription.
 			p.Type = store.QueueType
 		}
 		if l.Tail != nil {
@@ -161,8 +168,8 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	return errs
 }
 
-// rewordForRequeue replaces an error that is worded for publishers with errTargetGone, if the letter is being requeued for one
-// subscription that no longer accepts the letter.
+// rewordForRequeue returns errTargetGone if the letter is being requeued for a specific subscription that no longer accepts the
+// letter, because err is then worded for publishers and not for the operator. In all other cases it returns err.
 func rewordForRequeue(l *leader.MovedMessage, err error) error {
 	refusal, _ := errors.AsType[*amqp.Error](err)
 	if l.TargetSub != 0 && (err == errNotStored || (refusal != nil && refusal.Condition == amqp.ErrCondNotFound)) {
@@ -185,8 +192,9 @@ type receipt struct {
 
 func (r receipt) Done(result store.Result) { r.results <- publishResult{r.index, resultError(result)} }
 
-// tailReader reads the tail of a large letter, and reports a read error as the result of the letter's publish, because the store
-// client reports no result for an aborted message. A read fails if the source message is dropped during the move.
+// tailReader reads the tail of a large letter (the part of the message that is stored separately). A read fails if the source
+// message is dropped during the move. The store client then aborts the publish without reporting a result, so tailReader reports
+// the read error as the result.
 type tailReader struct {
 	store.Tail
 	receipt receipt
@@ -205,7 +213,7 @@ func (r tailReader) Read(b []byte) (int, error) {
 // dead-letter queue with a fixed address, or for the user's own dead-letter queue.
 func queuePayer(l *leader.MovedMessage) string {
 	payer := strings.TrimPrefix(l.User, rpc.MovedFor)
-	isRequeued := l.DeadLetterOf == 0 // an operator has chosen the address
+	isRequeued := l.DeadLetterOf == 0 // The letter is being requeued by an operator, so no user is charged.
 	if isRequeued || payer == model.QueueOwner {
 		return ""
 	}
@@ -225,7 +233,9 @@ func (m deadLetterPublisher) admit(ctx context.Context, address, payer string) e
 			return nil
 		case store.Reject:
 			if _, isFullSubscription := admission.Err.Info["subscription"]; isFullSubscription {
-				return nil // Only the shard's leader knows whether the full subscription would receive the message.
+				// A subscription on the address is at its limit, but only the shard's leader knows whether that subscription
+				// would receive this letter. Let the leader decide.
+				return nil
 			}
 			return admission.Err
 		case store.Direct:

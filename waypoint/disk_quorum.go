@@ -7,14 +7,14 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// disks returns a function that reports the disks of a shard's members. The function also works for a shard that this node does
-// not store.
+// disks returns a function that lists the latest reports of a shard's members, which include the state of their disks. The
+// function also works for a shard that this node does not store.
 func (w *Waypoint) disks() func(*shardReplica) []raft.Report {
 	if w.isPlaced() {
 		return func(s *shardReplica) []raft.Report { return s.group.Survey() }
 	}
-	// Without placement, all groups have the same disks. Use one reading for all shards, so that the shards run low on space at
-	// the same moment.
+	// Every member stores every shard, so all groups have the same disks. Use meta's reports for all shards, so that the shards
+	// count as low on space at the same moment.
 	reports := w.meta.group.Reports()
 	return func(*shardReplica) []raft.Report { return reports }
 }
@@ -24,21 +24,22 @@ func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 	select {
 	case <-w.clientReady:
 	default:
-		return false // meta's leader starts before the shards are open
+		return false // The caller, meta's leader, can start before w.shards is complete.
 	}
 	if int(shard) > len(w.shards) {
-		return false // Config.Shards is wrong; see checkShards
+		return false // Config.Shards is lower than the cluster's number of shards, which checkShards reports.
 	}
 	return quorumSpaceOf(w.disks()(w.shards[shard-1])) == spaceShort
 }
 
-// quorumFree returns the free bytes that a majority of the voters have at least. A voter that is not live counts as 0.
+// quorumFree returns the largest number of bytes that a majority of the voters each have free. A voter that is not live counts as
+// 0.
 func quorumFree(reports []raft.Report) int64 {
 	return quorumValue(reports, 0, func(r raft.Report) int64 { return r.DiskFree })
 }
 
 // quorumValue returns the highest value that a majority of the voters reach. For example, the result for three voters with 10, 40
-// and 70 is 40. A voter that is not live counts as absent, which is also the result if no voter is known.
+// and 70 is 40. The parameter absent is the value of a voter that is not live, and also the result if no voter is known.
 func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) int64) int64 {
 	var values []int64
 	for _, r := range reports {
@@ -65,9 +66,9 @@ const (
 	spaceShort
 )
 
-// quorumSpaceOf classifies the voters' disks. A disk counts as short as soon as it reaches disk.warn. That leaves the space
-// between disk.warn and disk.low for the Raft log, for dropped messages that are not deleted yet, and for the backlogs that may
-// still grow.
+// quorumSpaceOf classifies the voters' disks. A disk counts as short as soon as its free space falls to the setting disk.warn,
+// well before publishers are throttled at disk.low. The space between the two settings remains for the Raft log, for dropped
+// messages that are not deleted yet, and for the small backlogs that may still grow.
 func quorumSpaceOf(reports []raft.Report) quorumSpace {
 	var voters, live, sufficient, aboveLow int
 	for _, r := range reports {
@@ -95,14 +96,15 @@ func quorumSpaceOf(reports []raft.Report) quorumSpace {
 		// Every possible quorum includes a short disk, however much space the absent voters have.
 		return spaceShort
 	case aboveLow < quorum:
-		// An absent voter may have space, but all publishers are throttled until that voter returns.
+		// An absent voter may have space, but the live voters lack a quorum above disk.low, so all publishers are throttled until
+		// the absent voter returns.
 		return spaceShort
 	}
 	return spaceUnknown
 }
 
-// quorumVolume returns the volume size in bytes that a majority of the voters have at least. It ignores voters whose volume size
-// is unknown, and returns 0 if no size is known.
+// quorumVolume returns the largest volume size in bytes that a majority of the voters each reach. It ignores voters whose volume
+// size is unknown, and returns 0 if no size is known.
 func quorumVolume(reports []raft.Report) uint64 {
 	var sizes []int64
 	for _, r := range reports {

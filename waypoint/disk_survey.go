@@ -22,12 +22,13 @@ import (
 const (
 	// surveyInterval is how often the disks are checked.
 	surveyInterval = 200 * time.Millisecond
-	// surveyTimePerFeed limits how often the backlogs are measured while disk space is low. With 100,000 feeds, the measurements
-	// are 1 s apart.
+	// surveyTimePerFeed spaces out the measurements of the backlogs while disk space is low, because measuring visits every feed
+	// (a shard's message log for one address and selector). With 100,000 feeds, the measurements are 1 s apart.
 	surveyTimePerFeed = 10 * time.Microsecond
-	// idleSurveyInterval is how often the backlogs are measured while no shard is short.
+	// idleSurveyInterval is how often the backlogs are measured while no shard is short. A shard is short if its quorum is low on
+	// disk space.
 	idleSurveyInterval = 5 * time.Second
-	// comparisonRequestTimeout bounds the wait for another member's comparison.
+	// comparisonRequestTimeout bounds the wait for another member's comparison of backlog sizes.
 	comparisonRequestTimeout = time.Second
 	// reclaimTime is how long the disks may take to reclaim the space of deleted messages.
 	reclaimTime = 10 * time.Second
@@ -66,16 +67,17 @@ type diskSurveyor struct {
 
 // comparison is the result of comparing the backlogs on one member's volume. It is immutable.
 type comparison struct {
-	survey *leader.DiskSurvey // nil while disk space is about to be reclaimed
-	share  *leader.DiskShare  // nil unless one user has most of the bytes
+	survey *leader.DiskSurvey // survey holds the threshold, and is nil while disk space is about to be reclaimed.
+	share  *leader.DiskShare  // share caps the backlogs of the user who stores more than half of the bytes, and is nil if no user does.
 }
 
 // diskLimits holds the surveyor's results for the leader of one shard.
 type diskLimits struct {
-	survey  atomic.Pointer[leader.DiskSurvey]    // nil while the surveyor is in doubt
-	share   atomic.Pointer[leader.DiskShare]     // nil unless one user is about to fill the disks
-	uploads atomic.Pointer[leader.UploadSpace]   // nil without uploads, or while the free space is unknown
-	drops   atomic.Pointer[leader.DropAllowance] // nil until the first survey
+	survey atomic.Pointer[leader.DiskSurvey] // nil while the surveyor is in doubt
+	share  atomic.Pointer[leader.DiskShare]  // nil unless one user is about to fill the disks
+	// uploads limits unfinished large messages, and is nil if there are none, or if the free space is unknown.
+	uploads atomic.Pointer[leader.UploadSpace]
+	drops   atomic.Pointer[leader.DropAllowance] // drops is the room for dropped messages, and is nil until the first survey.
 }
 
 // surveyedShard is a replica that takes part in a survey, with the disks of its shard.
@@ -112,12 +114,12 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	})
 }
 
-// selectShards returns the replicas that their shards depend on. It clears the limits of the other replicas, which are dormant,
-// still moving to this node, or about to be discarded.
+// selectShards returns the replicas that take part in the survey. It omits the replicas that are dormant (stored only by other
+// members), still moving to this node, or about to be discarded, and clears their limits.
 func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
 	disksOf := d.w.disks()
 	for _, s := range d.w.shards {
-		// A new replica may lead before its move is recorded as finished.
+		// Include every leader, because a replica that is moving to this node may lead before its move is recorded as finished.
 		if d.w.mustCatchUp(s.group) || s.group.Leadership().Leader {
 			disks := disksOf(s)
 			shards = append(shards, surveyedShard{s, disks, quorumSpaceOf(disks)})
@@ -145,8 +147,9 @@ func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.Upl
 	return nil // the free space is unknown, or the full disks refuse all uploads
 }
 
-// limit updates the diskLimits of a shard. The comparison c, which may be nil, applies only if the shard is short. The share in c
-// applies only once the quorum's free space is less than halfway between disk.low and disk.warn.
+// limit updates the diskLimits of a shard. The comparison c, which may be nil, applies only if the shard is short. c.share, the
+// cap on one user's backlogs, applies only once the quorum's free space has fallen below the midpoint between disk.warn and
+// disk.low.
 func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
 	case s.space == spaceSufficient:
@@ -210,7 +213,7 @@ func (d *diskSurveyor) requestComparison(ctx context.Context, node string, group
 	return c
 }
 
-// wrapHandler returns a handler that serves the requests of requestComparison, and passes all other requests to next.
+// wrapHandler returns a handler that serves the requests of requestComparison, and passes all other requests to the handler next.
 func (d *diskSurveyor) wrapHandler(next rpc.Handler) rpc.Handler {
 	return func(from string, req proto.Message, reply func(proto.Message, error)) {
 		if _, ok := req.(*pb.DiskSurveyRequest); !ok {
@@ -241,7 +244,9 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	switch age := now.Sub(d.measured); {
 	case !slices.ContainsFunc(shards, isShort):
 		if age >= idleSurveyInterval {
-			// Keep the reclaimTracker current, because meta may purge a removed backlog before this node notices the shortage.
+			// Measure even without a shortage, so that d.backlogs knows the peak. Meta may purge a deleted backlog before this
+			// node notices a shortage, and without the earlier peak, this node would not know that space is about to be
+			// reclaimed.
 			d.measure(shards, now)
 		}
 		return nil
@@ -263,23 +268,25 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	if threshold == 0 {
 		return &comparison{survey: noShortage}
 	}
-	// A share drops no messages, so the share applies even while space is being reclaimed.
+	// Unlike the threshold, the cap on one user's backlogs drops no messages, so the cap applies even while space is being
+	// reclaimed.
 	c := &comparison{share: d.shareOf(majorityUser(feeds), shards)}
-	// Do not limit a backlog because of space that is about to be reclaimed from a deleted backlog, or from recoverable messages
-	// (G17).
+	// Leave c.survey nil if the shortage may be about to end, because the space of a deleted backlog or of recoverable messages
+	// is being reclaimed. A limit could otherwise drop messages needlessly (G17).
 	if !reclaiming && !d.erasingMayEndShortage(shards) {
 		c.survey = &leader.DiskSurvey{Threshold: threshold}
 	}
 	return c
 }
 
-// isCompared reports whether the shard's backlogs take part in the comparison. A shard with spaceUnknown takes part, because
-// otherwise the restart of one of its voters would make smaller backlogs appear to be the largest.
+// isCompared reports whether the shard's backlogs take part in the comparison. A shard with spaceUnknown takes part. Otherwise
+// its backlogs would leave the comparison while one of its voters restarts, and smaller backlogs would appear to be the largest.
 func (s surveyedShard) isCompared() bool { return s.space != spaceSufficient }
 
-// shareOf divides 1/32 of the space between disk.warn and disk.low equally among a user's backlogs. It returns nil if user is not
-// the name of a login. Each backlog's part shrinks as the user adds backlogs, so a user who creates and fills 100,000 backlogs
-// one after another takes (1 + 1/2 + ... + 1/100,000)/32 of that space, which is under half.
+// shareOf returns the size up to which a user may fill each of the user's backlogs, or nil if the name is not that of a login.
+// The backlogs get equal parts of 1/32 of the space between disk.warn and disk.low. The parts shrink as the user adds backlogs,
+// so a user who creates and fills 100,000 backlogs one after another takes (1 + 1/2 + ... + 1/100,000)/32 of that space, which is
+// under half.
 func (d *diskSurveyor) shareOf(user string, shards []surveyedShard) *leader.DiskShare {
 	if !account.IsUser(user) {
 		return nil
@@ -322,7 +329,8 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 		for _, t := range feeds {
 			total.Needed += t.Needed
 			if isStopped {
-				total.Needed += t.Removed // A stopped shard cannot purge these bytes, so their space is not about to be reclaimed.
+				// Count the bytes of deleted backlogs as needed, because a stopped shard has no leader to purge them.
+				total.Needed += t.Removed
 			} else {
 				total.Removed += t.Removed
 			}
@@ -363,17 +371,21 @@ func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
 			continue
 		}
 		if quorumFree(s.disks) >= d.warn {
-			// A disk counts as short until its free space is well above disk.warn. Without the recoverable messages, the disk
-			// might never have become short, so keep their recorded peak.
+			// The disks have more than disk.warn free, and count as short only because that state ends well above disk.warn. The
+			// recoverable messages may have caused the shortage, so keep their recorded peak, which lets erasingMayEndShortage
+			// postpone the limits.
 			return
 		}
-		bytes = 0 // Count the messages as erased. Otherwise a shard that cannot erase them would delay the disk limits forever.
+		// Count the messages as erased, so that their peak expires after reclaimTime. Otherwise a shard that cannot erase them
+		// would delay the disk limits forever.
+		bytes = 0
 	}
 	d.recoverable.observe(bytes, 0, now)
 }
 
-// erasingMayEndShortage reports whether the messages that were recoverable until recently occupy at least as much space as every
-// short shard lacks. That can happen when another program suddenly fills the disks.
+// erasingMayEndShortage reports whether erasing the recoverable dropped messages, measured at their recent peak, would free
+// enough space for every short shard. Recoverable messages are normally erased before the disks become short, but not if another
+// program fills the disks suddenly.
 func (d *diskSurveyor) erasingMayEndShortage(shards []surveyedShard) bool {
 	staysShort := func(s surveyedShard) bool {
 		return s.space == spaceShort && quorumFree(s.disks)+int64(d.recoverable.peak) < d.warn
@@ -389,9 +401,10 @@ type reclaimTracker struct {
 	fellAt time.Time // when the stored bytes fell a tenth below peak, or zero
 }
 
-// observe records a measurement, and reports whether the needed bytes have fallen a tenth below their peak within the last
-// reclaimTime. The bytes of removed subscriptions count as deleted, because meta purges these subscriptions when disk space is
-// low.
+// observe records a measurement, and reports whether space is being reclaimed, which is the case while the needed bytes are a
+// tenth below the peak. The peak is reset reclaimTime after the stored bytes have fallen that far. The parameter removed is the
+// size of deleted subscriptions that are still on disk. These bytes are not needed, because meta purges such subscriptions when
+// disk space is low.
 func (r *reclaimTracker) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
 	if !r.fellAt.IsZero() && now.Sub(r.fellAt) >= reclaimTime {
 		*r = reclaimTracker{}

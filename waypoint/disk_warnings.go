@@ -26,15 +26,16 @@ func diskConditions(roster raft.Roster, groups []Group) []admin.Condition {
 	return conditions
 }
 
-// pressureConditions returns a condition that names the shards whose disk pressure equals level, and the voters that cause the
-// pressure. It returns nil if there are no such shards.
+// pressureConditions returns a condition that names the shards whose disk pressure (the severity of the disk shortage) equals
+// level, and the voters that cause the pressure. It returns nil if there are no such shards.
 func pressureConditions(groups []Group, level rpc.Level, kind admin.ConditionKind, effect string) []admin.Condition {
 	var shards []uint32
 	var nodes []string
 	for _, g := range groups {
 		reports := slices.Clone(g.Reports)
 		for i, r := range reports {
-			reports[i].Self = r.Node == g.Status.LeaderNode // diskPressure takes the leader's view
+			// diskPressure expects the reports as the leader sees them, with Self set on the leader's report.
+			reports[i].Self = r.Node == g.Status.LeaderNode
 		}
 		if g.ID == MetaGroup || diskPressure(reports).Level != level {
 			continue
@@ -81,8 +82,9 @@ func memberDiskWarnings(roster raft.Roster, groups []Group, node string, canStor
 			node, groupNames(incomplete), (needed+mib-1)/mib)
 		return []admin.Condition{c.WithRemedy("enlarge its volume, or run `posthouse cluster replace %s NEW=HOST`", node)}
 	case disk.DiskLevel == storage.SpaceFull && canStore:
-		// Degrade the cluster, because stopping another member could stop all publishing. Once publishing has stopped anyway, the
-		// next case allows restarts again, so that operators can enlarge the volumes.
+		// Use a condition that degrades the cluster, which tells operators not to stop another member, because that could stop
+		// all publishing. Once publishing has stopped anyway, the next case gives only a warning, so that operators can restart
+		// nodes to enlarge the volumes.
 		c := admin.NotReady.Newf("the disk of node %s is full, so it cannot take over from a member that fails", node)
 		return []admin.Condition{c.WithRemedy("%s", remedyOneFullDisk)}
 	case disk.DiskLevel == storage.SpaceFull:

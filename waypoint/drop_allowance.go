@@ -14,13 +14,14 @@ import (
 //
 // Only the goroutine of diskSurveyor.run uses a dropAllocator.
 type dropAllocator struct {
-	warn             int64     // disk.warn
-	extents          uint64    // the maximum number of drop extents in all drop logs together
+	warn int64 // the setting disk.warn
+	// extents is the maximum number of extents in all drop logs together. An extent is an entry for a range of consecutive drops.
+	extents          uint64
 	next             time.Time // the earliest time of the next allocation
 	recoverableBytes uint64    // disk space of recoverable messages at the last allocation
 }
 
-// allocate measures the drop logs, and gives each shard its allowance.
+// allocate measures the drop logs, and gives each shard its allowance of disk space and extents.
 func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 	if now.Before(a.next) {
 		return
@@ -40,9 +41,12 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 		sum.ClosedExtents += used[i].ClosedExtents
 	}
 	a.recoverableBytes = sum.Bytes
-	// A closed extent has no recoverable messages, so folding the extent into the log's totals loses nothing. Closed extents
-	// therefore get only a reserve, plus whatever the recoverable extents leave unused. Redeliveries may use only spareExtents,
-	// which stays a second reserve below the bound on recoverable extents, because these measurements lag.
+	// Divide the node's extents:
+	//   - Extents with recoverable messages may take all but a reserve of one eighth.
+	//   - Closed extents, which have no recoverable messages, get whatever remains. They can yield, because folding a closed
+	//     extent into the log's totals loses no message.
+	//   - A redelivery, which can split extents, may add only spareExtents. That number keeps a second eighth free, because these
+	//     measurements lag.
 	reserve := a.extents / 8
 	recoverableExtents := a.extents - reserve
 	closedExtents := a.extents - min(sum.RecoverableExtents, recoverableExtents)
@@ -66,14 +70,16 @@ func (a *dropAllocator) diskSpace(disks []raft.Report) uint64 {
 	return uint64(max(space, 0))
 }
 
-// lacksSpaceForCopies reports whether a quorum lacks the space for redelivered copies. Redeliveries stop when the free space is a
-// quarter above disk.warn, because the reports of free space lag.
+// lacksSpaceForCopies reports whether a quorum lacks the space for the copies that a redelivery appends to a backlog.
+// Redeliveries stop when the free space falls to 1.25 times disk.warn. The margin is needed because the reports of free space
+// lag.
 func (a *dropAllocator) lacksSpaceForCopies(disks []raft.Report) bool {
 	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < a.warn+a.warn/4
 }
 
-// quorumRoom returns the highest value of room that a majority of the voters reach. Erasing messages cannot be undone, so a disk
-// without a measurement counts as unlimited, unless the quorum is short regardless of that disk.
+// quorumRoom returns the highest result of the function room that a majority of the voters reach. A disk without a measurement
+// counts as unlimited, because too low a result would erase messages, which cannot be undone. If the quorum is known to be short
+// anyway, such a disk counts as 0.
 func quorumRoom(disks []raft.Report, room func(raft.Report) int64) int64 {
 	unknown := int64(math.MaxInt64)
 	if quorumSpaceOf(disks) == spaceShort {

@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// featureLevel returns the cluster's feature level, as far as this node knows. A stale value can only be too low, which is safe.
+// featureLevel returns the cluster's feature level, as far as this node knows. The level only rises, so a stale value is too low,
+// which merely delays the use of newer formats.
 func (w *Waypoint) featureLevel() uint32 {
 	r, _ := w.cfg.Raft.Roster()
 	return max(r.FeatureLevel, pb.BaseVersion)
@@ -35,8 +36,8 @@ func (w *Waypoint) registerFeatureMetrics() error {
 // featurePlan says whether the cluster's feature level can rise.
 type featurePlan struct {
 	current  uint32
-	target   uint32   // the level that all members are ready for; current if there are blockers
-	blockers []string // why the level stays lower than some member supports
+	target   uint32   // target is the level that all members are ready for, and equals the field current if there are blockers.
+	blockers []string // why the level cannot rise, although some member supports a higher level
 }
 
 // planFeatureLevel derives a featurePlan from the member list and the reports of every group.

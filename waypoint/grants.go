@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// QueryPing is the only operation of CallNode that every router may send. The handler for QueryPing must not reveal or change
-// anything.
+// QueryPing is the only operation of CallNode that a router outside the cluster may send. Because any router may send QueryPing,
+// its handler must not reveal or change anything.
 const QueryPing = "ping"
 
 // authorize implements rpc.Config.Authorize. Members may send any request. Other routers may send only the requests that
@@ -32,15 +32,15 @@ func (w *Waypoint) authorize(from string, m proto.Message) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess, "%v", err)
 }
 
-// isEdge implements rpc.Config.IsEdge. It returns false until this node has the grants, because only a grant distinguishes an
-// edge from an interior router.
+// isEdge implements rpc.Config.IsEdge. It returns false until this node has received the cluster's router grants, because only a
+// grant distinguishes an edge from an interior router.
 func (w *Waypoint) isEdge(router string) bool {
 	grant := w.cfg.Guard.Grant(router)
 	return w.cfg.Guard.State() != nil && grant != nil && !grant.Interior
 }
 
-// checkRequest returns an error if the grant of the router from does not permit a request. The publishes and links within a
-// session are checked by the shard leaders instead.
+// checkRequest returns an error if the sending router's grant does not permit the request m. The parameter from names that
+// router. Publishes and links are not checked here, but by the shard leaders.
 func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	guard := w.cfg.Guard
 	if named, ok := m.(interface{ GetRouter() string }); ok && named.GetRouter() != from {
@@ -50,12 +50,15 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	var err error
 	switch m := m.(type) {
 	case *pb.ReportLossRequest:
-		return nil // A loss report only makes subscribers expect a gap, and must be accepted even after the grant was narrowed.
+		// Always accept a report of lost messages, even if the router's grant has been narrowed since the loss. The report only
+		// makes subscribers expect a gap.
+		return nil
 	case *pb.RefreshKeysRequest:
 		if len(m.Issuers) == 0 {
 			return fmt.Errorf("router %s has asked for new keys, but named no issuer", from)
 		}
-		// An edge verifies tokens too, so an edge may request keys. Meta's leader limits the number of fetches.
+		// An edge verifies login tokens too, so an edge may also ask meta's leader to fetch an issuer's keys. The leader limits
+		// the number of fetches.
 		if guard.Admit(from, false) == nil {
 			return nil
 		}
@@ -67,8 +70,9 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		if m.Identity.GetBound() {
 			err = cmp.Or(err, p.Check(auth.Receive, model.QueueAddress(m.Identity.Name)))
 		}
-		// Meta serves the request only for a subscription on one of these addresses. An attach by name alone has no address at
-		// first, and is repeated with the address that meta returns.
+		// Checking these two addresses is sufficient, because meta opens only a subscription that is on one of them. If a client
+		// attaches by name alone, both are empty. Meta then replies with the subscription's address, and the router repeats the
+		// request with that address in MayReplace.
 		for _, address := range []string{m.Address, m.MayReplace} {
 			if address != "" {
 				err = cmp.Or(err, p.Check(auth.Receive, address))
@@ -79,8 +83,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	case *pb.RemoveRequest:
 		err = cmp.Or(actAs(m.Owner), w.checkSubscription(from, m.Sub))
 	case *pb.FinishTransactionRequest:
-		// A router may commit or abort the parts of its own transactions, because the shard checked their publishes and links
-		// when it prepared the parts.
+		// A router may commit or abort its own transactions without further checks, because each shard checked the publishes and
+		// links when the shard prepared its part of the transaction.
 		if m.Id.GetRouter() != from {
 			err = fmt.Errorf("router %s may not finish a transaction of router %.100q", from, m.Id.GetRouter())
 		}
@@ -102,7 +106,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		}
 		return fmt.Errorf("router %s is not a cluster member, so it cannot administer the cluster; use a member's admin API", from)
 	}
-	return cmp.Or(guard.Admit(from, true), err) // an edge reaches the store only through its interior router
+	// The sender must also be admitted as an interior router, because an edge reaches the store only through its interior router.
+	return cmp.Or(guard.Admit(from, true), err)
 }
 
 // checkSubscription returns an error if the subscription exists, and the router's grant does not cover the subscription's owner
@@ -127,9 +132,9 @@ func (w *Waypoint) checkSubscription(router string, id uint64) error {
 	return nil
 }
 
-// recheckLinks resets the sessions of the routers that are limited by a grant, so that these routers attach their links again,
-// and this node's shard leaders check the links against the current users and grants. As in a failover, the routers' clients do
-// not notice.
+// recheckLinks runs when the users or grants change. It resets the RPC sessions of the routers that are limited by a grant. These
+// routers then attach their links again, so this node's shard leaders check the links against the new permissions. As in a
+// failover, the routers' clients do not notice.
 func (w *Waypoint) recheckLinks() {
 	guard := w.cfg.Guard
 	w.hub.ResetSessions(func(node string, group uint32) bool {

@@ -21,7 +21,8 @@ func (w *Waypoint) newKeyFetcher() (*issuers.Fetcher, error) {
 	return keys, w.cfg.Registerer.Register(keys)
 }
 
-// fetchKeysWhileLeading lets keys fetch the issuers' keys whenever this node leads the group. It returns when ctx is done.
+// fetchKeysWhileLeading enables the fetcher of the token issuers' keys whenever this node leads the group. It returns when ctx is
+// done.
 func fetchKeysWhileLeading(ctx context.Context, keys *issuers.Fetcher, group *raft.Group) {
 	unwatch := group.Watch(func(l raft.Leadership) { keys.Lead(l.Leader) })
 	<-ctx.Done()

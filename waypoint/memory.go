@@ -5,31 +5,34 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// perShard returns one shard's part of a budget.
+// perShard returns one shard's part of a memory budget.
 func (w *Waypoint) perShard(budget int64) int64 { return budget / int64(w.cfg.Shards) }
 
 // unthrottledBytes returns how many bytes of publishes may wait at this node's leaders before the leaders throttle publishers.
-// The rest of the budget holds what routers send before they learn of the throttling: at least one transaction part of the
-// maximum size from each of three routers. For example, a budget of 85 MiB gives 85 - 3*16 = 37 MiB.
+// The rest of the budget Memory.Publishes holds what routers send before they learn of the throttling. That rest is at least
+// half, and fits the largest transaction part (16 MiB) from each of three routers. For example, a budget of 85 MiB gives 85 -
+// 3*16 = 37 MiB.
 func (w *Waypoint) unthrottledBytes() int64 {
 	budget := w.cfg.Memory.Publishes
 	return min(budget/2, budget-3*rpc.MaxTransactionPartBytes)
 }
 
-// streamBytes returns the maximum bytes of unacknowledged publishes from this node to one shard. Six such streams fit into
-// unthrottledBytes, so in a small cluster, publishers wait at their router before the leader has to throttle.
+// streamBytes returns the maximum bytes of unacknowledged publishes in a stream, which carries this node's publishes to one
+// shard. Six streams fit into unthrottledBytes, so in a small cluster, publishers wait at their router before the leader has to
+// throttle.
 func (w *Waypoint) streamBytes() int64 {
 	return min(max(w.unthrottledBytes()/6, rpc.MaxInlineBytes), 16<<20)
 }
 
 // dedupMessages returns the largest deduplication window, in messages of one producer, that fits into a shard's budget. A shard
-// retains up to 9/8 of the window, and one user may hold 9/10 of the budget, so the window may take 8/10 of the budget.
+// retains up to 9/8 of the window, and one user may hold 9/10 of the budget, so the window may take (9/10) / (9/8) = 8/10 of the
+// budget.
 func (w *Waypoint) dedupMessages() uint64 {
 	return uint64(w.perShard(w.cfg.Memory.Deduplication) / shard.DedupBytes(1) * 8 / 10)
 }
 
-// dropExtents returns how many drop extents the drop logs of all shards may have together. The drop logs get a quarter of the
-// memory budget for dispatch.
+// dropExtents returns how many extents (entries for a range of consecutive drops) the drop logs of all shards may have together.
+// The drop logs get a quarter of the budget Memory.Dispatch.
 func (w *Waypoint) dropExtents() uint64 {
 	return uint64(w.cfg.Memory.Dispatch / 4 / shard.DropExtentMemory)
 }

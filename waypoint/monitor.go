@@ -33,27 +33,30 @@ type monitor struct {
 	client *storeclient.Client
 	log    *slog.Logger
 	groups []*groupMonitor      // meta first
-	paths  map[string]pathState // by member
+	paths  map[string]pathState // the state of the traffic with each member
 
 	network Network
-	// routerGrace is, for each member, how much longer the member's router counts as reachable without a direct connection.
+	// routerGrace is, for each member, how much longer the member's router counts as reachable after its direct connection has
+	// stopped working.
 	routerGrace map[string]time.Duration
 }
 
 type pathState struct {
 	silent   time.Duration // time without progress
-	recovery time.Duration // how much longer to report the latest stall after it has ended
+	recovery time.Duration // recovery is how much longer the path is reported as having recently stalled.
 }
 
 // groupMonitor is the monitor's state for one group.
 type groupMonitor struct {
 	group *raft.Group
-	busy  func() time.Duration // returns the age of the local leader's oldest unfinished step
+	// busy returns the age of the local leader's oldest unfinished step: a loop iteration, a command or a read.
+	busy func() time.Duration
 
-	step time.Duration // the previous result of busy, without pauses of the process
+	step time.Duration // the previous result of busy, not counting pauses of the process
 	term uint64
 	// waited is how long the store client has waited for each leader since the client last made progress. Earlier leaders stay in
-	// the map, because a sender that stalls at every leader is itself at fault, and must not cause another leader change.
+	// the map, so that the watchdog can see that this node stalls at every leader. This node is then itself at fault, and must
+	// not cause another leader change.
 	waited map[string]time.Duration
 }
 
@@ -71,7 +74,8 @@ func (w *Waypoint) startMonitor() (stop func()) {
 			m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...))
 			m.raft.ReportRouters(m.sampleRouters())
 			quorum.sample(w.QuorumProblem())
-			if w.JoinProblem() == "" && w.removalProblem() == "" { // quorumWatch already logs these problems
+			// A node outside the cluster has no useful view to log, and quorumWatch already logs the reason.
+			if w.JoinProblem() == "" && w.removalProblem() == "" {
 				var c admin.Cluster
 				w.DescribeCluster(&c)
 				cluster.sample(c)
@@ -138,7 +142,8 @@ func (m *monitor) sampleGroups() (stalls []raft.Stall) {
 		if before < raft.StallTimeout && g.step >= raft.StallTimeout {
 			m.log.Warn("the leader's loop, a commit or a read is stuck on this node", "group", id, "for", g.step)
 		}
-		// KnownLeader also works without a replica, and this member's clients depend on the leader either way.
+		// Use KnownLeader, which also works for a shard that this member does not store. This member's clients depend on that
+		// shard's leader too.
 		leader, term := g.group.KnownLeader()
 		g.sampleWait(leader, term, slices.Contains(waiting, id))
 		for node, d := range g.waited {

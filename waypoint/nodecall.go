@@ -14,7 +14,8 @@ import (
 )
 
 // NodeHandler serves a request that another node sent with CallNode. The handler must not block, and must call reply exactly
-// once, from any goroutine. CallNode returns an *admin.Error unchanged. Any other error tells the caller that the node is busy.
+// once, from any goroutine. If the handler replies with an *admin.Error, CallNode returns that error unchanged. Any other error
+// tells the caller that the node is busy.
 type NodeHandler func(op string, body []byte, reply func([]byte, error))
 
 // HandleNode sets the handler for requests to this node. The waypoint does not interpret a request's operation or body.
@@ -43,7 +44,7 @@ func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) (
 	if e, ok := errors.AsType[*rpc.Error](err); ok {
 		return nil, &admin.Error{Condition: e.Condition, Message: e.Description}
 	}
-	if _, ok := errors.AsType[*rpc.NotLeaderError](err); ok { // no handler is registered
+	if _, ok := errors.AsType[*rpc.NotLeaderError](err); ok { // The other node has not called HandleNode yet.
 		return nil, errors.New("the node is still starting")
 	}
 	response, _ := result.(*pb.NodeQueryResponse)

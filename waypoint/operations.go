@@ -18,7 +18,8 @@ import (
 // concurrent use.
 type Admin = operations.Admin
 
-// OwnerView is the part of Admin that needs no role, and reads one user's subscriptions and queues. See Admin.OwnedBy.
+// OwnerView reads one user's subscriptions and queues, which that user may do without any role. Admin.OwnedBy returns an
+// OwnerView.
 type OwnerView = operations.OwnerView
 
 // NodeView gives Admin the information that only the routers have.
@@ -71,13 +72,15 @@ func (w *Waypoint) publishEvent(e rpc.Event) {
 	}
 }
 
-// Brokers returns the brokers and broker rules that this member knows. The rules have no BrokerRuleStatus.Bridges.
+// Brokers returns the brokers and broker rules that this member knows, without the rules' running state
+// (BrokerRuleStatus.Bridges).
 func (w *Waypoint) Brokers() admin.BrokerList {
 	return operations.KnownBrokers(w.cfg.Guard, w.client.EachBrokerRule)
 }
 
-// CheckPolicy returns an error if every cluster would refuse p. A cluster may still refuse p because of its subscriptions.
+// CheckPolicy returns an error if p is invalid or too large. A cluster may still refuse a valid policy that conflicts with the
+// cluster's subscriptions.
 func CheckPolicy(p *model.Policy) error { return meta.CheckPolicy(p) }
 
-// Summary implements raft.Summarizer, for the header of a backup.
+// Summary implements raft.Summarizer. It returns the shard's counts for the header of a backup.
 func (m shardMachine) Summary() []byte { return operations.SummarizeShard(m.Machine) }

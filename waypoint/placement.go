@@ -10,10 +10,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// This file describes the placement of the shards for operators. Package raft decides the placement.
+// This file reports the placement of the shards (which members store each shard) to operators, and warns about weak layouts.
+// Package raft decides the placement.
 
-// dependsOn reports whether a group relies on the node for a healthy replica. A replica that is still moving to the node is an
-// extra replica, and says nothing about the node's health.
+// dependsOn reports whether the node is expected to have a healthy replica of the group. A replica that is still moving to the
+// node does not count, because that replica is incomplete even on a healthy node.
 func dependsOn(roster raft.Roster, group uint32, node string) bool {
 	isOnAllMembers := roster.Placement[group] == nil
 	return (isOnAllMembers || roster.Hosts(group, node)) && !roster.IsMoveTarget(group, node)
@@ -148,8 +149,8 @@ func toleratedAfterMoves(roster raft.Roster, broken []brokenLink, isHealthy func
 	return tolerated
 }
 
-// replicasWarnings reports a node whose setting cluster.replicas differs from the cluster's value, and so has no effect.
-// configured holds each node's setting.
+// replicasWarnings returns a warning if a node's setting cluster.replicas differs from the cluster's value, because the setting
+// applies only to a new cluster. The parameter configured holds each node's setting.
 func replicasWarnings(roster raft.Roster, configured map[string]int) []admin.Condition {
 	for _, p := range roster.Nodes {
 		if n := configured[p.Name]; n != 0 && n != roster.Replicas {

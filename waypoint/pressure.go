@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// pressure returns the higher of the shard's disk pressure and this node's memory pressure. Only the shard's leader calls
+// pressure returns how short the shard is of disk space, or this node of memory, whichever is worse. The levels are ok, warn
+// (publishers are notified), low (publishers are throttled) and full (publishes are rejected). Only the shard's leader calls
 // pressure.
 func (s *shardReplica) pressure() rpc.Pressure {
 	disk := diskPressure(s.group.Reports())
@@ -20,10 +21,11 @@ func (s *shardReplica) pressure() rpc.Pressure {
 	return disk
 }
 
-// diskPressure returns the pressure that the disks of a group's members put on the group's leader. Publishers are throttled or
-// rejected only if no quorum of live voters has more space. The exception is a leader whose own disk is full, which throttles
-// publishers until it has transferred leadership. Any other replica that is low on space causes only a warning, and falls behind
-// if necessary (G8).
+// diskPressure returns the pressure that the disks of a group's members put on the group's leader. The level is the highest of
+// the following:
+//   - The best level that a quorum of live voters can offer.
+//   - Low, if the leader's own disk is full. Publishers are then throttled until the leader has transferred leadership.
+//   - Warn, if any live replica is short of space. That replica falls behind if necessary, but does not slow publishers (G8).
 //
 // For example, three voters at the levels ok, low and full give the level low. Voters at ok, ok and full give warn, or low if the
 // full disk is the leader's.

@@ -22,7 +22,7 @@ import (
 
 // RecoveryConfig configures Recover.
 type RecoveryConfig struct {
-	// RecoveryConfig is passed to raft.Recover. Store and Fatal are required, and Recover sets Machines and Repair.
+	// The embedded RecoveryConfig is passed to raft.Recover. Store and Fatal are required, and Recover sets Machines and Repair.
 	raft.RecoveryConfig
 	// Shards and Policy have the same meaning as in Config, and apply only if the data directory has no state of meta.
 	Shards uint32
@@ -61,8 +61,10 @@ func RecoveryGroups(cfg RecoveryConfig) ([]uint32, error) {
 	return slices.Sorted(maps.Keys(state.machines())), nil
 }
 
-// PrepareExport calls raft.PrepareExport, and returns the header of the shard export, with Header.Version unset. The caller then
-// writes each group that the header lists with backup.Writer.State. cfg.Store must be opened with storage.Config.DryRun.
+// PrepareExport prepares a shard export, which carries a stopped member's replicas to a recovery on another node. It applies the
+// replicas' Raft logs, and returns the export's header, with Header.Version unset. The caller then writes each group that the
+// header lists with backup.Writer.State. cfg.Store must be opened with storage.Config.DryRun, because the ends of the logs may be
+// uncommitted.
 func PrepareExport(ctx context.Context, cfg RecoveryConfig) (backup.Header, error) {
 	state, err := openOffline(cfg.Store, cmp.Or(cfg.Shards, 3), cfg.Logger, cfg.Fatal)
 	if err != nil {
@@ -94,7 +96,8 @@ func (o *offlineState) machines() map[uint32]raft.StateMachine {
 	return machines
 }
 
-// offlineShard is a shard's state machine, together with the timeline of the last applied entry.
+// offlineShard is a shard's state machine, together with the timeline of the last applied entry. The timeline converts the
+// timestamps of stored messages to wall-clock time.
 type offlineShard struct {
 	shardMachine
 	id       uint32
@@ -149,10 +152,13 @@ func (r *recovery) cause() model.Cause {
 	return model.CauseRecovered
 }
 
-// newID returns the recovery ID: a number above every seq, stream ID and link generation that the old cluster has used, including
-// those that were lost with its data. No shard sustains a million messages per second, so the wall clock in microseconds is such
-// a number. Unlike a number derived from the data, the clock also exceeds the numbers that an earlier restore of the same backup
-// has used. If the clock is evidently wrong, newID adds a wide margin to the last seq instead.
+// newID returns the recovery ID, above which the new cluster starts its sequence numbers, stream IDs and link generations.
+// Routers and clients may remember the old cluster's numbers, so the ID must exceed them all, including numbers that were lost
+// with the data.
+//
+// The wall clock in microseconds is high enough, because no shard sustains a million messages per second. Unlike a number derived
+// from the data, the clock also exceeds the numbers that an earlier restore of the same backup has used. If the clock is
+// evidently wrong, newID adds a wide margin to the last sequence number instead.
 func (r *recovery) newID() uint64 {
 	const margin = 1 << 40
 	var last uint64
@@ -165,7 +171,8 @@ func (r *recovery) newID() uint64 {
 	return last + margin
 }
 
-// repair implements raft.RecoveryConfig.Repair. repair is idempotent, because each step decides from the current state.
+// repair implements raft.RecoveryConfig.Repair. It reconciles meta with the shards' cursors, aborts undecided transactions, and
+// gives every cursor a gap. Repeating repair is safe, because each step decides from the current state.
 func (r *recovery) repair(apply func(group uint32, command []byte) (any, error)) error {
 	r.apply = apply
 	id, cursors := r.newID(), map[uint32][]meta.Cursor{}
@@ -263,12 +270,14 @@ func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsReques
 	return nil
 }
 
-// resolveTransactions returns, by shard, the commands that abort the prepared transaction parts without a commit decision. The
-// leaders later commit the other parts as usual.
+// resolveTransactions returns, by shard, the commands that abort the undecided transactions. A transaction across shards has a
+// prepared part in each participating shard, and one shard, the decider, records the decision to commit. Parts without such a
+// decision are aborted, and the leaders later commit the remaining parts as usual.
 //
 // inDoubt counts the transactions that may have taken effect in only some shards, if the shards were recovered to different
-// instants. In that case, a missing decision may have been lost or already forgotten, and a missing part may never have been
-// prepared.
+// instants:
+//   - A part has no decision. The decision may have been lost, or been deleted after the other parts committed.
+//   - A decision lists a shard that has no part. The part may have committed already, or may have been lost.
 func (r *recovery) resolveTransactions() (aborts map[uint32][]*shard.EndTransaction, inDoubt int) {
 	transactions := func(id uint32) *shard.TransactionTable {
 		if id == 0 || int(id) > len(r.shards) {

@@ -21,9 +21,10 @@ type Summary struct {
 	Queues        int `json:"queues"`
 	Users         int `json:"users"`
 	// Messages and Bytes are the sums over Backlogs, so a message counts once for each backlog that contains the message.
-	Messages uint64    `json:"messages"`
-	Bytes    uint64    `json:"bytes"`
-	Backlogs []Backlog `json:"backlogs,omitempty"` // of all subscriptions and queues that are not deleted, by shard
+	Messages uint64 `json:"messages"`
+	Bytes    uint64 `json:"bytes"`
+	// Backlogs lists all subscriptions and queues that are not deleted, in the order of their shards.
+	Backlogs []Backlog `json:"backlogs,omitempty"`
 }
 
 // Backlog describes the unacknowledged messages of a subscription or queue.
@@ -169,7 +170,8 @@ func brokerRulesWarning(before []model.BrokerRule) string {
 }
 
 // overMaxAge returns the quoted names of the subscriptions and histories whose oldest message has exceeded max-age, or will
-// exceed max-age within five minutes. After that delay, the cluster's downtime counts toward the age of messages.
+// exceed max-age within five minutes. The cluster's downtime starts to count toward the age of messages five minutes after the
+// node starts, so these messages are dropped then.
 func (r *recovery) overMaxAge() (names []string, err error) {
 	const clockJumpDelay = 5 * time.Minute
 	for _, s := range r.shards {

@@ -1,7 +1,8 @@
 package waypoint
 
 // restoredNetwork is the Network of a node that was restored from a backup. Resolve finds no leaders until the node has formed
-// its new cluster, because any leader before then belongs to the old cluster, whose messages the operator is about to discard.
+// its new cluster. Any leader before then belongs to the old cluster, and messages sent to that leader would be lost when the
+// operator discards the old cluster.
 type restoredNetwork struct {
 	Network
 	formed <-chan struct{}

@@ -42,7 +42,8 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(s.NotReady, "the first administrator has not been created yet")
 	}
 	if w.meta != nil {
-		// A new replica of meta learns the number of shards only after Open has returned.
+		// Open checks the number of shards too, but a new replica of meta learns the cluster's number only after Open has
+		// returned.
 		if err := w.checkShards(w.meta.machine); err != nil {
 			s.NotReady = append(s.NotReady, err.Error())
 		}
@@ -51,7 +52,9 @@ func (w *Waypoint) Status() (s Status) {
 		if !g.CaughtUp() && w.mustCatchUp(g) {
 			status := g.Status()
 			if status.Problem == "" && w.hub.Shards().Stopped(g.ID()) {
-				continue // A stopped shard has no leader to catch up with, and the node still serves the other shards.
+				// The shard has been without a leader for some time, so the replica cannot catch up. Stay ready, because the node
+				// still serves the other shards.
+				continue
 			}
 			problem := cmp.Or(replicaProblem(status.Damaged, status.Problem), "has not caught up yet, or is not a voter yet")
 			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", rpc.GroupName(g.ID()), problem))
@@ -61,10 +64,12 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", rpc.GroupName(stall.Group), stall.Reason))
 	}
 	if len(s.NotReady) > 0 && w.cfg.Raft != nil {
-		// An unreachable member is listed only as a possible cause, because it does not by itself make this node unready.
+		// The node is not ready, so put the likely causes first. Unreachable members are added only here, because they do not by
+		// themselves make this node unready.
 		causes := w.cfg.Raft.Unreachable()
 		if problem := w.JoinProblem(); problem != "" {
-			s.NotReady, causes = causes, []string{problem} // The other reasons are only consequences of the join problem.
+			// The reasons that were collected above are only consequences of the join problem, so discard them.
+			s.NotReady, causes = causes, []string{problem}
 		} else if problem := w.QuorumProblem(); problem != "" {
 			causes = append([]string{problem}, causes...)
 		}
@@ -115,8 +120,8 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	return conditions
 }
 
-// subscriptionsCondition returns a condition about one or more subscriptions. In the condition's message, event follows "has" or
-// "have".
+// subscriptionsCondition returns a condition about one or more subscriptions. The parameter event completes the sentence "the
+// subscription has ...".
 func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
 	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int { return cmp.Compare(a.Name, b.Name) })
 	if len(subs) > 1 {
@@ -128,14 +133,15 @@ func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscri
 	return c
 }
 
-// lacksLeaderSession reports whether a missing session with a shard's leader makes this node unready.
+// lacksLeaderSession reports whether this node is unready because its store client has no session with the shard's leader.
 func (w *Waypoint) lacksLeaderSession(shard storeclient.ShardStatus) bool {
 	watch := w.hub.Shards()
 	if !watch.Placed() {
 		return shard.Leader == ""
 	}
-	// While the shard is stopped or is electing a leader, no other node can serve the shard either. If all nodes became unready,
-	// a load balancer would cut clients off from the other shards too.
+	// Each shard is stored on only some members, so one shard can fail alone. This node is at fault only if the shard has had a
+	// steady leader. Otherwise no node can serve the shard, and if all nodes became unready, a load balancer would cut clients
+	// off from the healthy shards too.
 	return shard.Leaderless && watch.Steady(shard.Shard)
 }
 
@@ -148,7 +154,8 @@ func (w *Waypoint) isPlaced() bool {
 // mustCatchUp reports whether this node's readiness requires that its replica of g has caught up.
 func (w *Waypoint) mustCatchUp(g *raft.Group) bool {
 	roster, _ := w.cfg.Raft.Roster()
-	// A replica that is moving away still counts toward the quorum.
+	// A replica that is moving away from this node must also catch up, because the replica counts toward the quorum as long as it
+	// votes.
 	votes := slices.ContainsFunc(g.Members(), func(m raft.Member) bool { return m.Self && m.Voter })
 	isMovingAway := votes && !roster.Hosts(g.ID(), w.cfg.Raft.Name())
 	return isMovingAway || dependsOn(roster, g.ID(), w.cfg.Raft.Name())
@@ -184,9 +191,9 @@ func (w *Waypoint) raftGroups() []*raft.Group {
 // Group is the state of one of this node's replicas.
 type Group struct {
 	ID      uint32        // 0 is meta
-	Dormant bool          // see raft.Group.Dormant
-	Status  raft.Status   // LeaderNode and Term fall back to raft.Group.KnownLeader
-	Reports []raft.Report // see raft.Group.Survey
+	Dormant bool          // only other members store the group
+	Status  raft.Status   // Status has the LeaderNode and Term that peers report, if the replica itself knows no leader.
+	Reports []raft.Report // the latest status of each replica, sorted by node
 
 	PreferredLeader string
 }

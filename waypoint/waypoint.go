@@ -32,7 +32,8 @@ import (
 // MetaGroup is the ID of meta's Raft group. The shards are numbered from 1.
 const MetaGroup = rpc.MetaGroup
 
-// Slot returns the slot that a namespace hashes to. A new cluster with n shards assigns slot s to shard s%n + 1.
+// Slot returns the slot (hash bucket) of a namespace. Each slot belongs to one shard, and a new cluster with n shards assigns
+// slot s to shard s%n + 1.
 func Slot(namespace string) int { return rpc.Slot(namespace) }
 
 // DiscardCache deletes the users, policy and addresses that a node has cached in Config.Dir. Call DiscardCache before Open.
@@ -43,13 +44,13 @@ type Network = rpc.Network
 
 // Config configures a Waypoint. Network and Fatal are required.
 type Config struct {
-	// Store and Raft are nil on a node without replicas, whose store client finds the leaders through the network. Such a node
-	// must set Incarnation, and must use a higher value at every start.
+	// Store and Raft are nil on a node without replicas, which reaches the leaders through the network. Such a node must set
+	// Incarnation, which distinguishes the node's starts, and must be higher at every start.
 	Store       *storage.Store
 	Raft        *raft.Node
 	Incarnation uint64
 	// Edge is set on an edge router, which reaches the store through its interior router. An edge has no replicas and no store
-	// client, and uses the waypoint only for admin operations and for the EdgeState.
+	// client. An edge uses the waypoint only for admin operations, and to persist the policies and users (EdgeState).
 	Edge    bool
 	Network Network
 	// Dir is the node's data directory, in which the router persists addresses and policies. By default, nothing is persisted.
@@ -65,7 +66,8 @@ type Config struct {
 	// administrator.
 	FirstAdmin         string
 	FirstAdminPassword *auth.Verifier
-	// ServiceAccountDir may hold a token and a ca.crt, with which this node fetches the keys of that token's issuer.
+	// ServiceAccountDir is a directory that may hold a service account's token and a ca.crt. This node uses both to fetch the
+	// signing keys of that token's issuer.
 	ServiceAccountDir string
 	// MaxSubscriptions is the maximum number of subscriptions in the cluster. The value on the node that currently leads meta
 	// applies. The default is 100,000.
@@ -76,8 +78,8 @@ type Config struct {
 	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value on the node that currently
 	// leads meta applies. Zero makes deletion permanent.
 	UndeleteWindow time.Duration
-	// Memory must be the result of memory.Divide for Shards. For Memory.Subscriptions, the value on the node that currently leads
-	// meta applies. The default is the budgets of a node with 1 GiB.
+	// Memory holds the memory budgets, as memory.Divide returns them for the number of shards. For Memory.Subscriptions, the
+	// value on the node that currently leads meta applies. The default is the budgets of a node with 1 GiB.
 	Memory memory.Budgets
 	// Clock measures this node's leases. The default is storeclient.BootClock.
 	Clock storeclient.Clock
@@ -135,7 +137,7 @@ type Waypoint struct {
 	stopMonitor    func() // nil on a node without replicas
 	stopSurvey     func() // nil on a node without replicas
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
-	stopKeyReports func() // nil without a hub
+	stopKeyReports func() // stopKeyReports stops reporting unknown token keys to meta, and is nil if the hub was not opened.
 	closeOnce      sync.Once
 
 	transitions transitions
@@ -181,8 +183,8 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
-		// The node was restored or recovered. The wrapper has no effect on a recovered node, which has already formed its
-		// cluster.
+		// The node was restored or recovered, and must not reach the old cluster's leaders. restoredNetwork hides all leaders
+		// until the new cluster has formed, which on a recovered node has already happened.
 		if cfg.Raft.Formation().Generation > 0 {
 			cfg.Network = restoredNetwork{cfg.Network, cfg.Raft.Formed()}
 		}
@@ -323,8 +325,9 @@ func (w *Waypoint) openMeta() error {
 	return nil
 }
 
-// flushSeed flushes meta's state as soon as meta knows the number of shards, so that checkShards finds the number after a crash.
-// The Raft log has the number too, but the log is replayed only when the node already takes part in the cluster.
+// flushSeed flushes meta's state to disk as soon as meta knows the number of shards, so that checkShards can refuse a wrong
+// Config.Shards at the next start, even after a crash. The Raft log has the number too, but is replayed too late, when the node
+// already takes part in the cluster.
 func flushSeed(ctx context.Context, m *meta.Machine, state *storage.State, log *slog.Logger) {
 	select {
 	case <-m.Seeded():
@@ -432,8 +435,8 @@ func (w *Waypoint) Store() store.Store {
 	return w.client
 }
 
-// Locate returns the namespace of an address, its shard, and the shard's leader, which is "" if there is no leader. stored
-// reports whether publishes to the address are stored, as far as this node knows. Locate must not be called on an edge.
+// Locate returns the namespace of an address, its shard, and the shard's leader, which is "" if there is no leader. The result
+// stored is true if publishes to the address are stored, as far as this node knows. Locate must not be called on an edge.
 func (w *Waypoint) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	return w.client.Locate(address)
 }
@@ -448,10 +451,10 @@ func (w *Waypoint) Close(ctx context.Context) (err error) {
 	return err
 }
 
-// releaseHolders commits to this node's shards that the stopping router holds no more deliveries, so that the next leaders can
-// deliver in order. See leader.Leader.ReleaseHolders.
+// releaseHolders records in the shards that this node leads that the stopping router has no more unsettled deliveries. Otherwise
+// the next leaders would withhold the messages that the router might have had, and later deliver them out of order.
 func (w *Waypoint) releaseHolders(ctx context.Context) {
-	// Use a separate timeout, because waiting for a single shard without a leader can have used up ctx.
+	// Use a separate timeout, because the earlier steps of close can use up ctx while they wait for a shard without a leader.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	// Release concurrently, so that a shard without a quorum does not use up the time of the other shards.
@@ -478,8 +481,8 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 			err = fmt.Errorf("some outcomes may not be committed, so their messages will be redelivered: %w", err)
 		}
 		w.client.Close()
-		// The router accepts no more publishes. Withdraw its lease, so that new subscriptions need not wait for the lease to
-		// expire.
+		// The router accepts no more publishes, so give up its lease. Otherwise the creation of a subscription, which every
+		// router with a lease must learn of, would wait for the lease to expire.
 		withdrawCtx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		req := &pb.WithdrawRequest{Router: w.cfg.Network.Node(), Incarnation: w.cfg.Incarnation}

@@ -39,8 +39,8 @@ Exit codes: 0 valid, 1 invalid.`,
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
-			// node.Check allows chains of dead-letter queues, because a node that already has data starts despite them. A new
-			// node would refuse to start, so check for chains here.
+			// A node without data refuses to start if the configured policies form a chain of dead-letter queues. node.Check does
+			// not test that, because a node that already has data starts anyway. The file may be for a new node, so test it here.
 			if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 				return fmt.Errorf("%s: policies: %w", args[0], err)
 			}

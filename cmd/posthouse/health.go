@@ -115,7 +115,7 @@ func probe(ctx context.Context, address, source, path string, body io.Writer) er
 		return err
 	}
 	var failure admin.Error
-	_ = json.NewDecoder(io.LimitReader(response.Body, 64<<10)).Decode(&failure) // any other body leaves failure empty
+	_ = json.NewDecoder(io.LimitReader(response.Body, 64<<10)).Decode(&failure) // a body that is not an admin.Error leaves failure empty
 	if failure.Condition == admin.ConditionNotReady {
 		return errors.New(failure.Message)
 	}

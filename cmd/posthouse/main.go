@@ -29,14 +29,16 @@ func newRoot(skipDrain context.Context, stderr *logqueue.Queue) *cobra.Command {
 	return cli.New(newServe(skipDrain, stderr), demo.New(), newConfig(), newHealth(), newPause(), newPreflight())
 }
 
-// flushAndExit writes the last lines of the log, and ends the process. The wait is short because the log's reader may be stuck.
+// flushAndExit writes the last lines of the log, and ends the process. It waits at most 2 s, because the process that reads
+// standard error may be stuck.
 func flushAndExit(stderr *logqueue.Queue, code int) {
 	stderr.Flush(2 * time.Second)
 	os.Exit(code)
 }
 
-// signalContexts returns two contexts. The first SIGINT or SIGTERM cancels stop, and the second cancels skipDrain. A third signal
-// has the default effect, which kills the process.
+// signalContexts returns two contexts. The first SIGINT or SIGTERM cancels the context stop, which begins an orderly shutdown.
+// The second signal cancels skipDrain, which ends the wait for clients to finish. A third signal has the default effect, which
+// kills the process.
 func signalContexts() (stop, skipDrain context.Context) {
 	stop, first := context.WithCancel(context.Background())
 	skipDrain, second := context.WithCancel(context.Background())

@@ -20,10 +20,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// newPreflight returns the command that the Helm chart runs before an upgrade or a rollback, with the new image and the new
-// configuration. The command asks the nodes instead of Kubernetes, because Kubernetes does not know the members and learns of
-// failures late. The requests go to the metrics listeners, which need no login, because the chart's copy of the administrator's
-// password may be out of date.
+// newPreflight returns the command that the Helm chart runs as a hook before an upgrade or a rollback, with the new image and the
+// new configuration. The command fails if the change would delete a member's pod, or restart a pod while another pod is down.
+//
+// The command asks the nodes instead of Kubernetes, because Kubernetes does not know the members and learns of failures late. The
+// requests go to the metrics listeners, which need no login, because the chart's copy of the administrator's password may be out
+// of date.
 func newPreflight() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:    "preflight",
@@ -42,13 +44,15 @@ func newPreflight() *cobra.Command {
 			return err
 		}
 		if *from == "" {
-			// Argo CD also runs the hook before the first install, when neither the nodes nor their Secrets exist.
+			// Nothing is installed yet, so there is nothing to check. Argo CD runs the hook before the first install too, when
+			// neither the nodes nor their Secrets exist.
 			return nil
 		}
 		podsChange := *from != *to
 		if podsChange {
-			// Check the files only if the pods change. Otherwise a file may be missing on purpose, because the operator has
-			// deleted a certificate's Secret so that the upgrade renews the certificate.
+			// Check the files that the configuration names, such as certificates, only if the pods change. In an upgrade that
+			// leaves the pods alone, a file may be missing on purpose: the operator deletes a certificate's Secret to make the
+			// upgrade renew the certificate.
 			if _, err := node.Check(cfg); err != nil {
 				return fmt.Errorf("%w; if this upgrade creates that file, %s", err, skipPreflight)
 			}
@@ -77,11 +81,12 @@ func newPreflight() *cobra.Command {
 			return err
 		}
 		if remaining := len(cfg.Cluster.Nodes); remaining < installed {
-			// The pods that the change would delete may form the quorum.
+			// None of the remaining pods is ready, but the pods that the change would delete may still form a quorum. So refuse
+			// the change.
 			return fmt.Errorf("replicas falls from %d to %d, but the members cannot be read: %w; repair the remaining pods first, or %s",
 				installed, remaining, err, skipPreflight)
 		}
-		// The cluster seems to be down, and this upgrade may be the repair.
+		// No pod is ready, so the cluster seems to be down. Allow the upgrade, because it may be the repair.
 		cmd.PrintErrf("warning: only the configuration was checked: %v\n", err)
 		return nil
 	}
@@ -107,9 +112,12 @@ func checkRollout(cmd *cobra.Command, cfg *config.Config, restartsPods bool) err
 		case err != nil:
 			notReady = fmt.Errorf("%s is not ready (%w)", pod.Name, err)
 		case restartsPods && notReady != nil:
-			// A rolling update goes from the last pod to the first. Before Kubernetes 1.37, the update waits only for the pods
-			// that it has already replaced, so it would stop this pod although an earlier pod in the list is down. The last pods
-			// may be down, because they are replaced first. That lets an upgrade repair a failed pod.
+			// This pod is ready, but an earlier pod in the list is down. A rolling update goes from the last pod to the first,
+			// and before Kubernetes 1.37 it waits only for the pods that it has already replaced. So the update would stop this
+			// pod, and two pods would be down.
+			//
+			// Pods that are down at the end of the list do not reach this case. They are replaced first, so an upgrade can repair
+			// them.
 			return fmt.Errorf("the rolling update would stop %s while %w; repair that pod first, or update only that pod with "+
 				"`helm upgrade --set updateStrategy=OnDelete`; for a rollback, see \"Roll back\" in the Kubernetes guide", pod.Name, notReady)
 		default:

@@ -69,7 +69,8 @@ Exit codes:
 	config.AddFlags(cmd.Flags())
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		signal.Ignore(syscall.SIGPIPE) // the node keeps running if the reader of its log exits
-		// By default, SIGHUP kills the process. So catch the signal before anything that can block, and until the process exits.
+		// By default, SIGHUP kills the process. So start catching the signal before any step that can block, and never stop
+		// catching it.
 		hangups := make(chan os.Signal, 1)
 		signal.Notify(hangups, syscall.SIGHUP)
 		cfg, err := config.Load(*file, os.Environ(), cmd.Flags())
@@ -174,7 +175,8 @@ func runNode(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *conf
 		}
 		return err
 	}
-	// This must follow node.Open, which creates the data directory and locks it for this process.
+	// KeepCrashes writes to the data directory, so it must follow node.Open, which creates the directory and locks it for this
+	// process.
 	if report, err := logqueue.KeepCrashes(cfg.Data); err != nil {
 		log.Warn("cannot keep crash reports in the data directory; they go only to standard error", "error", err)
 	} else if report != "" {
@@ -205,7 +207,8 @@ func runNode(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *conf
 }
 
 // notifySystemd tells systemd that the node has started and, once ctx is done, that the node is stopping. It does nothing unless
-// $NOTIFY_SOCKET is set. The caller must call wait before the process exits.
+// $NOTIFY_SOCKET is set. Before the process exits, the caller must call the returned function, which waits for a notification
+// that is being sent.
 //
 // The node counts as started when its listeners are open. Waiting for a quorum would block `systemctl start` on the first member
 // of a new cluster until all the other members were running.
@@ -219,8 +222,8 @@ func notifySystemd(ctx context.Context, cfg *config.Config, log *slog.Logger) (w
 	sent := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(sent)
-		// Extend systemd's timeout, because the configured drain may be longer than the unit's TimeoutStopSec. Node.Run and
-		// Node.Close may each take shutdown-timeout.
+		// Extend systemd's timeout, because the configured drain may be longer than the unit's TimeoutStopSec. The new timeout
+		// covers the drain, one shutdown-timeout each for Node.Run and Node.Close, and a margin.
 		limit := cfg.AMQP.Drain + 2*cfg.ShutdownTimeout + 30*time.Second
 		notify(fmt.Sprintf("%s\nEXTEND_TIMEOUT_USEC=%d", daemon.SdNotifyStopping, limit.Microseconds()))
 	})

@@ -57,15 +57,16 @@ type Jump struct {
 // and are wrong afterwards. So until Confirm drops the Reversal, the timeline uses whichever of the two views expires fewer
 // messages.
 type Reversal struct {
-	Offset int64 `json:"offset"` // the upper bound on the Timeline.Offset that absolute expiry uses
-	After  int64 `json:"after"`  // the earliest After of the canceled jumps, which a new jump may be restoring
-	Seen   int64 `json:"seen"`   // the elapsed time of the latest cancellation
+	Offset int64 `json:"offset"` // Absolute expiry times are converted with at most this offset, even if Timeline.Offset is higher.
+	// The earliest Jump.After of the canceled jumps. A new jump that may restore those jumps is dated back to this time.
+	After int64 `json:"after"`
+	Seen  int64 `json:"seen"` // the elapsed time of the latest cancellation
 }
 
 // A Timeline is the replicated record of a group's clock jumps. A Timeline is immutable, so a different pointer signals a change.
 // A nil *Timeline is valid and has no jumps. The fields are exported for encoding only.
 type Timeline struct {
-	// Offset is the effective wall-clock time minus elapsed time.
+	// Offset is the effective wall-clock time (the quorum's wall clock without the pending jumps) minus elapsed time.
 	Offset int64 `json:"offset,omitempty"`
 	// Confirmed holds the forward jumps that count toward ages, oldest first.
 	Confirmed []Jump `json:"confirmed,omitempty"`
@@ -86,7 +87,7 @@ func (t *Timeline) orZero() *Timeline {
 
 var zero Timeline
 
-// effectiveJumpsSince returns the sum of the effective jumps since the elapsed time start.
+// effectiveJumpsSince returns the sum of the effective jumps that have happened since the elapsed time was start.
 func (t *Timeline) effectiveJumpsSince(start int64) (sum int64) {
 	jumps := t.orZero().Confirmed
 	for i := len(jumps) - 1; i >= 0 && jumps[i].After >= start; i-- {
@@ -95,7 +96,7 @@ func (t *Timeline) effectiveJumpsSince(start int64) (sum int64) {
 	return sum
 }
 
-// Age returns the milliseconds between the elapsed times start and now, including effective jumps.
+// Age returns the milliseconds between two elapsed times, start and now, including effective jumps.
 func (t *Timeline) Age(start, now int64) int64 { return max(now-start+t.effectiveJumpsSince(start), 0) }
 
 // Deadline returns the elapsed time at which something stored at start reaches age, in milliseconds. The result is always
@@ -119,15 +120,15 @@ func (t *Timeline) Cutoff(now, age int64) int64 {
 	return min(cutoff, limit)
 }
 
-// WallDeadline returns the elapsed time at which the absolute expiry time wall, in Unix milliseconds, is reached. The result is
+// WallDeadline converts an absolute expiry time (the parameter wall, in Unix milliseconds) to an elapsed time. The result is
 // always positive. A pending jump can postpone the deadline, but never brings it forward.
 func (t *Timeline) WallDeadline(wall int64) int64 {
 	return max(add(wall, -t.orZero().Offset-t.ExpirySkew()), 1)
 }
 
-// ExpirySkew returns the wall-clock time that absolute expiry uses minus the effective wall-clock time, in milliseconds. The skew
-// is never positive: a backward jump counts immediately, but a forward jump counts only once confirmed, even if it cancels a
-// backward jump.
+// ExpirySkew returns the correction, in milliseconds, that is added to the effective wall-clock time when absolute expiry times
+// are checked. The correction is never positive, so that nothing expires early: a backward jump counts immediately, but a forward
+// jump counts only once confirmed, even if it cancels a backward jump.
 func (t *Timeline) ExpirySkew() int64 {
 	skew := min(t.PendingSize(), 0)
 	if r := t.orZero().Reversal; r != nil {
@@ -173,7 +174,8 @@ func (t *Timeline) PendingAging() int64 {
 	return next.effectiveJumpsSince(math.MinInt64) - t.effectiveJumpsSince(math.MinInt64)
 }
 
-// Skew returns the milliseconds by which wall is ahead of the effective wall-clock time at the elapsed time now.
+// Skew returns the milliseconds by which a clock reading (the parameter wall), taken when the elapsed time was now, is ahead of
+// the effective wall-clock time.
 func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().Offset }
 
 // WithJump returns a copy of t that includes the newly detected jump j. j first cancels pending jumps in the opposite direction,
@@ -182,7 +184,8 @@ func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().
 func (t *Timeline) WithJump(j Jump) *Timeline {
 	next := t.clone()
 	if next.Reversal != nil {
-		// j may restore a jump that was just canceled, so j must not age anything that was stored since the canceled jump.
+		// j may restore a jump that was just canceled. Date j back to that jump, so that j does not age anything stored since
+		// then.
 		j.After = min(j.After, next.Reversal.After)
 	}
 	for n := len(next.Pending); n > 0 && abs(j.Size) > Tolerance; n-- {
@@ -221,7 +224,7 @@ func (t *Timeline) Confirm(seenBy int64) *Timeline {
 	if t == nil {
 		return t
 	}
-	// Confirming a Reversal means dropping it, which lifts the limit on absolute expiry.
+	// Confirming a Reversal means dropping it, so that Reversal.Offset no longer delays absolute expiry.
 	reversed := t.Reversal != nil && t.Reversal.Seen <= seenBy
 	if !reversed && (len(t.Pending) == 0 || t.Pending[0].Seen > seenBy) {
 		return t
@@ -253,8 +256,8 @@ func (t *Timeline) confirm(j Jump) {
 		passed = 0
 		t.SetBack = 0
 	case j.Size >= t.SetBack/2:
-		// The jump probably corrects clocks that were set back, so that part is not time passing. A jump of less than half of
-		// SetBack is more likely downtime.
+		// The jump probably corrects clocks that were set back earlier, so up to SetBack of it does not count as time passing. A
+		// jump smaller than half of SetBack skips this case, because it is more likely downtime.
 		undone := min(j.Size, t.SetBack)
 		passed = j.Size - undone
 		t.SetBack -= undone
@@ -265,7 +268,8 @@ func (t *Timeline) confirm(j Jump) {
 	}
 	t.Confirmed = append(t.Confirmed, Jump{After: j.After, Size: passed})
 	if len(t.Confirmed) > maxJumps {
-		// Merge the smallest jump into its predecessor. Messages stored between the two become younger, never older.
+		// The list is full, so merge the smallest jump into its predecessor. Messages stored between the two jumps lose that jump
+		// from their age, so they may expire late, but never early.
 		smallest := 1
 		for i := 2; i < len(t.Confirmed); i++ {
 			if t.Confirmed[i].Size < t.Confirmed[smallest].Size {

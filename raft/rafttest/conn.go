@@ -78,7 +78,7 @@ func (c *conn) SetWriteDeadline(t time.Time) error {
 
 // pipe is one direction of a connection.
 type pipe struct {
-	route route // the route of the pipe's connection; guarded by Network.mu
+	route route // the dialing host and dialed address; guarded by Network.mu
 
 	mu            sync.Mutex
 	changed       *sync.Cond
@@ -99,7 +99,8 @@ type part struct {
 	due   time.Time
 }
 
-// newPipe adds a pipe to the link between two hosts. n.mu must be held.
+// newPipe creates a pipe and registers it with the link (one direction between two hosts), so that the link's faults apply to the
+// pipe. n.mu must be held.
 func newPipe(n *Network, from, to string) *pipe {
 	l := n.linkLocked(from, to)
 	p := &pipe{blocked: n.blockedLocked(l), delay: l.delay, mtu: l.mtu}

@@ -30,7 +30,7 @@ type link struct {
 	ends    [2]string
 	blocked bool
 	delay   time.Duration
-	mtu     int // 0 for no limit
+	mtu     int // largest write that gets through, in bytes; 0 for no limit
 	pipes   map[*pipe]struct{}
 	up      chan struct{} // closed and replaced when the link is unblocked
 }
@@ -210,7 +210,8 @@ func (n *Network) set(from, to string, f func(*link)) {
 	n.applyLocked(l)
 }
 
-// applyLocked copies the settings of a link to the link's pipes. Unless the link is blocked, it also wakes the waiting dialers.
+// applyLocked copies the settings of a link to the link's pipes, of which there is one per connection. Unless the link is
+// blocked, applyLocked also wakes the waiting dialers.
 func (n *Network) applyLocked(l *link) {
 	blocked := n.blockedLocked(l)
 	if !blocked {
@@ -230,8 +231,8 @@ func (n *Network) remove(c *conn) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.conns, c)
-	// Keep the pipes on their links until both ends have closed, so that a close still reaches the peer when a blocked link is
-	// unblocked.
+	// A pipe that is removed from its link can no longer be unblocked. So keep the pipes until both ends have closed, or a close
+	// over a blocked link would never reach the peer.
 	if _, isOpen := n.conns[c.peer]; isOpen {
 		return
 	}

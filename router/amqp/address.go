@@ -32,8 +32,8 @@ func HasForeignWildcard(address string) bool {
 // /queues/orders. When a client uses that spelling, the router translates it to a different address, so a subscription or rule
 // with the untranslated name would silently match nothing.
 //
-// CheckPlainAddress allows "::", because RabbitMQ's clients can create a queue with "::" in the name, and operators must be able
-// to manage that queue.
+// "::" is allowed, although Artemis uses it to separate an address from a queue. RabbitMQ's clients can create a queue with "::"
+// in the name, and operators must be able to manage that queue.
 func CheckPlainAddress(address string) error {
 	if path, isURL := CutURL(address); isURL {
 		return fmt.Errorf("%.200q is a URL, which only clients may use; write %.200q", address, CanonicalAddress(path))

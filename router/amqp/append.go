@@ -91,8 +91,8 @@ func appendSize(b []byte, code8, code32 byte, n int) []byte {
 	return binary.BigEndian.AppendUint32(append(b, code32), uint32(n))
 }
 
-// cleanString makes v valid UTF-8. An error description can quote invalid bytes from another peer, and a strict peer must still
-// be able to decode the description.
+// cleanString makes v valid UTF-8. Otherwise an error description that quotes invalid bytes from one client could cause a
+// decoding error at the client that receives the description.
 
 func cleanString(v string) string {
 	if utf8.ValidString(v) {

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// appendArray appends an array: the constructor that all items share, followed by the data of each item.
+// appendArray appends an array: the constructor (any descriptors, and the format code) that all items share, followed by the data
+// of each item.
 func appendArray(b []byte, a Array) []byte {
 	b, at := beginCompound(b, fcArray8)
 	if len(a.Items) == 0 {
@@ -99,7 +100,8 @@ func pick(short bool, a, b byte) byte {
 	return b
 }
 
-// commonCode widens code, if necessary, so that it can also encode v. It panics if v has a different type.
+// commonCode returns a format code that can encode v as well as everything that the parameter code can encode. It panics if v is
+// not of the AMQP type that code stands for.
 func commonCode(code byte, v any) byte {
 	c := constructorOf(v)
 	if formats[c].name != formats[code].name {
@@ -191,7 +193,8 @@ func appendCompoundData(b []byte, v any) []byte {
 		return append(b[:at], 0, 0, 0, 4, 0, 0, 0, 0)
 	case formats[code].width == 1:
 		var header [8]byte
-		binary.BigEndian.PutUint32(header[:], uint32(b[at+1])+3) // The size includes the count, which grows from 1 byte to 4.
+		// Add 3 because the size includes the count field, which grows from 1 byte to 4.
+		binary.BigEndian.PutUint32(header[:], uint32(b[at+1])+3)
 		binary.BigEndian.PutUint32(header[4:], uint32(b[at+2]))
 		return slices.Replace(b, at, at+3, header[:]...)
 	}

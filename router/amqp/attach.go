@@ -10,12 +10,13 @@ type Attach struct {
 
 	// Source is nil for a null source, which differs from a source without an address.
 	Source *Source
-	// Target is nil for a null target, and for a coordinator.
+	// Target is nil for a null target, and when Coordinator is set.
 	Target *Target
 	// Coordinator is the target of a link to a transaction coordinator.
 	Coordinator *Coordinator
-	// OtherSource and OtherTarget hold a terminus of an unknown type. Such a terminus is not a decoding error, so that the
-	// application can refuse the link without closing the connection. The corresponding typed fields are then nil.
+	// OtherSource and OtherTarget hold a source or target of an unknown type. An unknown type is not a decoding error, so that
+	// the application can refuse the link without closing the connection. Source is nil if OtherSource is set, and Target and
+	// Coordinator are nil if OtherTarget is set.
 	OtherSource *Described
 	OtherTarget *Described
 

@@ -2,7 +2,7 @@ package amqp
 
 // Begin is the performative that begins a session on a channel (2.7.2).
 type Begin struct {
-	RemoteChannel       Optional[uint16] // set in a response
+	RemoteChannel       Optional[uint16] // set only when answering the peer's begin
 	NextOutgoingID      uint32
 	IncomingWindow      uint32
 	OutgoingWindow      uint32

@@ -2,8 +2,8 @@ package amqp
 
 import "fmt"
 
-// maxCheckDepth limits nesting in forwarded messages. The limit can be higher than MaxDepth because CheckMessage allocates
-// nothing. A limit is still needed because many client libraries decode recursively.
+// maxCheckDepth limits nesting in forwarded messages. It can be higher than the decoder's limit, MaxDepth, because CheckMessage
+// allocates nothing. A limit is still needed because many client libraries decode recursively, and could overflow their stack.
 const maxCheckDepth = 128
 
 const reasonNoConstructor = "empty array without an element constructor"
@@ -12,10 +12,12 @@ var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 
 // CheckMessage returns a [*DecodeError] if payload is not a well-formed message (3.2). It checks the order and types of the
 // sections and the structure of every value. Many client libraries close the connection when they cannot decode a message, so
-// without this check one publisher could disconnect every subscriber.
+// without this check one publisher could disconnect every subscriber. Errors that leave the structure intact are tolerated, such
+// as invalid UTF-8 or a symbol in place of a string.
 //
-// CheckMessage also refuses an annotation key that a client could read as starting with [ReservedPrefix], unless an [Edit] can
-// remove the key. Errors that leave the structure intact are tolerated, such as invalid UTF-8 or a symbol in place of a string.
+// Only the server may add annotations whose keys start with [ReservedPrefix]. CheckMessage accepts a publisher's key with that
+// prefix only if an [Edit] can remove it later, so the key must be valid text and outside the footer. The same applies to a key
+// that a client could misread as having the prefix.
 //
 // If complete is false, payload is only the start of a message, and truncation is not an error. CheckMessage does not allocate
 // for a valid message.
@@ -75,8 +77,8 @@ func (r *reader) checkSection(x Section, body BodyKind) {
 	}
 }
 
-// enter switches the reader's input to the items of a compound value. It returns the rest of the outer input, which leave
-// restores.
+// enter switches the reader's input to the items of a list, map or array. It returns the rest of the outer input, which
+// reader.leave restores.
 func (r *reader) enter(items []byte) (rest []byte) {
 	if r.err != nil {
 		return nil
@@ -142,7 +144,7 @@ func (r *reader) checkProperties(n int) {
 	}
 	r.field = ""
 	for n -= int(numProperties); n > 0 && r.err == nil; n-- {
-		r.check(1) // fields from a future version
+		r.check(1) // extra fields, from a future version of AMQP
 	}
 }
 
@@ -220,8 +222,8 @@ func (r *reader) checkItemsOf(code byte, n uint32, depth int) {
 
 func (r *reader) checkArray(n uint32, depth int) {
 	if n == 0 && len(r.b) == 0 {
-		// The array lacks the element constructor that 1.2 requires. A client would read the next byte as the constructor, and
-		// misread everything that follows.
+		// Even an empty array must have a constructor, which gives the type of its elements (1.2). Without it, a client would
+		// read the next value's first byte as the constructor, and misread everything that follows.
 		r.fail(ErrCondDecodeError, reasonNoConstructor)
 		return
 	}

@@ -16,16 +16,17 @@ import (
 // Checking only the sizes of the sections would not be enough. Some clients read a list by its count and ignore its size, so they
 // would parse surplus bytes inside the body as further sections.
 type StreamChecker struct {
-	r      reader      // holds the error and the number of zero-width elements
-	offset int64       // bytes consumed since the start of the body, including token
+	r      reader      // holds the error, and counts the array elements that take no bytes (see maxZeroWidth)
+	offset int64       // bytes consumed since the start of the body, including those in c.token
 	token  []byte      // the bytes of the current token that have arrived
 	skip   int64       // bytes of scalar data to skip before the next token
-	open   []openValue // outermost first; empty between sections
+	open   []openValue // the stack of open values, outermost first; empty between sections
 	body   BodyKind
 	footer bool // the footer has begun
 }
 
-// An openValue is a compound or described value whose items have not all been read.
+// An openValue is a list, map, array or described value whose items have not all been read. A described value has two items: the
+// descriptor and the value.
 type openValue struct {
 	end       int64  // the offset beyond which the items must not extend
 	sized     bool   // the value has a size prefix, so the items must stop exactly at end
@@ -198,8 +199,9 @@ func (c *StreamChecker) item(parent *openValue) (need int) {
 	switch {
 	case parent.depth == 0:
 		c.r.b = c.token
-		// The value belongs to the body or to the footer. sectionType uses SectionFooter only if c.body is BodyNone, as it is in
-		// the footer.
+		// This is the outermost value of a body section or of the footer, so check that its type suits the section. Passing
+		// SectionFooter is right in both cases: sectionType ignores that argument unless c.body is BodyNone, which here means the
+		// footer.
 		c.r.sectionType(SectionFooter, c.body)
 	case textKey && resemblesReservedKey(header[width:]):
 		c.r.reservedKey()

@@ -2,7 +2,8 @@ package amqp
 
 import "cmp"
 
-// Numeric descriptors of the composite and section types in the specification. Their domain id is 0.
+// Numeric descriptors of the composite and section types in the specification. The upper 32 bits of a descriptor are a domain id,
+// which names the defining organization and is 0 for the specification.
 const (
 	CodeOpen        uint64 = 0x10
 	CodeBegin       uint64 = 0x11

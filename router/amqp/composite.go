@@ -1,7 +1,7 @@
 package amqp
 
-// fields reads the fields of a composite in order (1.3). Its methods take the field name for error messages. Missing
-// trailing fields read as null, and extra fields are ignored.
+// A fields value reads a composite, which is a described list of named fields, in order (1.3). Its methods take the field name
+// for error messages. Missing trailing fields read as null, and extra fields are ignored.
 type fields struct {
 	reader
 	remaining int
@@ -55,7 +55,7 @@ func (f *fields) has(field string) bool {
 	return f.err == nil
 }
 
-// must is like has, but fails if the field is absent.
+// must is like fields.has, but fails if the field is absent.
 func (f *fields) must(field string) bool {
 	if f.has(field) {
 		return true
@@ -175,8 +175,8 @@ func (f *fields) symbols(field string) []Symbol {
 	return symbols
 }
 
-// symbolMap reads a field of type fields (2.8.13), and returns nil if it is absent or empty. It accepts string keys,
-// which some clients send.
+// symbolMap reads a map with symbol keys, the type that 2.8.13 calls "fields". It returns nil if the map is absent or empty. It
+// also accepts string keys, which some clients send.
 func (f *fields) symbolMap(field string) map[Symbol]any {
 	if !f.has(field) {
 		return nil

@@ -37,8 +37,8 @@ func (r *reader) value(depth int) any {
 	return r.data(code, depth)
 }
 
-// descriptorValue decodes a descriptor. It accepts the reserved types (1.1.3) except null, because a nil
-// Described.Descriptor means "not described".
+// descriptorValue decodes a descriptor. Besides ulong and symbol, it accepts the types that the specification reserves (1.1.3).
+// The exception is null, because a nil Described.Descriptor means "not described".
 func (r *reader) descriptorValue(depth int) any {
 	d := r.value(depth)
 	if d == nil {
@@ -157,8 +157,9 @@ func (r *reader) compoundValue(code byte, items []byte, n uint32, depth int) any
 	return v
 }
 
-// initialCap returns the capacity to preallocate for count items. Even a count that fits the input cannot be trusted, because
-// nested lists that each claim all remaining bytes would multiply the allocation.
+// initialCap returns the capacity to preallocate for count items. The capacity is capped because count comes from the peer.
+// Checking count against the input's length is not enough: each of many nested lists could claim an item for every remaining
+// byte.
 func initialCap(count int) int { return min(count, 32) }
 
 func (r *reader) listValue(n uint32, depth int) []any {
@@ -190,8 +191,8 @@ func (r *reader) mapValue(n uint32, depth int) Map {
 		}
 		m = append(m, MapEntry{Key: k, Value: v})
 	}
-	// Do not check a map that is itself part of a key. hasDuplicateKey encodes each key, so the same bytes would be encoded again
-	// at every level of nesting.
+	// Skip the check for duplicates if this map is itself inside a key. hasDuplicateKey encodes each key, so with maps nested in
+	// keys, the same bytes would be encoded again at every level.
 	if r.err == nil && !inKey && m.hasDuplicateKey() {
 		r.fail(ErrCondDecodeError, "duplicate map key")
 	}
@@ -218,7 +219,7 @@ func (m Map) hasDuplicateKey() bool {
 
 func (r *reader) arrayValue(n uint32, depth int) Array {
 	if n == 0 && len(r.b) == 0 {
-		return Array{} // tolerate an empty array without the constructor that 1.2 requires
+		return Array{} // tolerate an empty array that omits its element type, although 1.2 requires it
 	}
 	whole := r.b
 	var descriptors []any

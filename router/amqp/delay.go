@@ -26,8 +26,8 @@ func (d Delay) Remaining(now int64) int64 { return max(d.Until-now, d.Millis) }
 
 // Delay returns the message's delivery delay. If the message has both annotations, AnnotationDeliveryTime takes precedence.
 //
-// An annotation that occurs twice is an error, because an Edit cannot remove a duplicate key, and the annotation must be removed
-// when the message becomes a dead letter.
+// It is an error if the same annotation occurs twice. The annotation must be removed if the message becomes a dead letter, and an
+// Edit cannot remove a duplicate key.
 func (s *Sections) Delay() (Delay, error) {
 	if !s.Has(SectionMessageAnnotations) {
 		return Delay{}, nil
@@ -57,7 +57,7 @@ func (s *Sections) Delay() (Delay, error) {
 	return d, nil
 }
 
-// MaxRetryDelay is the longest [Modified.RetryDelay]. The value in milliseconds fits in 32 bits.
+// MaxRetryDelay is the longest [Modified.RetryDelay]. 49 days is the most whose milliseconds fit in 32 bits.
 const MaxRetryDelay = 49 * 24 * time.Hour
 
 // RetryDelay returns how many milliseconds the consumer wants the redelivery to be delayed. now is the current time in Unix
@@ -104,7 +104,7 @@ func delayMillis(key Symbol, v Raw) (int64, error) {
 	if v.IsNull() || (ok && n >= 0) {
 		return n, nil
 	}
-	// The error quotes only the start of the value. Do not decode a large value for that, because decoding can take many times
+	// The error quotes the start of an invalid value. For a large value, name only the type, because decoding can take many times
 	// the encoded size in memory.
 	const maxQuoted = 256
 	var value any = typeName(v[0])

@@ -32,7 +32,8 @@ const (
 	ReceiverSecond ReceiverSettleMode = 1
 )
 
-// Durability specifies which state of a terminus is retained durably (3.5.5). Undefined values are preserved.
+// Durability specifies which state of a terminus (a link's source or target) is retained durably (3.5.5). Decoding preserves a
+// value that the specification does not define.
 type Durability uint32
 
 const (

@@ -71,8 +71,8 @@ func (f *fields) error(field string) *Error {
 	e := new(Error)
 	g := f.composite(f.typ, CodeError)
 	g.typ = "error"
-	// The condition is mandatory, but Spring omits it when rejecting a message. Tolerate that, because a decoding error would
-	// close the connection and stop the consumer.
+	// The condition is mandatory, but Spring's client omits it when rejecting a message. So in a rejected outcome, default to
+	// internal-error. A decoding error would close the connection and stop the consumer.
 	e.Condition = ErrCondInternalError
 	readsCondition := g.must
 	if f.typ == "rejected" {

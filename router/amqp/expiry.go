@@ -7,7 +7,8 @@ const earliestExpiryTime = 1_317_945_600_000
 // expiry time, or if the properties are malformed.
 //
 // The result is also 0 for a time before AMQP 1.0 existed, because the sender cannot have meant such a time. For example,
-// oslo.messaging takes the value from a monotonic clock, and also sends a correct ttl.
+// OpenStack's oslo.messaging takes the value from a monotonic clock, so its messages would all expire at once. It also sends a
+// correct ttl, so ignoring the value loses nothing.
 func (s *Sections) ExpiryTime() int64 {
 	value, err := s.Property(PropertyAbsoluteExpiryTime)
 	if err != nil || value == nil {

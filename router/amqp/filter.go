@@ -23,7 +23,7 @@ func (s FilterSet) Find(code uint64, name Symbol) (Filter, bool) {
 	return Filter{}, false
 }
 
-// Descriptors of the filters registered by Apache, under domain id 0x468c.
+// Descriptors of the filters that Apache has registered. 0x468c is Apache's domain id.
 const (
 	FilterSelectorCode uint64 = 0x0000468c00000004
 	FilterSelectorName Symbol = "apache.org:selector-filter:string"

@@ -76,9 +76,10 @@ func AppendFrame(b []byte, channel uint16, p Performative) []byte {
 	return EndFrame(p.Append(BeginFrame(b, FrameAMQP, channel)), start, 0)
 }
 
-// AppendTransferFrame appends the header and performative of a transfer frame. payload is the length of the payload, which the
-// caller must write after the result. AppendTransferFrame allocates only to grow b. Clearing t.More never makes the result
-// longer.
+// AppendTransferFrame appends the header and performative of a transfer frame. The parameter payload is the length of the
+// payload, which the caller must write after the result. AppendTransferFrame allocates only to grow b.
+//
+// Clearing t.More never makes the result longer, so a payload that fits in a frame with t.More set also fits without it.
 func AppendTransferFrame(b []byte, channel uint16, t *Transfer, payload int) []byte {
 	start := len(b)
 	return EndFrame(t.Append(BeginFrame(b, FrameAMQP, channel)), start, payload)

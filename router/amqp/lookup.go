@@ -1,6 +1,7 @@
 package amqp
 
-// The accessors in this file decode only the requested part of a scanned message, and cache nothing.
+// The accessors in this file work on a message that Sections.Scan has indexed. They decode only the requested part, and cache
+// nothing.
 
 // Header decodes the header section, or returns [DefaultHeader] if there is none. It does not allocate.
 func (s *Sections) Header() (Header, error) {
@@ -68,8 +69,8 @@ func (s *Sections) To() ([]byte, error) {
 	return to, nil
 }
 
-// Map returns an iterator over an annotations, application-properties or footer section. The iterator is empty if the
-// section is absent or is not a map.
+// Map returns an iterator over an annotations, application-properties or footer section. The iterator is empty if the section is
+// absent, or if x is any other section.
 func (s *Sections) Map(x Section) MapReader {
 	switch x {
 	case SectionDeliveryAnnotations, SectionMessageAnnotations, SectionApplicationProperties, SectionFooter:

@@ -2,8 +2,8 @@ package amqp
 
 // Message is a fully decoded message (3.2), for tools and tests. To forward a message without decoding, use [Sections].
 //
-// The section of a nil field is omitted. The body is Data if that is not nil, otherwise Sequences if that is not nil, otherwise
-// an amqp-value section that holds Value.
+// A nil field means that the message has no such section. The body is Data if that is not nil, otherwise Sequences if that is not
+// nil, otherwise an amqp-value section that holds Value.
 type Message struct {
 	Header                *Header
 	DeliveryAnnotations   Map // keys are Symbol or uint64
@@ -84,7 +84,7 @@ func DecodeMessage(payload []byte) (*Message, error) {
 	if r.err != nil {
 		return nil, r.err
 	}
-	// The decoding above does not check the types of keys, or the contents of unknown fields.
+	// CheckMessage covers what the decoding above does not: the types of keys, and the contents of unknown fields.
 	if err := CheckMessage(payload, true); err != nil {
 		return nil, err
 	}

@@ -23,8 +23,9 @@ const (
 // AnnotationAppID is a message annotation that holds the name of the publishing application. If a message's group-id equals this
 // name, the message does not belong to a message group.
 //
-// The annotation is needed because RabbitMQ converts the app_id of AMQP 0-9-1 to a group-id. A broker rule cannot remove that
-// group-id, because the bare message is immutable (3.2), so the rule sets the annotation instead.
+// The annotation is needed because RabbitMQ converts the app_id of AMQP 0-9-1 to a group-id, which would put all of an
+// application's messages in one group. A broker rule that receives such a message cannot remove the group-id, because properties
+// must not change in transit (3.2), so the rule sets the annotation instead.
 const AnnotationAppID Symbol = "x-opt-app-id"
 
 // Properties is the decoded properties section of a message (3.2.4). An absent string decodes as ""; use [Sections.Property] to
@@ -78,8 +79,8 @@ func (p *Properties) Append(b []byte) []byte {
 }
 
 // AppendPropertiesWith appends the properties section of s to b, with the given field replaced by value. A nil value clears the
-// field. The other fields keep their encoding. Use the result only to build a new message, because a bare message is immutable
-// (3.2).
+// field. The other fields keep their encoding. Use the result only to build a new message, because the properties of a forwarded
+// message must not change (3.2).
 func (s *Sections) AppendPropertiesWith(b []byte, field PropertyField, value Raw) ([]byte, error) {
 	out, at := beginCompound(appendDescriptor(b, CodeProperties), fcList8)
 	for f := range numProperties {

@@ -24,7 +24,7 @@ func (r Raw) Value() (any, error) {
 // Text returns the contents of a string or symbol, as a slice of r.
 func (r Raw) Text() (b []byte, ok bool) {
 	if len(r) == 0 {
-		return nil, false // Absent fields are common, so avoid the error that the reader would allocate.
+		return nil, false // An absent value is common, so return before the reader allocates an error for the empty input.
 	}
 	d := reader{b: r}
 	switch d.code() {

@@ -11,10 +11,10 @@ type reader struct {
 	b          []byte
 	err        *DecodeError
 	typ, field string // names for error messages
-	zeroWidth  int    // zero-width array elements seen so far
-	incomplete bool   // err was caused by the end of the outermost input
+	zeroWidth  int    // array elements seen so far whose encoding takes no bytes
+	incomplete bool   // err means only that the input ended early, so more bytes might make it valid
 	inKey      bool   // the input is part of a map key
-	entered    int    // number of enter calls without a matching leave
+	entered    int    // number of nested lists, maps and arrays that reader.enter has opened
 }
 
 // maxZeroWidth limits the total number of array elements in one input whose encoding takes no bytes (null, true, uint0 and so
@@ -78,8 +78,8 @@ func (r *reader) take(n int) []byte {
 	return v
 }
 
-// code returns the format code of the next value without consuming the code. On error the result is 0, which is also the code
-// fcDescribed.
+// code returns the format code of the next value without consuming the code. On error the result is 0. That equals fcDescribed,
+// so a caller that tests for fcDescribed must also check r.err.
 func (r *reader) code() byte {
 	if len(r.b) == 0 {
 		if r.err == nil {
@@ -158,8 +158,8 @@ func (r *reader) list() (items []byte, count int) {
 	return nil, 0
 }
 
-// checkItems fails if items cannot hold n items, given that each item takes at least one byte, or if n is 0 and items is not
-// empty. Otherwise it returns items and n.
+// checkItems checks the item count n against the encoded items, and returns both. It fails if n exceeds the number of bytes,
+// because each item takes at least one byte. It also fails if n is 0 although there are bytes.
 func (r *reader) checkItems(items []byte, n uint32) ([]byte, int) {
 	if uint64(n) > uint64(len(items)) {
 		r.fail(ErrCondDecodeError, "item count exceeds the available bytes")

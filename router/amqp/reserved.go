@@ -8,8 +8,9 @@ import (
 // ReservedPrefix is the key prefix of the annotations that only the server may add, such as gap reports and dead-letter details.
 const ReservedPrefix = "x-opt-posthouse-"
 
-// WithoutReserved removes the annotations with ReservedPrefix from a subscriber's modified outcome, which would otherwise add
-// them to the message (3.4.5). It returns other states unchanged, and does not modify the argument.
+// WithoutReserved removes the annotations with ReservedPrefix from a subscriber's modified outcome. The annotations of that
+// outcome are added to the message (3.4.5), so the subscriber could otherwise forge the server's annotations. Any other state is
+// returned unchanged. The argument is not changed.
 func WithoutReserved(state DeliveryState) DeliveryState {
 	m, ok := state.(Modified)
 	if !ok || len(m.MessageAnnotations) == 0 {
@@ -34,9 +35,9 @@ func resemblesReservedKey(key []byte) bool {
 	return true
 }
 
-// checkAnnotationKeyType fails unless code is the format code of a string, a symbol or a fixed-width type. The specification
-// allows only symbols and ulongs as keys (3.2.10). The remaining types are refused because some clients convert such a key to
-// text, which could then start with ReservedPrefix.
+// checkAnnotationKeyType fails if an annotation key with this format code is a binary, list, map, array or described value. Some
+// clients convert such a key to text, which could then start with ReservedPrefix. Strings and all fixed-width types are
+// tolerated, although the specification allows only symbols and ulongs (3.2.10).
 func (r *reader) checkAnnotationKeyType(code byte) {
 	fixedWidth := code != fcDescribed && code < fcBinary8
 	if !fixedWidth && typeOf[code] != typeText {
@@ -44,8 +45,8 @@ func (r *reader) checkAnnotationKeyType(code byte) {
 	}
 }
 
-// checkAnnotationKey consumes an annotation key in section x. It fails for a reserved key that an [Edit] cannot remove, because
-// the key is in the footer or is not valid text.
+// checkAnnotationKey consumes an annotation key in section x. A key that resembles a reserved key is accepted only if an [Edit]
+// can remove it later, so the key must be valid text and outside the footer.
 func (r *reader) checkAnnotationKey(x Section) {
 	code := r.code()
 	r.checkAnnotationKeyType(code)

@@ -91,7 +91,7 @@ func (s *Sections) scan(payload []byte, full bool) (complete bool, err error) {
 	return full, nil
 }
 
-// repeats reports whether another body section of this kind may follow.
+// repeats reports whether a further body section of the given kind may follow the sections that s has indexed so far.
 func (s *Sections) repeats(body BodyKind) bool {
 	return (body == BodyData || body == BodySequence) && s.body == body && !s.Has(SectionFooter)
 }
@@ -175,8 +175,8 @@ func (s *Sections) BodyKind() BodyKind { return s.body }
 // Payload returns the slice that was scanned.
 func (s *Sections) Payload() []byte { return s.payload }
 
-// Tail returns the part of the payload after the message annotations: the bare message and the footer. An [Edit] never changes
-// this part.
+// Tail returns the part of the payload after the message annotations: the properties, application properties, body and footer. An
+// [Edit] never changes this part.
 func (s *Sections) Tail() []byte {
 	return s.payload[max(s.spans[SectionHeader].End, s.spans[SectionDeliveryAnnotations].End, s.spans[SectionMessageAnnotations].End):]
 }

@@ -1,9 +1,10 @@
 package amqp
 
-// MaxSectionStart is the maximum number of bytes that [ScanSectionStart] needs, which is enough for a symbolic descriptor.
+// MaxSectionStart is the maximum number of bytes that [ScanSectionStart] needs, even if the section's descriptor is a symbol
+// instead of a number.
 const MaxSectionStart = 64
 
-// SectionStart describes a section (3.2) as far as the first bytes show, for a caller that does not hold the whole message.
+// SectionStart is what the first bytes of a section (3.2) reveal about it. It is for callers that do not hold the whole message.
 type SectionStart struct {
 	Section Section
 	// Structured is true for a body section whose value is neither a binary nor a string. Prefix and Content are then zero.

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// The functions in this file shorten a diagnostic by cutting off the end, because the start of a stack trace says what has
-// failed.
+// The functions in this file shorten error details, such as a stack trace in a consumer's outcome. They keep the start of the
+// text, which says what has failed.
 
 // ShortenText returns text unchanged if it has at most limit bytes. Otherwise the result is the first limit bytes without any
 // invalid UTF-8, such as a character that was cut in half. A shortened result is a copy, so that text can be garbage collected.
@@ -17,12 +17,12 @@ func ShortenText(text string, limit int) string {
 	return strings.Clone(strings.ToValidUTF8(text[:limit], ""))
 }
 
-// ShortStateBytes is the limit to pass to ShortenState under memory pressure. The limit leaves room for the first lines of an
+// ShortStateBytes is the limit to pass to ShortenState when memory is short. The limit leaves room for the first lines of an
 // error.
 const ShortStateBytes = 512
 
-// ShortenState returns s if the [StateFootprint] of s is at most limit bytes. Otherwise it returns the same outcome with fewer
-// details, keeping up to limit/2 bytes from the start of the error text. s is not modified.
+// ShortenState returns s if s takes at most limit bytes of memory, as [StateFootprint] estimates. Otherwise it returns the same
+// outcome with fewer details, keeping up to limit/2 bytes from the start of the error text. s is not modified.
 func ShortenState(s DeliveryState, limit int) DeliveryState {
 	if StateFootprint(s) <= int64(limit) {
 		return s
@@ -37,7 +37,7 @@ func ShortenState(s DeliveryState, limit int) DeliveryState {
 		s.Outcome = ShortenState(s.Outcome, limit)
 		return s
 	case Described:
-		return nil // an unknown state has no effect
+		return nil // a state of an unknown type has no effect, so drop it entirely
 	}
 	return s
 }

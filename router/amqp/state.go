@@ -245,7 +245,7 @@ func (r *reader) modified() DeliveryState {
 func (f *fields) txnID() []byte {
 	id := f.mustBytes("txn-id")
 	if len(id) > MaxTxnIDSize {
-		f.invalid("transaction-id is longer than 32 bytes") // 4.5.4
+		f.invalid("transaction-id is longer than 32 bytes") // the limit of section 4.5.4
 	}
 	return id
 }

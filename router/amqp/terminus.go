@@ -17,7 +17,7 @@ type Source struct {
 
 // Target is the terminus at the receiving end of a link (3.5.4).
 type Target struct {
-	Address               string // "" if null, which denotes the anonymous terminus
+	Address               string // "" if null, which means that each message gives its own address (the anonymous terminus)
 	Durable               Durability
 	ExpiryPolicy          ExpiryPolicy // ExpireSessionEnd if absent; "" encodes as absent
 	Timeout               uint32       // seconds

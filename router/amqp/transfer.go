@@ -57,8 +57,9 @@ func (t *Transfer) Decode(body []byte) (payload []byte, err error) {
 	return t.decodeAny(body)
 }
 
-// decodeCommon is a fast path for the transfer that starts most deliveries: a short list of handle, delivery-id, delivery-tag and
-// message-format, optionally followed by the flags settled and more. It returns false for any other input.
+// decodeCommon is a fast path for the transfer that starts most deliveries: a list in the 8-bit encoding that holds handle,
+// delivery-id, delivery-tag and message-format, optionally followed by the flags "settled" and "more". It returns false for any
+// other input.
 func (t *Transfer) decodeCommon(body []byte) (payload []byte, ok bool) {
 	const sizeEnd = 5 // offset after the descriptor, the list's format code and its size
 	if len(body) <= sizeEnd || [4]byte(body) != [4]byte{fcDescribed, fcSmallUlong, byte(CodeTransfer), fcList8} {
@@ -138,7 +139,7 @@ func (t *Transfer) decodeAny(body []byte) (payload []byte, err error) {
 func (r *reader) deliveryTag() []byte {
 	tag := r.binary()
 	if len(tag) > MaxTagSize {
-		r.invalid(reasonLongTag) // 2.8.7
+		r.invalid(reasonLongTag) // the limit of section 2.8.7
 	}
 	return tag
 }

@@ -81,12 +81,12 @@ func (m Map) Get(key string) (any, bool) {
 // Array is an AMQP array. All items must have the same type.
 type Array struct {
 	Items []any
-	// Descriptors apply to every item, outermost first. The items themselves are not wrapped in [Described]. A descriptor can be
-	// an array too, so repeating the descriptor for each item would make a traversal of the value exponential in the encoded
-	// size.
+	// Descriptors apply to every item, outermost first. The items themselves are not wrapped in [Described], because a traversal
+	// would then visit the descriptors once per item. A descriptor can itself be such an array, so the time could be exponential
+	// in the encoded size.
 	Descriptors []any
-	// Constructor is the encoded element constructor of an empty array, including any descriptors. The field is ignored if there
-	// are items.
+	// Constructor preserves the item type of an empty array, as the encoded descriptors and format code. The field is ignored if
+	// there are items.
 	Constructor []byte
 }
 

@@ -1,7 +1,7 @@
 package amqp
 
-// writer appends a composite field by field. It defers null fields until a value follows, so that trailing nulls are
-// omitted (1.3.1).
+// writer appends a composite (a described list of named fields) field by field. It defers null fields until a value follows, so
+// that trailing nulls are omitted (1.3.1).
 type writer struct {
 	b     []byte
 	at    int // offset of the first field

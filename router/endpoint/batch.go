@@ -23,13 +23,14 @@ func (b *Batch) Flush() {
 	b.conns = b.conns[:0]
 }
 
-// Batch returns the reader goroutine's batch. It may be used only in Handler methods called by c.
+// Batch returns the Batch that c's reader goroutine flushes after calling the Handler. It may be used only in Handler methods
+// called by c.
 func (c *Conn) Batch() *Batch { return &c.batch }
 
 // signalWriterLocked wakes the writer, immediately if b is nil and otherwise when b is flushed.
 func (c *Conn) signalWriterLocked(b *Batch) {
 	switch {
-	case !c.writer.parked: // the writer checks for work again before parking
+	case !c.writer.parked: // The writer is awake, and checks for work again before it sleeps.
 	case b == nil:
 		c.writer.wakeLocked()
 	case !c.writer.wakeDeferred:

@@ -18,19 +18,23 @@ import (
 // at the next transfer frame (budget_wait.go). Frames before that transfer are still processed, and connections with
 // Config.Internal set do not stop.
 //
-// Pausing cannot deadlock as long as releasing memory never depends on a paused reader. The engine ensures that as follows:
-//   - A payload that is being written is released when the write completes. A peer that does not read is dropped after
+// Pausing would deadlock if memory could be released only by reading frames that are behind the paused transfer. The engine
+// avoids that for each kind of memory:
+//   - A payload that is being written is released when the write completes. A peer that does not read is disconnected after
 //     Config.WriteTimeout, which is not extended while the Budget is exhausted.
-//   - A queued payload may need the peer's next flow, and an unsettled delivery needs the peer's disposition. Either frame can be
-//     behind the paused transfer. A connection with queued or many unsettled outgoing deliveries therefore resumes reading when
-//     none of the user's readers has advanced for two seconds. The connection then refuses incoming deliveries until memory is
-//     available. Unsettled deliveries are rejected with amqp:resource-limit-exceeded (a [Client] releases them instead; see also
-//     [Receiver.SetCloseWhenOutOfMemory]), and settled deliveries are dropped. Stats.Refused counts both kinds. A [Stream] is
-//     never refused, so a connection that is paused at a Stream's frame stays paused.
-//   - A message that waits in the application for a consumer may need such a frame too; see [Receiver.HoldBack].
+//   - A queued payload may need the peer's next flow, and an unsettled delivery needs the peer's disposition. A connection with
+//     queued or many unsettled outgoing deliveries therefore resumes reading when none of the user's readers has advanced for two
+//     seconds, and refuses incoming deliveries until memory is available.
+//   - A message that waits in the application for a consumer may need that consumer's flow or disposition. [Receiver.HoldBack]
+//     therefore also turns a long pause into refusals.
 //   - A partly received message can complete only if the reader continues, so the connections take turns to finish a message. If
-//     that fails, the link with the largest unfinished message is detached with amqp:resource-limit-exceeded
+//     no message can finish, the link with the largest unfinished message is detached with amqp:resource-limit-exceeded
 //     (budget_partials.go).
+//
+// A refused delivery is dropped if it is pre-settled. Otherwise the delivery is rejected with amqp:resource-limit-exceeded (a
+// [Client] releases it instead; see also [Receiver.SetCloseWhenOutOfMemory]). Stats.Refused counts both kinds. A [Stream] (a
+// large message that the Handler gets while it is still arriving) is never refused, so a connection that is paused at a Stream's
+// frame stays paused.
 //
 // An application that retains a [Message] until a peer responds must bound that time, or copy the bytes and account for the copy
 // elsewhere.
@@ -40,11 +44,12 @@ import (
 type Budget struct {
 	*budgetPool
 	user string       // empty for the Budget that NewBudget returns
-	held atomic.Int64 // see Held; unused if user is empty
+	held atomic.Int64 // bytes charged to the user; unused if user is empty
 
-	// The state of the user's readers that wait for memory (budget_wait.go).
+	// The state of the user's readers that wait for memory (budget_wait.go). The field turn is the one connection that may finish
+	// a partly received message while the others wait.
 	waiting    atomic.Int32
-	advanced   atomic.Bool // an unfinished message has grown since the last waitList.poll
+	advanced   atomic.Bool // a multi-frame message has grown since the last waitList.poll
 	advancedAt time.Time   // when a reader last made progress; guarded by waitList.mu
 	turn       atomic.Pointer[Conn]
 	turnUsed   atomic.Bool // the connection with the turn has read a frame since the last poll
@@ -60,7 +65,8 @@ type budgetPool struct {
 	waiters  waitList
 	partials partialSet
 
-	lentToWindows atomic.Int64 // the sum of all sessions' windowLoan.bytes; not part of used
+	// Bytes of extra session window granted under Config.WidenWindow, over all sessions. Not included in the field used.
+	lentToWindows atomic.Int64
 }
 
 // NewBudget returns a Budget of limit bytes, which belongs to no user.
@@ -70,8 +76,8 @@ func NewBudget(limit int64) *Budget {
 	return p.root
 }
 
-// For returns the Budget that draws on the same memory as b and charges the given user. A caller that charges the returned Budget
-// must keep a reference to that Budget, and call Release on the same value.
+// For returns the Budget that draws on the same memory as b and charges the given user. A caller that charges the result must
+// keep the pointer, and call Release on that pointer instead of calling For again.
 func (b *Budget) For(user string) *Budget {
 	if !account.IsUser(user) {
 		return b.root
@@ -152,14 +158,14 @@ func (b *Budget) Borrow(n int64) bool {
 	return true
 }
 
-// use adds n bytes to Used, without charging a user.
+// use adds n bytes to the total usage, without charging a user.
 func (b *Budget) use(n int64) {
 	if b != nil {
 		b.used.Add(n)
 	}
 }
 
-// addHeld adds n bytes to the user's Held, without changing Used.
+// addHeld adds n bytes to the user's share, without changing the total usage.
 func (b *Budget) addHeld(n int64) {
 	if b != nil && b.user != "" {
 		b.held.Add(n)

@@ -10,11 +10,12 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// An unfinished message times out when the sender has fallen unfinishedTimeout behind the pace of minUnfinishedRate. A sender
-// that stops times out after 30 s. A sender of 512 bytes per second loses half a second every second, and times out after 60 s.
-// Sending faster makes up for lost time, but earns no time in advance.
+// An unfinished message (one of which only some frames have arrived) holds memory, so its sender must keep up minUnfinishedRate.
+// The message times out when the sender is unfinishedTimeout behind that pace. A sender that stops times out after 30 s. A sender
+// of 512 bytes per second loses half a second every second, and times out after 60 s. Sending faster makes up for lost time, but
+// earns no time in advance.
 //
-// A fixed deadline would fail a large message on a slow uplink, and a plain idle timeout would let a sender keep the memory by
+// A fixed deadline would fail a large message on a slow network, and a plain idle timeout would let a sender keep the memory by
 // sending an occasional byte.
 const (
 	unfinishedTimeout = 30 * time.Second
@@ -46,8 +47,8 @@ func (s *partialSet) list() []*Receiver {
 	return slices.Collect(maps.Keys(s.all))
 }
 
-// startEviction records the start of an eviction. It returns false if the previous eviction is so recent that the freed memory
-// may not be visible yet.
+// startEviction records the start of an eviction, which frees memory by detaching a link that has an unfinished message. It
+// returns false if the previous eviction is so recent that the Budget may not show the freed memory yet.
 func (s *partialSet) startEviction() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -58,12 +59,14 @@ func (s *partialSet) startEviction() bool {
 	return true
 }
 
-// evict frees memory for a user whose readers are stalled, by detaching one link that has an unfinished message. The victim is
-// the link with the largest unfinished message of the user who holds the most memory. A user who holds less than the stalled user
-// is never chosen.
+// evict detaches one link that has an unfinished message. The parameter stalled is the Budget of a user whose readers have been
+// waiting for memory without progress. The victim belongs to the user who holds the most memory, and is that user's link with the
+// largest unfinished message. A user who holds less than the stalled user is never chosen.
 //
-// A link under backpressure is spared, because the engine itself keeps that sender from finishing. Such a link is evicted only if
-// deadlocked is set, or if the link's user holds more than half of the limit while another user is stalled (G15).
+// A link under backpressure (the engine withholds its session window, or has paused its reader for memory) is spared, because
+// the delay is not the sender's fault. There are two exceptions:
+//   - The parameter deadlocked is set, which means that the stall has lasted for deadlockTimeout.
+//   - The link belongs to another user, who holds more than half of the limit. No user may starve another (G15).
 //
 // The caller holds no lock.
 func (s *partialSet) evict(stalled *Budget, deadlocked bool) {
@@ -113,8 +116,9 @@ func (r *Receiver) expirePartial(elapsed time.Duration) {
 	case c.rd.waitingLink == r, r.session.waitsForTapsLocked():
 		return // the engine is causing the delay, not the sender
 	case c.rd.waitingLink != nil:
-		// The reader is paused at a frame of another link, and this link's frames may be behind that frame. Run the clock at half
-		// speed. Stopping the clock would let a connection keep unfinished messages forever by filling the memory.
+		// The reader is paused at a frame of another link, and this link's frames may be behind that frame. The sender may not be
+		// at fault, so count only half of the elapsed time. Counting none would let a connection keep unfinished messages forever
+		// by filling the memory.
 		elapsed /= 2
 	}
 	earned := time.Duration(cur.size()-cur.checkedSize) * (time.Second / minUnfinishedRate)

@@ -6,20 +6,19 @@ import (
 	"time"
 )
 
-// A reader pauses at a transfer frame for which the Budget has no room. If all frames paused at the same usage, the memory could
-// fill with partly received messages, none of which could finish. Frames therefore pause in three steps, shown here for a limit
-// of 100 MiB:
+// A connection's reader pauses at a transfer frame for which the Budget has no room. If all frames paused at the same usage, the
+// memory could fill with unfinished (partly received) messages, none of which could finish. Frames therefore pause in three
+// steps, shown here for a limit of 100 MiB:
 //  1. At 92 MiB, the frames of unfinished messages pause.
 //  2. Up to 96 MiB, one connection of each user has the "turn", which lets the connection read on until it has finished a
 //     message. The turn then passes to the connection whose message has waited longest.
-//  3. At 98 MiB, the frames that pass straight through the router pause too: whole messages, and parts of a Stream that is being
-//     read.
+//  3. At 98 MiB, the frames that pass straight through the router pause too. These carry a whole message, or part of a Stream (a
+//     large message that is forwarded while it arrives) whose forwarding keeps up.
 //
-// Messages that would wait for a consumer (Receiver.HoldBack) pause before step 1, at 88 MiB or earlier, so that the consumer
-// still has room to reply. For a user who holds more than half of the limit, all these levels are 10 MiB lower.
+// A message that would wait for a consumer (Receiver.HoldBack) pauses before step 1, at 88 MiB or earlier, so that the consumer
+// still has room to send a reply. For a user who holds more than half of the limit, all these levels are 10 MiB lower.
 //
-// A timer wakes the paused readers, because waking readers from Budget.Release would add these comparisons to the path of every
-// message.
+// A timer checks whether the paused readers can resume. Checking in Budget.Release instead would slow down every message.
 
 // frameClass determines how much room in the Budget a transfer frame needs.
 type frameClass uint8
@@ -28,10 +27,10 @@ const (
 	framePassThrough frameClass = iota // pauses at step 3
 	frameUnfinished                    // pauses at step 1, or at step 2 with the turn
 	frameBacklogged                    // begins a message on a link marked by SetBacklogged or HoldBack
-	frameOnTrunk                       // see Config.Trunk
+	frameOnTrunk                       // arrives on a trunk, a connection that carries many clients' messages
 )
 
-// The headroom that must remain for a frame to be read at each step, in percent of the limit.
+// The percentage of the limit that must be free for a frame to be read: for a held-back message, and then for steps 1, 2 and 3.
 const (
 	heldBackHeadroom    = 12
 	unfinishedHeadroom  = 8
@@ -40,7 +39,8 @@ const (
 )
 
 const (
-	// flowingStreamBytes is how far the Taps of a Stream may lag while the Stream's frames still count as framePassThrough.
+	// flowingStreamBytes is how many bytes of a Stream may wait to be forwarded while the Stream's frames still count as
+	// framePassThrough.
 	flowingStreamBytes = 4 * segmentSize
 	// budgetPollInterval is how often waiting readers are checked.
 	budgetPollInterval = 5 * time.Millisecond
@@ -48,8 +48,9 @@ const (
 	turnTimeout = time.Second
 	// budgetWaitTimeout is how long all of a user's readers must go without progress to count as stalled.
 	budgetWaitTimeout = 2 * time.Second
-	// deadlockTimeout is how long a user's readers may be stalled before even a message whose sender is under backpressure is
-	// evicted. The timeout exceeds the time that the store needs for a leader failover.
+	// deadlockTimeout is how long a user's readers may be stalled before partialSet.evict may detach any unfinished message's
+	// link, even if the engine itself is throttling the sender. The timeout exceeds the time that the store needs for a leader
+	// failover.
 	deadlockTimeout = 10 * time.Second
 )
 
@@ -60,7 +61,7 @@ type nextFrame struct {
 	first         bool
 	last          bool
 	heldBack      bool      // the frame begins a message on a client's link that is marked by HoldBack
-	pausable      bool      // heldBack is set, and no consumer can be waiting for the connection's frames
+	pausable      bool      // heldBack is set, and pausing the connection cannot block a consumer
 	firstWaitedAt time.Time // when the frame's message first had to wait; the sort key of the waitList
 }
 
@@ -101,8 +102,8 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	return hasTurn, !hasTurn
 }
 
-// frameRead records that an admitted frame was read, so that the user's waiting readers can detect progress. It gives up the turn
-// at the last frame of a message, or at any frame that continues a Stream.
+// frameRead records that an admitted frame was read, so that the user's waiting readers can detect progress. If the connection
+// has the turn, the turn ends at the last frame of a message, or at any frame that continues a Stream.
 func (b *Budget) frameRead(f *nextFrame) {
 	if b == nil || (b.waiting.Load() == 0 && b.turn.Load() == nil) {
 		return
@@ -132,11 +133,14 @@ type waiter struct {
 	done   chan time.Duration // receives 0 if the frame is admitted, and otherwise how long the user has been stalled
 }
 
-// wait blocks until the frame is admitted, stop is closed or interrupt is signaled, and then returns true. since is when the
-// frame began to wait.
+// wait blocks until the frame is admitted, the channel stop is closed or the channel interrupt is signaled, and then returns
+// true. The parameter since is when the frame began to wait.
 //
-// If the user's readers are stalled, wait may evict an unfinished message, and returns false. If frame.heldBack is set, wait
-// returns false after budgetWaitTimeout, and evicts nothing. Neither timeout applies to a frame of the class frameBacklogged.
+// It returns false if the wait times out, which depends on the frame:
+//   - A frame of the class frameBacklogged never times out.
+//   - Otherwise, a frame with heldBack set times out after budgetWaitTimeout.
+//   - Any other frame times out when the user's readers are stalled. To free memory, wait may then detach a link that has an
+//     unfinished message.
 func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan struct{}) bool {
 	w := &waiter{budget: b, frame: frame, since: since, done: make(chan time.Duration, 1)}
 	b.waiting.Add(1)
@@ -206,12 +210,13 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 	}
 	stalled := min(now.Sub(w.since), now.Sub(b.advancedAt))
 	if w.frame.heldBack {
-		// The user's other readers still have room to advance, so their progress says nothing about this frame's consumer.
+		// Time a held-back frame from the start of its own wait. Such a frame pauses earlier than the user's other frames, so the
+		// progress of those frames does not show that the awaited consumer is making progress.
 		stalled = now.Sub(w.since)
 	}
 	reportedRecently := now.Sub(conn.stallReportedAt) < budgetWaitTimeout
-	// A backlogged link is never reported as stalled. Such a link waits for the application, which neither eviction nor refusal
-	// would speed up.
+	// A frame of the class frameBacklogged never times out. The frame waits for the application to work off a backlog, and
+	// neither detaching a link nor refusing deliveries would speed that up.
 	if stalled < budgetWaitTimeout || reportedRecently || w.frame.class() == frameBacklogged {
 		return false
 	}
@@ -221,9 +226,9 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 }
 
 // SetBacklogged marks the link as backlogged, which means that the link's messages are queuing up in the application. Calls nest:
-// each call with true needs a matching call with false. While the link is marked and the Budget is under memory pressure, the
-// connection stops reading at the link's next message. Draining the backlog must therefore not depend on further frames from the
-// connection.
+// each call with true needs a matching call with false. While the link is marked and memory is getting scarce
+// ([Budget.UnderPressure]), the connection stops reading at the link's next message. The application must therefore be able to
+// work off the backlog without further frames from the connection.
 func (r *Receiver) SetBacklogged(on bool) {
 	if on {
 		r.backlogged.Add(1)
@@ -236,12 +241,14 @@ func (r *Receiver) SetBacklogged(on bool) {
 // the link for lack of memory (see [Budget]). The setting does not apply to the deliveries of a transaction.
 func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.closeWhenOutOfMemory.Store(on) }
 
-// HoldBack is like SetBacklogged, but for messages that wait for a consumer, which may in turn depend on further frames from the
-// same connection. If the connection could have such frames, the reader pauses only when the Budget is nearly exhausted. After
-// budgetWaitTimeout, the reader refuses the link's messages in order to reach the frames behind them. On a trunk (Config.Trunk),
-// HoldBack withdraws the link's credit instead, which routers tolerate and some clients do not.
+// HoldBack is like SetBacklogged, but for messages that wait for a consumer. The consumer may use the same connection, so a pause
+// could block the very frames that let the consumer continue. The effect depends on the connection:
+//   - If the connection cannot carry such frames, HoldBack acts like SetBacklogged.
+//   - If it can, the reader pauses only when the Budget is nearly exhausted. After budgetWaitTimeout, the reader refuses the
+//     link's messages in order to reach the frames behind them.
+//   - On a trunk (Config.Trunk), HoldBack withdraws the link's credit instead. Routers tolerate that, but some clients do not.
 //
-// Closing the session window is not an option, because that would also block a reply that the consumer sends before taking the
+// HoldBack does not close the session window, because that would also block a reply that the consumer sends before taking the
 // next message.
 func (r *Receiver) HoldBack(on bool) {
 	var changed bool
@@ -272,7 +279,7 @@ func (c *Conn) pausableLocked() bool {
 	return !c.sessions.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })
 }
 
-// awaitMemory waits until the Budget has room for rd.next. It may return early.
+// awaitMemory waits until the Budget has room for the transfer frame rd.next. It may return early.
 func (rd *reader) awaitMemory() {
 	c := rd.c
 	if rd.waitingSince.IsZero() {
@@ -285,10 +292,11 @@ func (rd *reader) awaitMemory() {
 	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.closing.stop, c.interrupt) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		// The wait has stalled. The flow or disposition that would free this connection's memory may be behind the waiting frame,
-		// so refuse deliveries in order to read on.
+		// The wait has timed out. The flow or disposition that would free memory may be behind the waiting frame. If so, the
+		// reader can reach that frame only by refusing the deliveries in front of it.
 		if rd.next.heldBack {
-			rd.next.receiver.refusing = true // only this link, because the others still have room
+			// Refuse only on this link, because the Budget still has room for links that are not held back.
+			rd.next.receiver.refusing = true
 		} else {
 			rd.refusing = c.out.queued > 0 || c.records.outInUse*recordSize >= recordChargeStep
 		}

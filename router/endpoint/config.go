@@ -29,9 +29,9 @@ type Config struct {
 	// default is 4096.
 	MaxLinks int
 	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet detached. A
-	// further refusal ends the session, which stops a peer that keeps attaching without reading. Each refused link may use 1 KiB
-	// beyond MaxAttachBytes for the link name. The default is 64. After Conn.LimitBuffers, the user's account limits the number
-	// of refused links instead.
+	// further refusal ends the session, which stops a peer that keeps attaching without reading. The names of refused links may
+	// exceed MaxAttachBytes by 1 KiB times MaxRefusedLinks. The default is 64. If Conn.LimitBuffers was called, the number of
+	// refused links is limited only by the memory that they use.
 	MaxRefusedLinks int
 	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live sessions and
 	// links. Each frame counts as the larger of its encoded and decoded size. If a frame exceeds this limit or the limit of the
@@ -40,30 +40,30 @@ type Config struct {
 	MaxAttachBytes int64
 	// SessionWindow is the incoming window of each session, in transfer frames (2.5.6). The default is 2048.
 	SessionWindow uint32
-	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. The peer's session
-	// window adds to each limit, up to a total of five times the configured value. A full queue makes Send fail even if there is
-	// link credit. A single message may exceed SendQueueBytes. The defaults are 1024 and 1 MiB. While the Budget is exhausted,
-	// the queue takes only a few deliveries, unless Internal or Trunk is set.
+	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. Each limit is raised by
+	// what the peer's session window has room for, up to five times the configured value. A full queue makes Send fail even if
+	// there is link credit. A single message may exceed SendQueueBytes. The defaults are 1024 and 1 MiB. While the Budget is
+	// exhausted, the queue takes only a few deliveries, unless Internal or Trunk is set.
 	SendQueue      int
 	SendQueueBytes int64
 	// MaxMessageSize is the largest incoming message, in bytes, on links whose local attach sets no max-message-size.
 	// The default is 100 MiB.
 	MaxMessageSize uint64
 
-	// StreamThreshold is the size in bytes above which an incomplete message is delivered as a [Stream]. Zero disables streaming.
-	// [Receiver.SetStreamThreshold] overrides the threshold for a single link.
+	// StreamThreshold is the size in bytes above which the Handler gets a message while it is still arriving, as a [Stream]. Zero
+	// disables streaming. [Receiver.SetStreamThreshold] overrides the threshold for a single link.
 	StreamThreshold int64
-	// StreamReadAhead delays a [Stream] until the message is complete or exceeds this size in bytes, unless the Budget is under
-	// memory pressure. The delay helps because the readers of a complete Stream never wait for a slow sender. Zero disables the
-	// delay.
+	// StreamReadAhead delays passing a [Stream] to the Handler until the message is complete or exceeds this size in bytes. The
+	// delay helps because the links that forward a complete Stream never wait for a slow sender. There is no delay if
+	// StreamReadAhead is zero, or if memory is getting scarce ([Budget.UnderPressure]).
 	StreamReadAhead int64
 	// TransactionReadAhead is used instead of StreamReadAhead, if higher, for a message that belongs to a transaction.
 	TransactionReadAhead int64
-	// MaxStreamLag is how many bytes the slowest Tap of a Stream may lag before the sender's session window is no
-	// longer renewed. The default is 1 MiB.
+	// MaxStreamLag is how many received bytes of a Stream the slowest Tap (a read position in the Stream) may leave unread.
+	// Beyond that, the engine applies backpressure by not renewing the sender's session window. The default is 1 MiB.
 	MaxStreamLag int64
-	// WindowBytes additionally limits the session window to about this many bytes, estimated from recent frame sizes. A
-	// Stream under backpressure can still grow by this amount. Zero means no limit.
+	// WindowBytes additionally limits the session window to about this many bytes, estimated from recent frame sizes. This bounds
+	// how much more of a Stream can arrive after backpressure has begun. Zero means no limit.
 	WindowBytes int64
 	// WidenWindow lets a busy session add up to an eighth of the Budget's limit to WindowBytes, while that memory is free
 	// (session_loan.go). Budget must be set.
@@ -105,14 +105,17 @@ type Config struct {
 
 	// Budget is the memory limit shared with other connections. Nil means no limit.
 	Budget *Budget
-	// RequestCost is the number of tokens that a begin, an attach or a call to Conn.CountRequest takes from the rate limit
-	// account.Account.Overhead. A frame without effect takes one token. When the tokens run out, the reader sleeps.
+	// RequestCost is the number of tokens that a begin, an attach or a call to Conn.CountRequest takes from
+	// account.Account.Overhead, the user's rate limit for work that moves no message. For comparison, a frame without effect,
+	// such as a heartbeat, takes one token. When the tokens run out, the reader sleeps.
 	RequestCost uint64
 	// Internal marks a trusted connection between nodes. Such a connection is charged to the Budget but never pauses for memory,
-	// is exempt from flood control, and counts any received byte as activity for IdleTimeout.
+	// is exempt from flood control (the rate limit on frames that move no message), and counts any received byte as activity for
+	// IdleTimeout.
 	Internal bool
-	// Trunk marks a connection that carries the messages of many clients, which are throttled elsewhere. The reader of a trunk
-	// pauses only when the Budget is exhausted. A trunk has no flood limit, and no timeout for unfinished messages.
+	// Trunk marks a connection that carries the messages of many clients, which are throttled by the routers that they connect
+	// to. The reader of a trunk pauses only when the Budget is exhausted. A trunk has no flood control, and no timeout for partly
+	// received messages.
 	Trunk bool
 }
 
@@ -155,8 +158,8 @@ type Authentication struct {
 	// EXTERNAL is offered only if External is set and the client presented a certificate. ANONYMOUS is then offered too,
 	// and gives the same identity.
 	External func(chains [][]*x509.Certificate) (identity string, err error)
-	// IsKnown, if set, reports whether External has an identity for a certificate. If IsKnown returns false, the ANONYMOUS
-	// mechanism ignores the certificate.
+	// IsKnown, if set, reports whether the function External has an identity for a certificate. If IsKnown returns false, the
+	// ANONYMOUS mechanism ignores the certificate.
 	IsKnown func(chains [][]*x509.Certificate) bool
 	// OnCertificate, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. OnCertificate
 	// is called before Finish, and only if there is a certificate.

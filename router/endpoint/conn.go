@@ -17,7 +17,7 @@ import (
 type Conn struct {
 	// These fields do not change after the handshake.
 	socket   net.Conn // as passed to Accept or Client
-	nc       net.Conn // socket, or the TLS layer that negotiate added on top
+	nc       net.Conn // the same as socket, unless negotiate has added a TLS layer on top
 	cfg      Config   // an exception: ChargeTo and UnlimitWindows change cfg under mu
 	h        Handler
 	isClient bool
@@ -28,7 +28,7 @@ type Conn struct {
 	batch Batch
 	data  any
 
-	interrupt chan struct{} // wakes a paused reader to dispatch events
+	interrupt chan struct{} // wakes a paused reader, so that it makes the queued Handler calls
 
 	mu       sync.Mutex // guards this group, and the connection's sessions and links
 	events   []event
@@ -44,9 +44,9 @@ type Conn struct {
 	probe    connProbe
 	stats    Stats
 
-	stallReportedAt time.Time // when the reader was last woken because of a stall; guarded by waitList.mu
+	stallReportedAt time.Time // When the reader's wait for memory last timed out. Guarded by waitList.mu.
 
-	traces atomic.Pointer[[]*Trace] // nil if there are none; replaced under mu, read without it
+	traces atomic.Pointer[[]*Trace] // The running frame captures, or nil. The slice is replaced under mu, and read without the lock.
 }
 
 // Stats holds the counters and gauges of a connection.
@@ -86,12 +86,12 @@ func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {
 			},
 		},
 		closing: closeState{stop: make(chan struct{})},
-		// 2.4.1: the minimum sizes apply until the peer's open raises them.
+		// 2.4.1: outgoing frames are limited to 512 bytes until the peer's open allows more.
 		limits: peerLimits{maxFrameSize: amqp.MinMaxFrameSize, maxAttachSize: amqp.MinMaxFrameSize, channelMax: cfg.ChannelMax},
 		writer: writerState{wake: make(chan struct{}, 1), done: make(chan struct{})},
 	}
 	if cfg.IdleTimeout > 0 {
-		// 2.4.5: advertise half the actual threshold.
+		// 2.4.5: advertise half of IdleTimeout, so that a slightly late heartbeat does not end the connection.
 		c.opening.local.IdleTimeOut = uint32(min(cfg.IdleTimeout/(2*time.Millisecond), 1<<32-1))
 	}
 	c.rd.c = c
@@ -144,7 +144,7 @@ func (c *Conn) Run(ctx context.Context) error {
 	return err
 }
 
-// finish releases the connection's resources, dispatches the remaining events and returns Run's result.
+// finish releases the connection's resources, makes the remaining Handler calls and returns Run's result.
 func (c *Conn) finish() error {
 	c.mu.Lock()
 	c.closing.dead = true

@@ -8,13 +8,15 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// A connection charges the user's account for the memory that the peer makes the engine retain (G15).
+// A connection charges the user's account for the memory that the peer makes the engine retain, so that no user can starve
+// another of memory (G15).
 //
-// Each charge is recorded in the holding of a connection, session or link. The charge is taken before the object is created, and
-// released when the engine forgets the object. For a link, that happens only after both sides have detached.
+// Each connection, session and link records its charges in a struct of the type holding. The charge is taken before the object is
+// created, and released when the engine forgets the object. For a link, that happens only after both sides have detached.
 //
-// Even a refused session or link uses memory until the peer ends it. That memory is charged to account.Buffers, because
-// account.ConnectionMemory is used up by then. If account.Buffers has no room either, the connection is closed.
+// Sessions and links are charged to the quota account.ConnectionMemory, and refused when that quota is used up. Even a refused
+// session or link uses memory until the peer ends it, so that memory is charged to a second quota, account.Buffers. If
+// account.Buffers has no room either, the connection is closed.
 
 // Estimated memory use in bytes, not counting the frames retained from the peer.
 const (
@@ -23,20 +25,22 @@ const (
 	sessionOverhead = 1 << 10
 	linkOverhead    = 1 << 10
 
-	// Tables and maps do not shrink, so the charge is for the peak size.
+	// Tables and maps do not shrink, so their slots and entries stay charged after a link or session has ended.
 	slotSize  = 12  // per slot of a table indexed by the peer's channel or handle
 	entrySize = 128 // per entry in the maps of links
 )
 
 // accountCharges records what a connection has charged, and to which account. It is guarded by Conn.mu.
 type accountCharges struct {
-	account     *account.Account                // see SetAccount; may be nil
-	buffers     atomic.Pointer[account.Account] // see LimitBuffers; may be nil, and may be read without the lock
-	held        holding                         // the charges of the connection itself
-	attachBytes int64                           // see Config.MaxAttachBytes
+	account *account.Account // the user's account, or nil before SetAccount
+	// The same account once LimitBuffers has been called, and nil before. May be read without the lock.
+	buffers     atomic.Pointer[account.Account]
+	held        holding // the charges of the connection itself
+	attachBytes int64   // bytes of retained open, begin and attach frames
 }
 
-// releaseChargeLocked releases the charges of h. If h is pinned, h.memory stays charged until the last Unpin.
+// releaseChargeLocked releases the charges of h. If Receiver.Pin is keeping h's object alive, h.memory stays charged until the
+// last Unpin.
 func (a *accountCharges) releaseChargeLocked(h *holding) {
 	a.buffers.Load().Release(account.Buffers, uint64(h.buffers))
 	h.buffers = 0
@@ -52,8 +56,8 @@ type holding struct {
 	memory  int64 // charged to account.ConnectionMemory
 	buffers int64 // charged to account.Buffers
 
-	pins           int32 // see Receiver.Pin
-	releaseOnUnpin bool  // memory is to be released as soon as pins reaches zero
+	pins           int32 // calls of Receiver.Pin without a matching Unpin
+	releaseOnUnpin bool  // the object has ended; release its charge when pins reaches zero
 }
 
 // Pin keeps the link, its session and its connection charged to the account until Unpin, even after they have ended. A Handler
@@ -96,8 +100,9 @@ func (c *Conn) SetAccount(a *account.Account) error {
 // Account returns the argument of SetAccount, or nil. The result does not change after Handler.Opened.
 func (c *Conn) Account() *account.Account { return c.charges.account }
 
-// takeLocked charges the size of an open, begin or attach frame, plus overhead, both in bytes. If a limit is exceeded, it returns
-// the error for the peer.
+// takeLocked charges the account for a retained open, begin or attach frame. The parameter frame is the frame's size, and
+// overhead is the engine's own memory for the new object, both in bytes. If a limit is exceeded, takeLocked returns the error for
+// the peer.
 func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
 	if c.charges.attachBytes+frame > c.cfg.MaxAttachBytes {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
@@ -141,7 +146,7 @@ func (s *Session) unchargeLocked() {
 			l.unchargeLocked()
 		}
 	}
-	// A pinned link keeps the session in memory, but must not keep the session's other links.
+	// Clear the tables. A pinned link keeps the session in memory, and would otherwise keep all the session's other links too.
 	s.byHandle = nil
 	s.byRemote = nil
 	s.remoteDetached = nil
@@ -189,7 +194,8 @@ func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
 		c.charges.held.memory += growth
 		return nil
 	}
-	// A refused begin still needs a response, but the optional fields are not retained.
+	// The refused begin is retained so that the engine can respond. Drop the optional fields, because the frame's size is not
+	// charged.
 	b.OfferedCapabilities = nil
 	b.DesiredCapabilities = nil
 	b.Properties = nil

@@ -7,10 +7,11 @@ import (
 )
 
 // A busy connection uses twenty times as much memory as an idle connection. Reserving that much for every connection would allow
-// few connections, so connections draw on account.Buffers on demand (G15). Less important uses stop first:
-//   - Memory that only saves time, and may be kept while idle, is available until the bound is half used. This covers caches, and
+// few connections. Instead, connections borrow on demand from account.Buffers, a quota that all users share and that no user may
+// monopolize (G15). As the quota fills up, the less important uses stop first:
+//   - Memory that only saves time, and may be kept while idle, is available until the quota is half used. This covers caches, and
 //     large read buffers for small frames.
-//   - Write buffers are available until the bound is three quarters used. Beyond that, a writer writes about 2 KiB (smallWrite)
+//   - Write buffers are available until the quota is three quarters used. Beyond that, a writer writes about 2 KiB (smallWrite)
 //     at a time instead of 64 KiB.
 //   - The rest is for frames that exceed the small read buffer of 4 KiB. The reader of such a frame waits until
 //     account.Account.Take grants the memory.
@@ -19,7 +20,7 @@ const (
 	writerPercent = 75
 )
 
-// smallWrite replaces maxWriteBuffered for a writer that could not borrow a buffer.
+// smallWrite is the number of bytes at which a write counts as full, if the writer could not borrow a buffer.
 const smallWrite = 2 << 10
 
 // bufferPollInterval is the retry interval of a reader that waits for a buffer.
@@ -35,7 +36,7 @@ func (c *Conn) LimitBuffers() {
 }
 
 // borrow charges size bytes to account.Buffers. It returns false instead if the buffers of all users would then exceed the given
-// percentage of the bound.
+// percentage of the quota.
 func borrow(a *account.Account, size, percent uint64) bool {
 	if !a.Within(account.Buffers, size, percent) {
 		return false
@@ -56,21 +57,23 @@ func (r *Receiver) BorrowCache(size int64) bool {
 	return true
 }
 
-// reserveReadBuffer takes the preferred size of the next read buffer, adjusts rd.bufferCharge, and returns the size that the
-// account allows. The second result is false if the reader must wait for memory.
+// reserveReadBuffer returns the size of the next read buffer: the given size if the account allows it, and otherwise smallChunk.
+// It charges or releases rd.bufferCharge to match. The second result is false if the reader must wait for memory.
 func (rd *reader) reserveReadBuffer(size int) (int, bool) {
 	bufferAccount := rd.c.charges.buffers.Load()
 	if bufferAccount == nil {
 		return size, true
 	}
-	// A single charge covers the largest frame, so a reader that holds a large buffer never has to wait for a larger buffer.
+	// Charge for the largest possible frame at once, so that a reader that holds a large buffer never has to wait for a larger
+	// buffer.
 	bufferCharge := uint64(max(largeChunk, rd.c.cfg.MaxFrameSize))
 	required := rd.w-rd.r >= smallChunk
 	switch {
 	case size <= smallChunk:
 	case rd.bufferCharge > 0:
-		// Keep the large buffer in the middle of a message. The reader might not get another, because the readers that hold all
-		// other buffers may be waiting for this message's memory.
+		// Keep the large buffer if the current frame needs it, if a message is partly received, or if memory is plentiful. Giving
+		// the buffer back in the middle of a message could deadlock: this reader would wait for a buffer, while the readers that
+		// hold the buffers wait for the memory of this reader's message.
 		if required || rd.transfer.More || bufferAccount.Within(account.Buffers, 0, cachePercent) {
 			return size, true
 		}
@@ -97,15 +100,15 @@ func (rd *reader) releaseBufferCharge() {
 func (rd *reader) awaitBuffer() {
 	select {
 	case <-rd.c.closing.stop:
-		rd.discardInput = true // the frame would be discarded anyway
+		rd.discardInput = true // The connection is closing, so the frame would be discarded anyway.
 	case <-rd.c.interrupt:
 	case <-time.After(bufferPollInterval):
 	}
 	rd.lastFrame = time.Now() // time spent paused does not count as idle
 }
 
-// dropEventBuffers frees the event slices before the reader blocks on the socket, if memory is scarce. The slices have no
-// separate charge; see cachedObjectSize.
+// dropEventBuffers frees the slices of queued Handler calls before the reader blocks on the socket, if memory is scarce. No
+// charge is released, because the slices are paid for as a part of cachedObjectSize.
 func (rd *reader) dropEventBuffers() {
 	const keep = 8
 	c := rd.c
@@ -126,7 +129,7 @@ func (w *writer) writeWithBuffer() (done bool) {
 	bufferAccount := w.c.charges.buffers.Load()
 	size := uint64(2 * maxWriteBuffered)
 	if !w.writev {
-		size += 2 * maxWritePieces // flush copies the pieces into a single buffer
+		size += 2 * maxWritePieces // Without writev, writer.flush copies the large payloads into one more buffer.
 	}
 	w.smallWrites = !borrow(bufferAccount, size, writerPercent)
 	if w.smallWrites {

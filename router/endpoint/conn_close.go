@@ -13,11 +13,11 @@ import (
 // closeState tracks how a connection ends: by the exchange of close frames (2.4.3), or by the loss of the socket. It is guarded
 // by Conn.mu.
 type closeState struct {
-	needed     bool      // a close frame is pending
-	deadline   time.Time // when the close handshake times out; set together with needed
+	needed     bool      // this side must send a close frame
+	deadline   time.Time // when the close handshake times out; zero until the close begins
 	wait       closeWait
-	endHolds   int  // unreleased Session.HoldEnd calls, over all sessions
-	omit       bool // see OmitClose
+	endHolds   int  // Session.HoldEnd calls, over all sessions, that still delay the close
+	omit       bool // end without sending the close frame (OmitClose)
 	sent       bool
 	received   bool
 	discarding bool // all incoming frames except close are discarded
@@ -91,7 +91,7 @@ func (c *Conn) closeLocked(err *amqp.Error) {
 	c.closing.localErr = err
 	c.closing.discarding = true
 	c.opening.refused = c.opening.deferred
-	c.opening.deferred = false // an open must precede the close
+	c.opening.deferred = false // Stop waiting for Handler.Opened, because the open must be sent before the close.
 	c.closing.deadline = time.Now().Add(c.cfg.CloseTimeout)
 	_ = c.nc.SetDeadline(c.closing.deadline)
 	c.closing.stopLocked()
@@ -145,7 +145,8 @@ func (s *Session) releaseHold() {
 	c.signalWriterLocked(nil)
 }
 
-// respondToEndLocked schedules the response to the peer's end, once Handler.Ended has returned and no hold remains.
+// respondToEndLocked schedules the response to the peer's end, once Handler.Ended has returned and every HoldEnd has been
+// released.
 func (s *Session) respondToEndLocked() {
 	if s.endRcvd && s.endHandled && s.endHolds == 0 && !s.needEnd && !s.endSent && !s.conn.closing.hasBegunLocked() {
 		s.needEnd = true
@@ -153,10 +154,10 @@ func (s *Session) respondToEndLocked() {
 	}
 }
 
-// resetIfCloseIgnored makes the socket end with a TCP reset if the peer has not answered amqp:connection:forced.
+// resetIfCloseIgnored makes the socket end with a TCP reset if the peer has not answered a close with amqp:connection:forced.
 //
-// Python Proton stops reading at that error, and reconnects only when a write fails. After a reset, Proton's next heartbeat
-// fails. After an orderly shutdown, only the second heartbeat would fail.
+// The reset makes Python Proton reconnect sooner. Proton stops reading at that error, and reconnects only when a write fails.
+// After a reset, Proton's next heartbeat fails. After an orderly TCP shutdown, only the second heartbeat would fail.
 func (c *Conn) resetIfCloseIgnored() {
 	c.mu.Lock()
 	isIgnored := c.closing.isForcedAndUnansweredLocked()
@@ -196,7 +197,8 @@ const (
 	closeWaitHolds
 )
 
-// awaitWriter waits for the writer to send the last frame or fail. The reader must have finished and dispatched all events.
+// awaitWriter waits for the writer to send the last frame or fail. Session.HoldEnd may delay the close frame for up to half of
+// CloseTimeout. The reader must have finished and made all queued Handler calls.
 func (c *Conn) awaitWriter(ctx context.Context) {
 	c.advanceCloseWait(closeWaitHandler, closeWaitHolds)
 	select {

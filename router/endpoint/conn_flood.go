@@ -8,10 +8,15 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// floodLimiter keeps a peer from monopolizing a core with frames that move no message. It is a token bucket for unproductive
-// frames: empty frames, flows with no transfer in either direction since the previous flow, dispositions that match no delivery,
-// and frames discarded after an error. Begin and attach also count, because these frames cost the receiver more than the sender.
-// Transfers are already bounded by windows and credit.
+// floodLimiter keeps a peer from monopolizing a core with frames that move no message. It is a token bucket for these
+// "unproductive" frames:
+//   - empty frames (heartbeats)
+//   - flows with no transfer in either direction since the previous flow
+//   - dispositions that match no delivery
+//   - frames that are discarded after an error
+//   - begins and attaches, which cost more to process than to send
+//
+// Transfers do not count, because windows and credit already bound them.
 //
 // A peer that exceeds the rate is read more slowly, and is eventually disconnected. For example, a peer that sends 10,000 empty
 // frames per second uses up floodBurst in 4 s, is then throttled to 5,000 frames per second, and is disconnected 30 s later.
@@ -23,10 +28,12 @@ type floodLimiter struct {
 const (
 	floodBurst = 20_000
 	floodRate  = 5_000 // frames per second
-	// An attach counts as a further request for every requestBytes bytes, because the attach's selector must be parsed.
+	// An attach counts as one more request (see Conn.CountRequest) for every requestBytes bytes of its size, because a long
+	// selector takes long to parse.
 	requestBytes = 512
-	// A peer can request a flood of heartbeats by advertising a short idle timeout. If the heartbeat interval is below
-	// frequentHeartbeats, each heartbeat counts as heartbeatCost frames against the user's Overhead rate.
+	// A peer can make this side send a flood of heartbeats by advertising a short idle timeout. If the heartbeat interval is
+	// below frequentHeartbeats, each heartbeat therefore takes heartbeatCost tokens from Account.Overhead, the user's rate limit
+	// for work that moves no message.
 	frequentHeartbeats = 500 * time.Millisecond
 	heartbeatCost      = 10
 	// floodTimeout is how long a peer may be throttled before being disconnected.
@@ -58,8 +65,8 @@ func (rd *reader) limitFlood() {
 	frames := rd.unproductiveFrames
 	rd.unproductiveFrames = 0
 	idle := frames == 0 && rd.requests.Load() == 0
-	// The clients behind a trunk are limited by the router that they connect to. Throttling the trunk would let a single client
-	// stall all the others.
+	// Never throttle a trunk (a connection that carries many clients' messages), because a single client could then stall all the
+	// others. Each client is limited by the router that it connects to.
 	if idle || c.cfg.Internal || c.cfg.Trunk {
 		return
 	}
@@ -84,17 +91,18 @@ func (rd *reader) limitFlood() {
 	case <-time.After(wait):
 		rd.lastFrame = time.Now() // time spent paused does not count as idle
 	case <-c.closing.stop:
-		time.Sleep(min(wait, 10*time.Millisecond)) // closing: further input is only discarded
+		time.Sleep(min(wait, 10*time.Millisecond)) // The connection is closing and only discards input, so a short sleep is enough.
 	}
 }
 
-// CountRequest records work for the peer that moves no message and costs about as much as an attach. See Config.RequestCost.
-// CountRequest is safe for concurrent use.
+// CountRequest records a request: work for the peer that moves no message and costs about as much as an attach. Each request
+// takes Config.RequestCost tokens from the user's rate limit. CountRequest is safe for concurrent use.
 func (c *Conn) CountRequest() { c.rd.requests.Add(1) }
 
 // dispositionWork measures the cost of processing a disposition, which can far exceed the size of the frame. A peer can name all
-// unsettled deliveries in a single range, over and over, and the state is copied for each delivery. For example, a disposition
-// that repeats a small state for 1,600 deliveries counts as 100 unproductive frames.
+// unsettled deliveries in a single range, over and over, and the engine copies the disposition's state for each delivery. For
+// example, a disposition that sets a small state for 1,600 deliveries that already have a state counts as 100 unproductive
+// frames.
 type dispositionWork struct {
 	deliveries int
 	repeats    int // deliveries that the disposition neither settled nor gave a first state
@@ -119,7 +127,7 @@ func (w *dispositionWork) frames(state amqp.DeliveryState) int {
 		return 0
 	}
 	framesPerCopy := int(amqp.StateFootprint(state) / stateBytesPerFrame)
-	// Cap the charge, because the reader sleeps in proportion to the charge, and a single frame must not make the reader miss the
-	// idle timeout.
+	// Cap the result, because the reader sleeps in proportion to it. Otherwise a single frame could make the reader sleep past
+	// the idle timeout.
 	return min(w.repeats/repeatsPerFrame+(w.deliveries-1)*framesPerCopy, floodBurst)
 }

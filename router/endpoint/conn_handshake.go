@@ -78,7 +78,7 @@ func (c *Conn) startTLS() error {
 	if err := t.Handshake(); err != nil {
 		if _, isCertificateError := errors.AsType[*tls.CertificateVerificationError](err); isCertificateError {
 			// The error refers to the decoded certificate chain, which can be 75 times as large as what the peer sent. Keep only
-			// the text, so that the chain is freed while the socket lingers.
+			// the text, so that the chain is not held in memory while Conn.linger keeps the failed connection open.
 			err = errors.New(err.Error())
 		}
 		return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
@@ -192,11 +192,11 @@ func (rd *reader) fillHandshake() error {
 	return nil
 }
 
-// lingerTimeout is how long a closing socket stays open so that the last frames can be read.
+// lingerTimeout is how long a closing socket stays open, so that frames that were already sent can still be read.
 const lingerTimeout = time.Second
 
-// linger half-closes the socket and discards input for a moment. Closing with unread input would reset the connection,
-// and the peer could miss the reason for the refusal (5.1).
+// linger ends a failed handshake: it half-closes the socket and discards input for up to lingerTimeout. Closing with unread input
+// would reset the connection, and the peer could miss the reason for the failure (5.1).
 func (c *Conn) linger() {
 	if w, ok := c.nc.(interface{ CloseWrite() error }); ok {
 		_ = w.CloseWrite()

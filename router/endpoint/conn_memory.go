@@ -2,12 +2,12 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/common/account"
 
-// deliveryRecords accounts for a connection's delivery records (inDelivery and outDelivery), and recycles the records. It is
-// guarded by Conn.mu.
+// deliveryRecords charges a connection's delivery records to the Budget, and keeps freed records for reuse. A record (inDelivery
+// or outDelivery) is the state of one queued or unsettled delivery. The struct is guarded by Conn.mu.
 type deliveryRecords struct {
 	outInUse     int // number of outDelivery records in use
 	bytesDelta   int // change in the records' memory that is not yet applied to the Budget
-	count        int // number of charged records, including the change in bytesDelta
+	count        int // number of records, including those not yet applied to the Budget
 	freeIn       freeList[inDelivery]
 	freeOut      freeList[outDelivery]
 	freePrefixes freeList[Message]
@@ -20,7 +20,7 @@ func (r *deliveryRecords) setBufferAccountLocked(bufferAccount *account.Account)
 	r.freePrefixes.bufferAccount = bufferAccount
 }
 
-// trimLocked calls freeList.trim on each free list.
+// trimLocked frees the cached objects that went unused since the last call, or every cached object if the parameter all is set.
 func (r *deliveryRecords) trimLocked(all bool) {
 	r.freeIn.trim(all)
 	r.freeOut.trim(all)
@@ -47,15 +47,17 @@ func (c *Conn) chargeRecordsLocked(n int) {
 	c.records.bytesDelta += n * recordSize
 	c.records.count += n
 	isFullStep := c.records.bytesDelta >= recordChargeStep || c.records.bytesDelta <= -recordChargeStep
-	// Also flush when the last record is released. Otherwise each idle connection could stay charged with part of a step.
+	// Also update the Budget when the last record is released. Otherwise each idle connection could stay charged with up to
+	// recordChargeStep bytes.
 	wasLast := c.records.count == 0 && c.records.bytesDelta != 0
 	if isFullStep || wasLast {
 		c.flushRecordChargeLocked()
 	}
 }
 
-// chargeDispositionsLocked charges the pending dispositions that accumulate while the peer does not read. Each range counts as
-// several records, because the range's state may hold an error.
+// chargeDispositionsLocked charges the unwritten dispositions that accumulate while the peer does not read. The dispositions are
+// kept as ranges of delivery-ids. Each range beyond the first two counts as four records, because the range's delivery state may
+// hold an error.
 func (s *Session) chargeDispositionsLocked() {
 	const (
 		uncharged   = 2

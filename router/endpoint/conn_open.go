@@ -19,7 +19,7 @@ type openState struct {
 	local    *amqp.Open
 	remote   *amqp.Open // nil until received
 	deferred bool       // a server's open waits until Handler.Opened has returned
-	refused  bool       // a server closed the connection while the open was still deferred
+	refused  bool       // a server closed the connection before Handler.Opened had returned
 	sent     bool
 }
 
@@ -35,7 +35,7 @@ func (o *openState) extendLocked(properties map[amqp.Symbol]any, offered []amqp.
 // peerLimits holds the limits and the heartbeat interval that follow from the peer's open. It is guarded by Conn.mu.
 type peerLimits struct {
 	maxFrameSize      uint32 // limit for outgoing frames
-	maxAttachSize     uint32 // limit for outgoing attach frames, which cannot be split
+	maxAttachSize     uint32 // separate limit for outgoing attach frames, which cannot be split
 	channelMax        uint16 // highest usable local channel
 	heartbeatInterval time.Duration
 }

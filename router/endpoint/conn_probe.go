@@ -8,12 +8,13 @@ import (
 // connProbe is the state of Conn.Probe. It is guarded by Conn.mu.
 type connProbe struct {
 	running   bool
-	heartbeat bool // the writer must send a frame, if only a heartbeat
+	heartbeat bool // the writer must send a heartbeat, unless it has another frame to send
 }
 
 // Probe detects a peer whose host has silently disappeared, sooner than the idle timeout does. It sends an empty frame, which a
-// restarted host answers with a TCP reset. On Linux, Probe also ends the connection as lost if TCP is still retransmitting after
-// timeout and nothing has been acknowledged. A peer that is only paused, or does not read, is not affected.
+// restarted host answers with a TCP reset. On Linux, Probe also checks the socket when the given timeout has passed, and ends the
+// connection as lost if TCP is still retransmitting and nothing has been acknowledged. A peer process that is only paused, or
+// does not read, is not affected, because its kernel still responds.
 //
 // Probe does not block, and does nothing while an earlier probe is running.
 func (c *Conn) Probe(timeout time.Duration) {

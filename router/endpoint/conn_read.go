@@ -13,41 +13,48 @@ import (
 )
 
 // reader is the receiving half of a connection. It is owned by the goroutine that called Run.
+//
+// The reader reads from the socket into a chunk (a reference-counted buffer), and processes the complete frames under Conn.mu.
+// Processing queues events, which are Handler calls that the reader makes after unlocking. If a frame cannot be processed yet,
+// the reader pauses until one of these has happened:
+//   - The Handler has answered the attach of the frame's link.
+//   - The forwarding of a Stream (a large message that is still arriving) has caught up.
+//   - The Budget has room for the frame.
 type reader struct {
 	c            *Conn
 	chunk        *chunk
 	r, w         int    // chunk.b[r:w] is read but not yet processed
 	bufferCharge uint64 // bytes charged to account.Buffers for a large chunk
 
-	smallReads         int // consecutive small reads; -1 after a read that filled the buffer
+	smallReads         int // consecutive reads of less than smallChunk bytes; -1 after a read that filled the buffer
 	handshakeDeadline  time.Time
 	lastFrame          time.Time // start of the idle timeout (2.4.5)
-	busyUntil          time.Time // see checkSilenceLocked
+	busyUntil          time.Time // extended idle deadline for a silent peer whose host still responds
 	readDeadline       time.Time // the socket's current read deadline
 	deadlineSet        bool
 	opened             bool     // the peer's open has arrived
 	discardInput       bool     // framing is lost or the peer floods; all input is discarded
 	pause              bool     // the next frame cannot be processed yet
 	refusing           bool     // refuse deliveries instead of pausing for memory
-	pausedSession      *Session // the session whose Streams must drain before the reader resumes, or nil
+	pausedSession      *Session // the session whose Streams the reader waits for, or nil
 	pendingLink        *link    // the link whose attach the Handler must answer first; guarded by Conn.mu
 	flood              floodLimiter
-	unproductiveFrames int           // not yet charged to flood
-	requests           atomic.Uint32 // see Conn.CountRequest
+	unproductiveFrames int           // frames that moved no message, not yet counted by the floodLimiter
+	requests           atomic.Uint32 // begins, attaches and other requests, not yet charged to the user's rate limit
 
-	// next is the transfer frame that waits for memory.
+	// The field next is the transfer frame that waits for memory.
 	next          nextFrame
-	waitingLink   *Receiver // the link of next, or nil if no frame waits; guarded by Conn.mu
+	waitingLink   *Receiver // the link of the waiting frame, or nil if no frame waits; guarded by Conn.mu
 	waitingSince  time.Time
-	firstWaitedAt time.Time // see nextFrame.place
+	firstWaitedAt time.Time // when the waiting frame's message first had to wait for memory
 
 	bytes   uint64 // bytes read but not yet added to Conn.stats
-	reads   uint64 // see Delivery.Read
-	stretch uint64 // see markMore
+	reads   uint64 // number of socket reads so far, for Delivery.Read
+	stretch uint64 // numbers the runs of consecutive pre-settled deliveries, for markMore
 
 	handling   []event
 	tapScratch []*Tap
-	maxEvents  int // largest event batch since the last trim
+	maxEvents  int // most events handled at once since the last reader.trim
 	delivery   Delivery
 	outcome    Outcome
 
@@ -65,7 +72,8 @@ func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 func (rd *reader) end() {
 	rd.chunk.release()
 	rd.releaseBufferCharge()
-	// A pinned link keeps the Conn in memory, but must not keep the connection's buffers and other links.
+	// Drop the references to buffers and links. The application may hold on to a link (Receiver.Pin), and through it the Conn,
+	// which would otherwise keep all of them in memory.
 	c := rd.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -116,14 +124,15 @@ func (rd *reader) awaitAttachResponse() {
 		select {
 		case <-c.closing.stop:
 		case <-c.interrupt:
-		case <-time.After(time.Second): // recheck, in case the session has ended instead
+		case <-time.After(time.Second): // poll, in case the session ends before the Handler responds
 		}
 		c.mu.Lock()
 	}
 	rd.pendingLink = nil
 }
 
-// maxEventsPerLock ends a batch of frames early, because each disposition can queue an event for every unsettled delivery.
+// maxEventsPerLock is the number of queued events at which the reader unlocks, even before maxFramesPerLock. A single disposition
+// can queue an event for every unsettled delivery.
 const maxEventsPerLock = 4096
 
 // maxBatchDelay is how long the reader may defer waking writers while more frames are buffered. Deferring pays off because each
@@ -232,7 +241,8 @@ func (rd *reader) fill() bool {
 	rd.w += n
 	rd.bytes += uint64(n)
 	if n > 0 && c.cfg.Internal {
-		rd.lastFrame = time.Now() // on a slow link, one large frame can take longer than the idle timeout
+		// Count any byte as activity, because on a slow network one large frame can take longer than the idle timeout.
+		rd.lastFrame = time.Now()
 	}
 	if err == nil || n > 0 {
 		return true // if an error came with the data, the next Read repeats the error
@@ -266,7 +276,8 @@ func (rd *reader) prepareBuffer() bool {
 		size = smallChunk // shrink the buffer of an idle connection
 		rd.trim(true)
 	case buffered == size:
-		// The frame is larger than the chunk. Grow with the bytes received, not to the size that the frame claims.
+		// The frame is larger than the chunk. Double the chunk instead of allocating the size that the frame claims, so that a
+		// peer cannot reserve memory without sending the bytes.
 		size = min(2*size, max(int(rd.c.cfg.MaxFrameSize), maxSASLFrameSize, size+1))
 	case rd.smallReads < 0:
 		size = max(size, largeChunk)
@@ -291,12 +302,12 @@ func (rd *reader) prepareBuffer() bool {
 	return true
 }
 
-// trimInterval is the number of consecutive small reads between trims of the connection's caches. A periodic trim spares objects
-// in recent use, because a busy connection that only sends also has nothing but small reads. On an idle connection, the peer's
-// heartbeats are the small reads that trigger the trim.
+// trimInterval is the number of consecutive small reads after which the reader trims the connection's caches. Small reads suggest
+// an idle connection, which receives only heartbeats. But a busy connection that only sends also has nothing but small reads, so
+// the periodic trim frees only the objects that were not used recently.
 const trimInterval = 16
 
-// trim frees the cached objects that were not used recently. If all is set, it frees every cached object.
+// trim frees the cached objects that were not used recently, or every cached object if the parameter all is set.
 func (rd *reader) trim(all bool) {
 	c := rd.c
 	c.mu.Lock()
@@ -321,8 +332,9 @@ func (rd *reader) noteReadSize(n int) {
 	}
 }
 
-// armDeadline sets the read deadline to the handshake deadline or the idle timeout. To save calls, it keeps an existing deadline
-// that is early by less than an eighth of the timeout. That is safe because handleDeadline checks the clock again.
+// armDeadline sets the read deadline to the handshake deadline or the idle timeout. To save calls of SetReadDeadline, it keeps an
+// existing deadline that is early by less than an eighth of the timeout. An early deadline is harmless, because handleDeadline
+// checks whether the timeout has really passed.
 func (rd *reader) armDeadline() {
 	c := rd.c
 	until := rd.handshakeDeadline
@@ -339,15 +351,15 @@ func (rd *reader) armDeadline() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing.needed || c.closing.sent || len(c.events) > 0 {
-		return // closeLocked or interruptReaderLocked has set the deadline
+		return // Do not overwrite the deadline that closeLocked or interruptReaderLocked has set.
 	}
 	rd.deadlineSet = true
 	rd.readDeadline = until
 	_ = c.nc.SetReadDeadline(until)
 }
 
-// handleDeadline handles an expired read deadline, which may be a timeout or an interrupt. It returns false if the
-// reader should stop.
+// handleDeadline handles an expired read deadline. Either a timeout has passed, or interruptReaderLocked has set the deadline in
+// the past to wake the reader. It returns false if the reader should stop.
 func (rd *reader) handleDeadline() bool {
 	c := rd.c
 	now := time.Now()

@@ -16,7 +16,8 @@ func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	code, err := amqp.PerformativeCode(f.Body)
 	switch {
 	case c.closing.discarding:
-		// 2.4.6, DISCARDING: ignore every frame but the peer's close, which counts even if malformed.
+		// 2.4.6: after starting to close, ignore every frame but the peer's close. Even a malformed close completes the
+		// handshake.
 		if err == nil && code == amqp.CodeClose {
 			c.receiveCloseLocked(f)
 		}
@@ -142,7 +143,7 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 	}
 	var b amqp.Begin
 	if _, err := b.Decode(f.Body); err != nil {
-		c.failLocked(toAMQPError(err)) // there is no session to end yet
+		c.failLocked(toAMQPError(err)) // Fail the whole connection, because there is no session to end yet.
 		return
 	}
 	if int(f.Channel) < len(c.sessions.byRemoteChannel) && c.sessions.byRemoteChannel[f.Channel] != nil {
@@ -168,7 +169,7 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 	}
 	refusal := s.chargeBeginLocked(f, &b)
 	if c.closing.discarding {
-		return // the account had no room even for a refused session
+		return // chargeBeginLocked has closed the connection, because the user's account had no room even for a refused session.
 	}
 	if n := int(f.Channel) + 1; n > len(c.sessions.byRemoteChannel) {
 		c.sessions.byRemoteChannel = append(c.sessions.byRemoteChannel, make([]*Session, n-len(c.sessions.byRemoteChannel))...)
@@ -213,16 +214,17 @@ func (c *Conn) newSessionLocked() *Session {
 	if i < 0 {
 		i = len(c.sessions.byLocalChannel)
 	}
-	if i > int(c.limits.channelMax) { // a free slot can exceed channelMax if the peer's open lowered it
+	if i > int(c.limits.channelMax) { // Even a reused slot can exceed channelMax, if the peer's open has lowered that limit.
 		return nil
 	}
 	if i == len(c.sessions.byLocalChannel) {
 		c.sessions.byLocalChannel = append(c.sessions.byLocalChannel, nil)
 	}
 	s := &Session{
-		conn:           c,
-		localChannel:   uint16(i),
-		incomingWindow: incomingWindow{slack: c.cfg.SessionWindow}, // allows pipelined transfers until the begin is sent
+		conn:         c,
+		localChannel: uint16(i),
+		// Tolerate transfers that the peer sends before the local begin has granted a window.
+		incomingWindow: incomingWindow{slack: c.cfg.SessionWindow},
 		// The peer's begin may lower handleMax, and will set remoteWindow.
 		handleMax: c.cfg.HandleMax,
 	}

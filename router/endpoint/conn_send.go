@@ -11,19 +11,21 @@ import (
 
 // sendQueue holds the pending work of the writer. It is guarded by Conn.mu.
 type sendQueue struct {
-	encoded     *Message             // frames that Send has encoded (sender_encode.go); nil if there are none
-	dirty       queue.FIFO[*Session] // sessions with frames to write
-	ready       readyQueue
-	unblocked   []streamSource // stream sources, possibly of other connections, to resume once Conn.mu is released
-	queued      int            // see Stats.Queued
-	queuedBytes int64          // see Stats.QueuedBytes
+	encoded *Message             // Frames of small deliveries that Sender.Send has encoded itself (sender_encode.go), or nil.
+	dirty   queue.FIFO[*Session] // sessions with control frames to write
+	ready   readyQueue
+	// Producers of Streams (large messages in transit) that were throttled until this writer caught up. They may belong to other
+	// connections, and are resumed once Conn.mu is released.
+	unblocked   []streamSource
+	queued      int   // deliveries not yet completely written
+	queuedBytes int64 // unwritten payload bytes
 }
 
 // hasQueuedFramesLocked reports whether any session or sender has frames for the writer to encode.
 func (q *sendQueue) hasQueuedFramesLocked() bool { return q.dirty.Len() > 0 || q.ready.len() > 0 }
 
-// takeUnblockedLocked removes and returns the stream sources that can resume. The caller must resume the sources after unlocking,
-// because a source may lock other connections.
+// takeUnblockedLocked removes and returns the producers in q.unblocked. The caller must resume the producers after unlocking,
+// because a producer may lock other connections.
 func (q *sendQueue) takeUnblockedLocked() []streamSource {
 	unblocked := q.unblocked
 	q.unblocked = nil
@@ -66,7 +68,7 @@ func (w *writer) appendFramesLocked() {
 		}
 	}
 	if c.opening.remote == nil && !c.closing.needed {
-		return // 2.4.2 allows pipelining, but the peer's limits are not known yet
+		return // Wait for the peer's open. 2.4.2 allows sending earlier, but the peer's limits are not known yet.
 	}
 	if m := c.out.encoded; m != nil {
 		c.out.encoded = nil
@@ -148,8 +150,8 @@ func (w *writer) closeLocked() {
 	c.closing.sent = true
 }
 
-// shortenError returns a smaller copy of an error that does not fit in a frame. Repeated calls drop the info map, then
-// the description, then the condition.
+// shortenError returns a smaller copy of an error that does not fit in a frame. Repeated calls drop the info map, then halve the
+// description until it is empty, and finally replace the condition with amqp:internal-error.
 func shortenError(e *amqp.Error) *amqp.Error {
 	short := &amqp.Error{Condition: e.Condition, Description: e.Description}
 	if e.Info == nil {
@@ -172,9 +174,10 @@ func (w *writer) sessionLocked(s *Session) bool {
 		w.beginLocked(s)
 	}
 	if !s.beginSent || (s.remote == nil && !s.needEnd) {
-		return true // attaches wait for the peer's handle-max
+		return true // Attaches must wait for the peer's begin, which gives the handle-max.
 	}
-	// Dispositions go first: some peers end the session if one follows the detach of its link.
+	// Write dispositions before the frames of links, because some peers end the session if a disposition follows the detach of
+	// its link.
 	if !w.dispositionsLocked(s, &s.inDispositions, amqp.RoleReceiver) || !w.dispositionsLocked(s, &s.outDispositions, amqp.RoleSender) {
 		return false
 	}
@@ -183,7 +186,7 @@ func (w *writer) sessionLocked(s *Session) bool {
 		return true
 	}
 	if s.endRcvd && !s.needEnd {
-		return true // the response to the peer's end is delayed; see respondToEndLocked
+		return true // The peer has ended the session, and the response must wait for the Handler (respondToEndLocked).
 	}
 	for s.dirtyLinks.Len() > 0 && !s.needEnd {
 		if w.full() {
@@ -226,7 +229,8 @@ func (w *writer) beginLocked(s *Session) {
 	w.frameLocked(s.localChannel, b)
 }
 
-// outgoingWindow is the advertised outgoing-window. Only the peer's incoming window limits sending.
+// outgoingWindow is the advertised outgoing-window. It is practically unlimited, because only the peer's incoming window limits
+// sending.
 const outgoingWindow = 1<<31 - 1
 
 // dispositionsLocked appends pending dispositions. It returns false if the write filled up first.
@@ -279,9 +283,9 @@ func (w *writer) linkLocked(l *link) {
 	if l.snd != nil {
 		l.snd.finishDrainLocked()
 	}
-	// Do not send a flow in the middle of a delivery. Peers disagree on whether a delivery counts at the first frame or the last,
-	// so no delivery-count is right in between. Proton mistakes our count for a drain, and never grants credit again.
-	// transferLocked appends the flow after the last frame instead.
+	// Do not send a flow in the middle of a delivery. A flow carries the delivery-count, and peers disagree on whether a delivery
+	// is counted at its first frame or its last, so no value is right in between. Proton mistakes the difference for a drain, and
+	// never grants credit again. transferLocked appends the flow after the last frame instead.
 	withinDelivery := l.snd != nil && l.snd.withinDeliveryLocked()
 	if l.needFlow && l.remote != nil && l.usableLocked() && !withinDelivery {
 		w.linkFlowLocked(l)
@@ -300,8 +304,8 @@ func (w *writer) linkLocked(l *link) {
 	}
 }
 
-// startFlowLocked initializes w.flow with the session's fields. Every flow renews the incoming window, unless the session is
-// under backpressure.
+// startFlowLocked initializes w.flow with the session's fields. Every flow renews the incoming window, unless the window is being
+// withheld because a Tap lags or the application has called Session.Throttle.
 func (w *writer) startFlowLocked(s *Session) {
 	s.needFlow = false
 	s.renewWindowLocked()
@@ -331,7 +335,9 @@ func (w *writer) linkFlowLocked(l *link) {
 		switch {
 		case s.conn.cfg.Trunk && r.heldBack.Load() > 0, r.paused && r.unsettled.n > 0 && !r.cur.open:
 			f.LinkCredit.Value = 0
-		case r.paused: // leave credit for a delivery that is still arriving
+		case r.paused:
+			// Receiver.PauseCredit allows one unsettled delivery, so leave one credit if there is none yet, or if a delivery is
+			// still arriving.
 			f.LinkCredit.Value = min(f.LinkCredit.Value, 1)
 		}
 		f.Available = amqp.Some(r.available)
@@ -360,13 +366,14 @@ func (s *Sender) withinDeliveryLocked() bool {
 	return s.queue.Len() > 0 && s.queue.Front().started
 }
 
-// finishDrainLocked returns the unused credit once Drained has been called and no queued delivery can be sent.
+// finishDrainLocked gives the unused credit back to the peer, once the application has called Sender.Drained and no queued
+// delivery can be sent.
 func (s *Sender) finishDrainLocked() {
 	canSend := s.queue.Len() > 0 && s.credit > 0
 	if !s.drained || canSend || s.withinDeliveryLocked() {
 		return
 	}
-	// 2.6.7: advance the delivery-count and send a flow.
+	// 2.6.7: credit is given back by advancing the delivery-count and sending a flow.
 	s.noteNoCreditLocked(s.credit > 0)
 	s.count += s.credit
 	s.credit = 0

@@ -14,7 +14,7 @@ func (w *writer) transferLocked(snd *Sender) {
 	}
 	s := snd.session
 	if s.remoteWindow == 0 {
-		snd.scheduleLocked() // moves the sender to the session's blocked list
+		snd.scheduleLocked() // The peer's session window is full, so this call puts the sender on the session's list of blocked senders.
 		return
 	}
 	d := snd.queue.Front()
@@ -31,8 +31,8 @@ func (w *writer) transferLocked(snd *Sender) {
 	if last {
 		w.finishLocked(snd, d)
 		if snd.needFlow {
-			// linkLocked postponed the flow until the end of this delivery. Append the flow here, because the next delivery may
-			// start within this write.
+			// A flow must not be sent in the middle of a delivery, so linkLocked has postponed this flow. Append the flow now,
+			// because the next delivery may start within this write and postpone the flow again.
 			w.linkFlowLocked(&snd.link)
 		}
 	}
@@ -76,7 +76,8 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 	return !t.More
 }
 
-// payloadLocked appends the next n bytes of d's prefix and tail.
+// payloadLocked appends the next n bytes of d's payload. The payload consists of a prefix, which is specific to this delivery,
+// and a tail, which is a slice of the shared d.message.
 func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 	snd.queuedBytes -= int64(n)
 	w.c.out.queuedBytes -= int64(n)
@@ -93,31 +94,34 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 		m := d.message
 		if d.remaining() == 0 {
 			w.c.cfg.Budget.Unhold(m)
-			d.message = nil // hand the delivery's reference to the writer
+			d.message = nil // These are the last bytes, so the writer takes over the delivery's reference to m.
 		} else {
-			m.Retain() // the delivery may be dropped while this frame is being written
+			m.Retain() // The writer needs its own reference, because the delivery may be dropped while this frame is being written.
 		}
 		w.addPayloadLocked(b, m)
 	}
 	if d.remaining() == 0 && d.message != nil {
 		w.c.cfg.Budget.Unhold(d.message)
-		d.message.Release() // the tail was empty
+		d.message.Release() // The tail was empty, so the writer has not taken over the reference.
 		d.message = nil
 	}
 }
 
-// addPayloadLocked adds b to the pending write, without copying b while Conn.mu is held. It takes over a reference to m.
+// addPayloadLocked adds b, a slice of m, to the pending write, without copying b while Conn.mu is held. It takes over a reference
+// to m.
 func (w *writer) addPayloadLocked(b []byte, m *Message) {
 	if n := len(b); n < minPieceSize {
 		w.addCopyLocked(b, m)
 	} else {
-		w.c.cfg.Budget.Hold(m) // charge this connection's user, because the write may block
+		// Charge m to this connection's user instead of m's sender, because a slow peer can block the write and so keep m in
+		// memory.
+		w.c.cfg.Budget.Hold(m)
 		w.pieces = append(w.pieces, piece{at: len(w.buf), b: b, message: m})
 		w.pieceBytes += n
 	}
 }
 
-// addCopyLocked reserves space in buf, into which flush copies b. It takes over a reference to m.
+// addCopyLocked reserves space in w.buf, into which writer.flush later copies b. It takes over a reference to m.
 func (w *writer) addCopyLocked(b []byte, m *Message) {
 	w.copies = append(w.copies, piece{at: len(w.buf), b: b, message: m})
 	w.buf = slices.Grow(w.buf, len(b))[:len(w.buf)+len(b)]

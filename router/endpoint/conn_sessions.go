@@ -11,8 +11,8 @@ type sessionTable struct {
 	byRemoteChannel []*Session
 	byLocalChannel  []*Session
 	links           int
-	refusedLinks    int // links refused by refuseLocked that the peer has not detached; included in links
-	peakLinks       int // the highest number of links charged so far; see takeLinkLocked
+	refusedLinks    int // Links refused because of a resource limit, which the peer has not yet detached. Included in the field links.
+	peakLinks       int // The highest number of links so far. Maps never shrink, so the user's account is charged for this many entries.
 }
 
 func (t *sessionTable) hasLinkLocked(match func(*link) bool) bool {

@@ -10,7 +10,7 @@ import (
 
 // A single-threaded client neither reads nor sends heartbeats while its message handler runs, so a busy client looks dead at the
 // AMQP level. The client's kernel still answers TCP keepalives and window probes, however, which distinguishes a busy client from
-// a dead host. See Config.BusyTimeout.
+// a dead host. A busy client may stay silent for up to Config.BusyTimeout.
 //
 // With an IdleTimeout of 60 s, TCP probes an idle connection every 15 s. After 60 s without a frame, the reader checks whether
 // the host still answers. If so, the reader checks again every 15 s, until the silence reaches BusyTimeout.
@@ -23,7 +23,8 @@ const idleChecks = 4
 
 // probeHost makes TCP probe the peer's host while the connection is idle.
 func (c *Conn) probeHost() {
-	const longest = 15 * time.Second // Go's default, which a long IdleTimeout should not relax
+	// This is Go's default keepalive interval. A long IdleTimeout should not make probes rarer than that.
+	const longest = 15 * time.Second
 	if socket := rawSocket(c.socket); socket != nil && c.cfg.BusyTimeout > 0 {
 		setSocketKeepalive(socket, min(c.cfg.IdleTimeout/idleChecks, longest))
 	}
@@ -31,7 +32,7 @@ func (c *Conn) probeHost() {
 
 // isBusy reports whether a peer that has been inactive for the given duration counts as busy, and so gets more time. The peer is
 // not busy if Config.BusyTimeout has passed, or if the host is dead. A host counts as dead if a TCP probe or retransmission is
-// unanswered, and the host has acknowledged nothing within tolerance.
+// unanswered, and the host's last acknowledgment is older than the parameter tolerance.
 func (c *Conn) isBusy(inactive, tolerance time.Duration) bool {
 	socket := rawSocket(c.socket)
 	return inactive < c.cfg.BusyTimeout && socket != nil && socketIsResponsive(socket, tolerance)
@@ -50,15 +51,16 @@ func (rd *reader) idleDeadline() time.Time {
 func (rd *reader) checkSilenceLocked(now time.Time) {
 	c := rd.c
 	silence := now.Sub(rd.lastFrame)
-	// The peer's next heartbeat was due after half of the timeout. If the heartbeat is missing because the host died, the host
-	// has been dead for at least the other half, so use that half as the tolerance.
+	// Use half of IdleTimeout as the tolerance. A heartbeat was due halfway through the timeout. If the heartbeat is missing
+	// because the host died, the host has acknowledged nothing for at least the second half.
 	if c.isBusy(silence, c.cfg.IdleTimeout/2) {
 		rd.busyUntil = now.Add(min(c.cfg.IdleTimeout/idleChecks, c.cfg.BusyTimeout-silence))
 		return
 	}
 	condition := amqp.ErrCondResourceLimitExceeded
 	if c.cfg.BusyTimeout > 0 {
-		condition = amqp.ErrCondConnectionForced // Proton and rhea do not reconnect after any other condition.
+		// The client should reconnect, and the libraries Proton and rhea do so only after this condition.
+		condition = amqp.ErrCondConnectionForced
 	}
 	err := amqp.Errorf(condition, "local-idle-timeout expired: no frame for %v; send heartbeats also during long jobs",
 		silence.Round(time.Millisecond))

@@ -16,11 +16,11 @@ import (
 type Trace struct {
 	conn    *Conn
 	payload int
-	ready   chan struct{} // capacity 1
+	ready   chan struct{} // returned by Ready; capacity 1
 
 	mu       sync.Mutex
 	frames   []TracedFrame
-	size     int // bytes held by frames
+	size     int // total bytes of the buffered frames
 	dropped  uint64
 	ended    bool
 	transfer amqp.Transfer // scratch space for decoding
@@ -47,8 +47,8 @@ const (
 // MaxTraces is the maximum number of concurrent traces per connection.
 const MaxTraces = 4
 
-// Trace starts capturing frames, including up to payload bytes of each transfer's payload. The error is [ErrClosed] or,
-// beyond [MaxTraces], [ErrLimit].
+// Trace starts capturing frames. The parameter payload is how many bytes of each transfer's payload to capture. The error is
+// [ErrClosed], or [ErrLimit] if the connection already has [MaxTraces] traces.
 func (c *Conn) Trace(payload int) (*Trace, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -134,7 +134,8 @@ func traceReceived(traces []*Trace, f amqp.Frame) {
 func (w *writer) trace(traces []*Trace) {
 	now := time.Now()
 	pieces := w.pieces
-	var extra [][]byte // the current frame's slices after the first, from buf or from pieces
+	// A frame's bytes may be spread over w.buf and w.pieces (the large payloads). This holds the frame's slices after the first.
+	var extra [][]byte
 	for at := 0; at < len(w.buf); {
 		f := TracedFrame{Time: now, Sent: true, Channel: binary.BigEndian.Uint16(w.buf[at+6:]),
 			Size: int(binary.BigEndian.Uint32(w.buf[at:]))}
@@ -165,8 +166,8 @@ func (w *writer) trace(traces []*Trace) {
 	}
 }
 
-// add copies a frame into the buffer, or counts the frame as dropped. body and extra together are the frame's body, and are not
-// retained.
+// add copies a frame into the buffer, or counts the frame as dropped. The frame's body is the parameter body followed by the
+// slices in extra. Neither is retained.
 func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -197,6 +198,6 @@ func (t *Trace) payloadLocked(body []byte) []byte {
 		return nil
 	}
 	payload, _ := t.transfer.Decode(body)
-	t.transfer = amqp.Transfer{} // the delivery-tag aliases body
+	t.transfer = amqp.Transfer{} // Clear the decoded transfer, because its delivery-tag points into body, which must not be retained.
 	return payload
 }

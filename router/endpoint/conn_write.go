@@ -11,9 +11,13 @@ import (
 )
 
 // writer is the sending half of a connection. It is owned by the writer goroutine.
+//
+// The writer encodes the pending frames under Conn.mu, unlocks, and sends the frames in one write. When nothing is pending, the
+// writer "parks": it sleeps until another goroutine wakes it or a heartbeat is due.
 type writer struct {
 	c *Conn
-	// buf holds the bytes of the pending write, except for the large payloads in pieces.
+	// buf holds the bytes of the pending write, except for large payloads. Those are listed in the field pieces, to avoid copying
+	// them.
 	buf         []byte
 	pieces      []piece
 	pieceBytes  int     // total size of pieces
@@ -27,16 +31,18 @@ type writer struct {
 	disposition amqp.Disposition
 	detach      amqp.Detach
 
-	lastWrite      time.Time
-	heartbeatDelay time.Duration // minimum time to the next heartbeat, from the user's Overhead rate
+	lastWrite time.Time
+	// Minimum time to the next heartbeat. The user's rate limit imposes this delay on a peer that asks for very frequent
+	// heartbeats.
+	heartbeatDelay time.Duration
 }
 
 // writerState is the part of the writer's state that other goroutines use. It is guarded by Conn.mu, but receiving from a channel
 // needs no lock.
 type writerState struct {
-	parked       bool          // the writer is waiting on wake
+	parked       bool          // the writer is sleeping until woken
 	wakeDeferred bool          // a Batch will wake the writer
-	smallWrites  bool          // a copy of writer.smallWrites
+	smallWrites  bool          // a copy of writer.smallWrites, for Sender.Send
 	wake         chan struct{} // wakes the parked writer
 	done         chan struct{} // closed when the writer has returned
 }
@@ -50,7 +56,7 @@ func (w *writerState) wakeLocked() {
 }
 
 // A piece is a payload slice that belongs at an offset of writer.buf. A large piece is written directly, between two parts of
-// buf. A small piece has space reserved in buf, into which flush copies the bytes.
+// buf. A small piece has space reserved in buf, into which writer.flush copies the bytes.
 type piece struct {
 	at      int
 	b       []byte
@@ -62,8 +68,8 @@ const (
 	maxOutFrameSize = 64 << 10
 	// maxOutAttachSize is the higher cap for attach frames, which cannot be split.
 	maxOutAttachSize = 256 << 10
-	// A write is full when buf or pieces reaches its limit. This bounds how long an urgent frame waits behind bulk
-	// data.
+	// A write is full when writer.buf reaches maxWriteBuffered bytes, or writer.pieces reaches maxWritePieces bytes. This bounds
+	// how long an urgent frame waits behind bulk data.
 	maxWriteBuffered = 64 << 10
 	maxWritePieces   = 256 << 10
 	// minPieceSize is the payload size from which writev is cheaper than a copy.
@@ -79,7 +85,7 @@ var writeBuffers = sync.Pool{New: func() any {
 func (c *Conn) write() {
 	defer close(c.writer.done)
 	w := &writer{c: c, lastWrite: time.Now()}
-	_, w.writev = c.nc.(syscall.Conn) // a *net.TCPConn, or a type that embeds one
+	_, w.writev = c.nc.(syscall.Conn) // Only a *net.TCPConn, or a type that embeds one, supports writev.
 	c.progress.probe = progressProbe(c.socket)
 	heartbeat := time.NewTimer(time.Hour)
 	defer heartbeat.Stop()
@@ -110,8 +116,8 @@ func (w *writer) writePending() bool {
 		resumeSources(unblocked)
 		if pending {
 			if err := w.flush(); closedByPeer(err) {
-				// The peer may have written frames and closed the socket without reading. Give the reader time to process those
-				// frames.
+				// The peer may have written frames and closed the socket without reading. Delay the abort, so that the reader has
+				// time to process those frames.
 				time.AfterFunc(lingerTimeout, c.Abort)
 				return true
 			} else if err != nil {
@@ -133,7 +139,7 @@ func closedByPeer(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
-// heartbeatTick is the period at which an idle node wakes up for other work; see storage/tick.
+// heartbeatTick is the period of the shared tick at which an idle node wakes up for its periodic work (storage/tick).
 const heartbeatTick = 200 * time.Millisecond
 
 // heartbeatAfter returns how long after the last write a heartbeat is due, which is at most interval.
@@ -141,7 +147,8 @@ func (w *writer) heartbeatAfter(interval time.Duration) time.Duration {
 	if !w.c.cfg.Internal || interval < 2*heartbeatTick {
 		return interval
 	}
-	// Routers exchange heartbeats often, so send each heartbeat a little early, at a tick when both nodes are awake anyway.
+	// Routers exchange heartbeats often. To save wake-ups, round the time down to a multiple of heartbeatTick, when both nodes
+	// are awake anyway.
 	return w.lastWrite.Add(interval).Truncate(heartbeatTick).Sub(w.lastWrite)
 }
 
@@ -206,7 +213,7 @@ func (w *writer) flush() error {
 		_, err = v.WriteTo(c.nc)
 		clear(w.vectors)
 	default:
-		// Without writev, each piece would be a separate write and TLS record.
+		// Copy everything into one buffer. Without writev, each piece would otherwise be a separate write and TLS record.
 		buf := allocMessage(len(w.buf)+w.pieceBytes, nil)
 		joined := buf.data
 		at := 0
@@ -229,7 +236,8 @@ func (w *writer) flush() error {
 	return err
 }
 
-// setWriteDeadline sets the deadline for the next write. See writeProgress for how the deadline is extended.
+// setWriteDeadline sets the deadline for the next write, and starts the checks that extend the deadline while the peer keeps
+// reading (writeProgress).
 func (c *Conn) setWriteDeadline() {
 	until := time.Now().Add(c.cfg.WriteTimeout)
 	c.mu.Lock()

@@ -15,11 +15,11 @@ const minWriteRate = 1 << 10
 // checkWriteProgress runs every 5 s, and moves the deadline to 30 s ahead if the peer has acknowledged at least 5 KiB since the
 // previous check. If the peer falls short, the next check requires 10 KiB for the two intervals together.
 //
-// Progress is measured in acknowledged bytes, not in bytes accepted by the write call, because the kernel accepts more data only
-// after a third of the send buffer, possibly a MiB, has drained.
+// Progress is measured in bytes that TCP has acknowledged, not in bytes accepted by the write call, because the kernel accepts
+// more data only after a third of the send buffer, possibly a MiB, has drained.
 //
-// Given the minimum rate, the socket buffer sizes bound the duration of a write. The deadline is not extended while the Budget is
-// exhausted.
+// The extensions cannot go on forever: a write is complete once the socket buffers have drained enough, which takes a bounded
+// time at minWriteRate. The deadline is not extended while the Budget is exhausted.
 type writeProgress struct {
 	probe func() (bytes uint64, ok bool) // returns the bytes that the peer has received; nil if unavailable
 
@@ -27,8 +27,8 @@ type writeProgress struct {
 	timer     *time.Timer
 	armed     bool
 	write     uint64    // Stats.Writes at the last check, which identifies the write
-	lastBytes uint64    // result of probe at the last sufficient progress
-	lastTime  time.Time // time of the last sufficient progress
+	lastBytes uint64    // result of probe when the peer last met minWriteRate
+	lastTime  time.Time // when lastBytes was measured
 }
 
 // progressChecks is the number of progress checks per WriteTimeout.
@@ -90,8 +90,8 @@ func (c *Conn) BytesAcked() uint64 {
 	return c.Stats().BytesOut
 }
 
-// progressProbe returns a function that measures how many written bytes have left nc, or nil if that cannot be
-// measured. A multiplexed stream reports its own progress through a BytesSent method.
+// progressProbe returns a function that measures how many written bytes have left nc, or nil if that cannot be measured. If nc
+// shares a socket with other connections, as in a tunnel, nc reports its own progress through a BytesSent method.
 func progressProbe(nc net.Conn) func() (bytes uint64, ok bool) {
 	if s, ok := belowTLS(nc).(interface{ BytesSent() uint64 }); ok {
 		return func() (uint64, bool) { return s.BytesSent(), true }
@@ -102,7 +102,7 @@ func progressProbe(nc net.Conn) func() (bytes uint64, ok bool) {
 	return nil
 }
 
-// startLocked arms the periodic progress check, which runs until the writer parks.
+// startLocked arms the periodic progress check, which runs until the writer has nothing left to write.
 func (p *writeProgress) startLocked(c *Conn) {
 	switch {
 	case p.probe == nil || p.armed:
@@ -122,7 +122,8 @@ func (p *writeProgress) stopLocked() {
 	}
 }
 
-// checkWriteProgress extends the deadline of the current write if the peer has made enough progress, or is busy.
+// checkWriteProgress extends the deadline of the current write if the peer has made enough progress, or is busy. A busy peer does
+// not read, but its host still responds (conn_silence.go).
 func (c *Conn) checkWriteProgress() {
 	bytes, ok := c.progress.probe()
 	c.mu.Lock()
@@ -134,16 +135,17 @@ func (c *Conn) checkWriteProgress() {
 	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	now := time.Now()
 	isReading := p.sufficient(c.stats.Writes, bytes, now)
-	// Add WriteTimeout to the inactive time, so that the extended deadline does not lie beyond BusyTimeout. A tolerance of zero
-	// is enough, because several checks fall within each extension, so a single failed check does not end the write.
+	// The deadline would move to WriteTimeout from now, so ask whether the peer would still be within BusyTimeout at that time.
+	// The zero means that any unanswered TCP probe makes the host count as dead. That strictness is safe: a failed check only
+	// skips one extension, and several more checks run before the deadline.
 	isBusy := c.isBusy(now.Sub(p.lastTime)+c.cfg.WriteTimeout, 0)
 	if (isReading || isBusy) && !c.cfg.Budget.Exhausted() {
 		_ = c.nc.SetWriteDeadline(now.Add(c.cfg.WriteTimeout))
 	}
 }
 
-// sufficient reports whether the peer has averaged minWriteRate since the last sufficient progress of this write. The first call
-// for a new write only records the baseline, and returns false.
+// sufficient reports whether the peer has averaged minWriteRate since p.lastTime, and if so starts a new measurement. The first
+// call for a new write only records the baseline, and returns false.
 func (p *writeProgress) sufficient(write, bytes uint64, now time.Time) bool {
 	if write != p.write {
 		p.write = write

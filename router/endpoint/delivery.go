@@ -4,12 +4,13 @@ import "github.com/posthouse/posthouse/router/amqp"
 
 // A Delivery is a message received on a [Receiver]. It is valid only until Handler.Delivered returns.
 type Delivery struct {
-	// Ref identifies the delivery to [Receiver.Settle]. Ref is stale if Settled is set or the link has already ended.
+	// Ref identifies the delivery to [Receiver.Settle]. Ref is stale (using it has no effect) if Settled is set or the link has
+	// already ended.
 	Ref DeliveryRef
 	// Message is the payload. To use Message after the Handler method returns, call Retain and later Release.
 	Message *Message
-	// Stream is set if the message is incomplete; Message then holds only the first bytes. The delivery may be settled or
-	// forwarded right away.
+	// Stream is set if the rest of the message is still arriving; Message then holds only the first bytes. The delivery may be
+	// settled or forwarded right away.
 	Stream *Stream
 	// Tag is the delivery-tag. The engine reuses the memory, so a Handler that retains the tag must make a copy.
 	Tag []byte
@@ -23,11 +24,12 @@ type Delivery struct {
 	SettleSecond bool
 	// State is the sender's delivery state, usually nil. A state that takes more than 4 KiB of memory is discarded.
 	State amqp.DeliveryState
-	// Read counts the connection's socket reads so far. Deliveries with the same Read had all arrived before the Handler was
-	// called for the first of them.
+	// Read is the number of socket reads that the connection has made so far. Deliveries with the same number had all arrived
+	// before the Handler was called for the first of them.
 	Read uint64
-	// More reports that the Handler will get another delivery of the same link before any other kind of event. This delivery, the
-	// next delivery of the link and any in between are all settled and complete, and have no State.
+	// More reports that another delivery of the same link follows at once, so the Handler can batch its work. Only deliveries of
+	// other links can come in between. More is set only if all these deliveries, including this one, are pre-settled and
+	// complete, and have no State.
 	More bool
 }
 
@@ -45,13 +47,13 @@ type SendRef struct {
 	gen uint32
 }
 
-// Outgoing describes a delivery for [Sender.Send]. The payload is Prefix followed by either Tail or the bytes read from
-// Tap.
+// Outgoing describes a delivery for [Sender.Send]. The payload is Prefix followed by either Tail or the bytes read from Tap,
+// which is a read position in a message that is still arriving.
 type Outgoing struct {
 	// Prefix is the start of the payload, typically sections that were rewritten for this receiver. Send copies Prefix.
 	Prefix []byte
 	// SharePrefix makes Send keep a reference to Prefix instead of a copy, if Message is set. Prefix must then never change, and
-	// should be charged to Message with [Message.ChargeExtra].
+	// the caller should count Prefix's memory as a part of Message, with [Message.ChargeExtra].
 	SharePrefix bool
 	// Tail is the remainder of the payload. If Message is set, Tail must be a slice of Message.Bytes, and Send retains
 	// Message until Tail is written. Otherwise Send copies Tail.
@@ -80,7 +82,8 @@ type Outgoing struct {
 	// HoldSettle applies when the peer sends an outcome without settling (rcv-settle-mode second). If HoldSettle is set, the
 	// engine reports a non-final Outcome and waits for [Sender.Settle]. Otherwise the engine settles immediately.
 	HoldSettle bool
-	// Messages, if not 0, is how many messages the delivery counts as in Handler.Dropped.
+	// Messages is for a delivery that carries several messages. If not 0, the delivery adds this number instead of 1 to the count
+	// in Handler.Dropped.
 	Messages uint8
 	// Cookie is an application value that is returned in each Outcome.
 	Cookie any
@@ -110,6 +113,7 @@ type Outcome struct {
 	// Aborted reports that only this delivery was lost, because the Tap failed or Sender.Abort was called. The link is still
 	// attached.
 	Aborted bool
-	// Revoked reports that the peer sent State for a delivery that Sender.Revoke had already ended.
+	// Revoked reports that State is the peer's late answer to a delivery that the application had already taken back with
+	// Sender.Revoke.
 	Revoked bool
 }

@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// dispositionRanges holds a session's pending dispositions for one role. The ranges are sorted and disjoint, and adjacent ranges
-// with the same state are merged: accepting deliveries 1, 2, 3 and 5 yields the ranges 1-3 and 5-5. Each range covers deliveries
-// that the peer considers unsettled, so link credit bounds the number of ranges.
+// dispositionRanges holds a session's unwritten dispositions for one direction (incoming or outgoing deliveries), as ranges of
+// delivery-ids. The ranges are sorted and disjoint, and adjacent ranges with the same state are merged: accepting deliveries 1,
+// 2, 3 and 5 yields the ranges 1-3 and 5-5. Each range covers deliveries that the peer considers unsettled, so link credit bounds
+// the number of ranges.
 type dispositionRanges struct {
 	list []deliveryRange
 	head int // index of the first range not yet written
@@ -108,8 +109,8 @@ func (r *dispositionRanges) split(i int, id uint32) int {
 	return i + 1
 }
 
-// extendsTo reports whether id directly follows the range and has the same disposition. A range never wraps past the
-// highest serial number, because some peers iterate from first to last without wrapping.
+// extendsTo reports whether id directly follows the range and has the same disposition. Delivery-ids wrap around to 0, but a
+// range never spans that point, because some peers iterate over a range without wrapping.
 func (e *deliveryRange) extendsTo(id uint32, settled bool, state amqp.DeliveryState) bool {
 	return id != 0 && e.last == id-1 && e.matches(settled, state)
 }

@@ -41,7 +41,8 @@
 //   - internal connection: a trusted connection between nodes, which never pauses for memory (Config.Internal).
 //   - trunk: a connection that carries the messages of many clients, which are throttled elsewhere (Config.Trunk).
 //   - Stream: a large incoming message that can be forwarded while it is still arriving. A [Stream] buffers its bytes in
-//     "segments". Its "head" or "first part" is the bytes that Handler.Delivered gets.
+//     "segments". Its "first part" is the bytes that Handler.Delivered gets, and its "head" is the leading bytes that the Handler
+//     needs in one piece.
 //   - read ahead, announced, joined: a Stream is first buffered without the Handler's knowledge (Config.StreamReadAhead), and
 //     then announced with Handler.Delivered. After [Receiver.JoinStreams], a message that ends during the read-ahead is joined
 //     instead, which means that the Handler gets the message in one piece.

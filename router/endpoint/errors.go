@@ -15,13 +15,14 @@ var (
 	ErrNoCredit = errors.New("endpoint: no credit")
 	// ErrTooLarge means that the message exceeds the peer's max-message-size for the link.
 	ErrTooLarge = errors.New("endpoint: message is larger than the peer's max-message-size")
-	// ErrAborted means that a Tap is closed or its message was aborted.
+	// ErrAborted means that a Tap (a read position in a message that is still arriving) is closed, or that the message was
+	// aborted.
 	ErrAborted = errors.New("endpoint: message is aborted")
 	// ErrInvalidTag means that the delivery-tag is longer than 32 bytes.
 	ErrInvalidTag = errors.New("endpoint: delivery-tag is longer than 32 bytes")
 	// ErrNameInUse means that the session already has a live link with this name and role.
 	ErrNameInUse = errors.New("endpoint: link name is in use")
-	// ErrLimit means that the connection has no free channel, handle or trace slot.
+	// ErrLimit means that the connection has no free channel or handle, or already has [MaxTraces] traces.
 	ErrLimit = errors.New("endpoint: no free channel, handle or trace slot")
 )
 

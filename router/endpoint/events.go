@@ -5,14 +5,14 @@ import "github.com/posthouse/posthouse/router/amqp"
 // An event is a Handler call that is queued under Conn.mu and made by the reader after unlocking.
 type event struct {
 	kind    eventKind
-	final   bool // the delivery is settled, the Outcome is final, or the Stream has ended
+	final   bool // depending on kind: Delivery.Settled, Outcome.Final, or a Stream has ended
 	sent    bool
 	lost    bool
 	partial bool
 	aborted bool
 	revoked bool
 	second  bool
-	more    bool // see Delivery.More
+	more    bool // another delivery of the same link follows at once (Delivery.More)
 	format  uint32
 	session *Session
 	link    *link
@@ -58,8 +58,9 @@ const (
 	evPendingWork
 )
 
-// takeEventsLocked moves the queued events to the reader. Two slices alternate because other goroutines may queue
-// events (Receiver.evictPartial, Sender.abortTapDeliveryLocked) while the Handler runs.
+// takeEventsLocked moves the queued events to the reader, by swapping two slices. A second slice is needed because other
+// goroutines may queue events (Receiver.evictPartial, Sender.abortTapDeliveryLocked) while the reader works through the first
+// without the lock.
 func (c *Conn) takeEventsLocked() {
 	c.rd.handling, c.events = c.events, c.rd.handling
 }
@@ -102,9 +103,11 @@ func (c *Conn) handleEvents() {
 	}
 }
 
-// markMore sets event.more; see Delivery.More. A stretch is a sequence of settled, complete deliveries without a state that no
-// other event interrupts. markMore scans the events backward, numbers the stretches, and records the number on each link that it
-// passes. If a link already has the current number, a later delivery of that link is in the same stretch.
+// markMore sets event.more on each delivery that is followed by another delivery of the same link in the same stretch. A stretch
+// is a run of consecutive events that are all pre-settled, complete deliveries without a state.
+//
+// markMore scans the events backward, numbers the stretches, and records the current number on the link of each delivery. If the
+// link already has that number, a later delivery of the link is in the same stretch.
 func (c *Conn) markMore() {
 	c.rd.stretch++
 	for i := len(c.rd.handling) - 1; i >= 0; i-- {

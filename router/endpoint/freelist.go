@@ -5,16 +5,17 @@ import "github.com/posthouse/posthouse/router/common/account"
 // freeList caches objects for reuse. The list shrinks to recent demand, so that an idle connection holds little memory.
 type freeList[T any] struct {
 	items  []*T
-	minLen int // minimum length since the last trim
+	minLen int // shortest length since the last trim, so this many objects went unused
 
-	bufferAccount *account.Account // charged for the objects beyond the first freeListStep; may be nil
-	steps         int              // groups of freeListStep objects charged to bufferAccount
+	// The user's account, which pays for the cached objects in groups of freeListStep. The first group is free. May be nil.
+	bufferAccount *account.Account
+	steps         int // number of groups charged to bufferAccount
 }
 
 const (
 	freeListStep = 8
-	// cachedObjectSize is the bytes charged per cached object. The amount includes the reader's event slices, which grow with the
-	// same bursts of deliveries.
+	// cachedObjectSize is the bytes charged per cached object. The amount also pays for the reader's queue of Handler calls,
+	// which has no charge of its own and grows with the same bursts of deliveries.
 	cachedObjectSize = 512
 )
 
@@ -46,7 +47,7 @@ func (f *freeList[T]) put(v *T, limit int) bool {
 	return true
 }
 
-// trim drops the objects that went unused since the last trim. If all is set, it drops every object.
+// trim drops the objects that went unused since the last trim, or every object if the parameter all is set.
 func (f *freeList[T]) trim(all bool) {
 	if all {
 		f.items = nil

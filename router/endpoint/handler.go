@@ -18,16 +18,17 @@ type Handler interface {
 	// request must be completed with Accept or Refuse, now or later, from any goroutine. If the peer refuses a local link, only
 	// Detached is called.
 	Attached(l Link)
-	// Delivered is called for a complete message or for the start of a Stream. d is valid until the method returns;
-	// retain d.Message to use the payload later. Unless d.Settled is set, d.Ref must eventually be passed to
-	// Receiver.Settle, from any goroutine.
+	// Delivered is called for a complete message, or for the start of a Stream (a large message whose rest is still arriving). d
+	// is valid until the method returns; retain d.Message to use the payload later. Unless d.Settled is set, d.Ref must
+	// eventually be passed to Receiver.Settle, from any goroutine.
 	Delivered(r *Receiver, d *Delivery)
-	// StreamEnded is called when a Stream is complete or, if complete is false, when the sender aborted the message or the link
-	// ended. The engine finishes or aborts the deliveries that forward the Stream. An aborted delivery is settled, and its Ref is
-	// stale. In both cases the handler is responsible for replenishing credit.
+	// StreamEnded is called when a Stream has fully arrived or, if the parameter complete is false, when the sender aborted the
+	// message or the link ended. The engine itself finishes or aborts the outgoing deliveries that forward the Stream. An
+	// incoming delivery that was aborted counts as settled, so its Ref is stale and has no effect. Whether or not the Stream is
+	// complete, the handler must replenish the link's credit.
 	StreamEnded(r *Receiver, st *Stream, complete bool)
-	// PendingWork announces transactional work (4.4) that the Handler might otherwise never see. A transaction with missing work
-	// must not commit. There are two cases:
+	// PendingWork announces that the peer has added work to the transaction txnID (4.4). The work may never reach the Handler,
+	// which must then not commit the transaction. PendingWork is called in two cases:
 	//   - A delivery with a transactional state begins. Delivered follows, unless the message is aborted or discarded.
 	//   - A transactional outcome arrives for a delivery that is no longer unsettled. No further call follows.
 	PendingWork(c *Conn, txnID []byte)
@@ -35,12 +36,12 @@ type Handler interface {
 	// stale. That is the normal end of a delivery in rcv-settle-mode second; in mode first it means that the sender stopped
 	// waiting for the outcome.
 	SenderState(r *Receiver, ref DeliveryRef, state amqp.DeliveryState, settled bool)
-	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of an unsettled or tracked
-	// delivery is followed by exactly one Outcome with Final set, whatever happens to the link, unless the application
-	// ends the delivery with Sender.Settle, Revoke or Forget.
+	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of a delivery that is unsettled or
+	// has Outgoing.Track set is followed by exactly one Outcome with Final set, whatever happens to the link. The exception is a
+	// delivery that the application ends with Sender.Settle, Revoke or Forget.
 	Outcome(s *Sender, o *Outcome)
-	// Dropped is called when a link ends, with the number of pre-settled, untracked deliveries that were not completely
-	// written.
+	// Dropped is called when a link ends, with the number of unfinished outgoing deliveries that get no Outcome: those that were
+	// pre-settled, without Outgoing.Track, and not completely written.
 	Dropped(s *Sender, deliveries int)
 	// Credit is called when the peer sends a link flow, or when a full send queue has capacity again. Sender.Credit and
 	// Sender.Draining return the current state. Several flows may result in one call.

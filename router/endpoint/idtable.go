@@ -3,8 +3,8 @@ package endpoint
 import "slices"
 
 // idTable maps delivery-ids to deliveries. IDs are assigned in sequence and mostly settled in sequence, so the table consists of
-// pages of 16 consecutive IDs, and the last page used is cached. A hostile peer gains little: an isolated ID costs one page, and
-// the cost of iterating over any range is bounded by the number of pages.
+// pages of 16 consecutive IDs, and the last page used is cached. A hostile peer gains little by scattering IDs or naming huge
+// ranges: an isolated ID costs one page, and the cost of iterating over any range is bounded by the number of pages.
 type idTable[T any] struct {
 	pages    map[uint32]*idPage[T]
 	last     *idPage[T] // most recently used page, or nil
@@ -80,7 +80,7 @@ func (t *idTable[T]) remove(id uint32) {
 	delete(t.pages, no)
 	t.last = nil
 	if len(t.pages) == 0 && t.maxPages > 1024 {
-		t.pages, t.maxPages = nil, 0 // Go maps never shrink
+		t.pages, t.maxPages = nil, 0 // Drop the large, empty map, because Go maps never shrink.
 	}
 	if len(t.spare) < maxSparePages {
 		t.spare = append(t.spare, p)
@@ -90,7 +90,8 @@ func (t *idTable[T]) remove(id uint32) {
 // len returns the number of entries.
 func (t *idTable[T]) len() int { return t.n }
 
-// each calls f for the entries from first to last inclusive, in serial number order. f may remove the current entry.
+// each calls f for the entries with IDs from first to last inclusive, in that order. The range may wrap around to 0. f may remove
+// the current entry.
 func (t *idTable[T]) each(first, last uint32, f func(id uint32, v *T)) {
 	if serialLess(last, first) {
 		return

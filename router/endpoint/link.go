@@ -15,8 +15,9 @@ type Link interface {
 	Remote() *amqp.Attach
 	// Pending reports whether the peer's attach awaits Accept or Refuse.
 	Pending() bool
-	// AttachResponse returns a template for Accept that echoes only the peer's termini and settle modes. The termini are shared
-	// with the peer's attach, so replace a terminus instead of modifying it.
+	// AttachResponse returns an attach that the caller can edit and pass to Sender.Accept or Receiver.Accept. The attach echoes
+	// only the peer's termini (source and target) and settle modes. The termini are shared with the peer's attach, so replace a
+	// terminus instead of modifying it.
 	//
 	// If the attach passed to Accept exceeds the peer's frame size, the engine omits the properties and capabilities. If that is
 	// not enough, the link is refused.
@@ -24,12 +25,12 @@ type Link interface {
 	// Refuse responds to the peer's attach with a null terminus and a closing detach that carries err (2.6.3).
 	// Handler.Detached follows. Refuse returns false if the link was not pending.
 	Refuse(err *amqp.Error) bool
-	// Detach detaches the link, and closes it if closed is true (2.6.6). err may be nil. Earlier settlements are sent
-	// first; unwritten deliveries are reported as lost. Handler.Detached is called when the peer responds. Detach
-	// returns false if the link is already ending.
+	// Detach detaches the link, and closes it if closed is true (2.6.6). err may be nil. Earlier settlements are sent first;
+	// unwritten deliveries are reported as lost. Handler.Detached is called when the peer responds. Detach returns false if the
+	// link is already ending.
 	//
-	// After the peer has detached, Detach sends the response. This completes a HoldDetach, or replaces the default
-	// response, which echoes the closed flag without an error.
+	// If the peer has detached first, Detach sends the response. Use this after HoldDetach, or in Handler.Detached to replace the
+	// automatic response, which echoes the peer's closed flag without an error.
 	Detach(closed bool, err *amqp.Error) bool
 	// ForceDetach closes the link without waiting for a peer that may be unreachable. The final Outcomes and
 	// Handler.Detached, with Lost set, are reported at once, and further frames for the link are ignored. It returns
@@ -61,7 +62,7 @@ type link struct {
 	handle uint32       // the local handle
 	remote *amqp.Attach // nil until received
 	local  amqp.Attach  // the attach that is or will be sent
-	size   int64        // bytes charged to accountCharges.attachBytes for remote
+	size   int64        // size of the peer's attach, counted toward Config.MaxAttachBytes
 	held   holding
 
 	pending      bool // the peer's attach awaits a response
@@ -77,8 +78,8 @@ type link struct {
 	detachErr    *amqp.Error
 	peerClosed   bool // closed flag of the peer's detach
 	notified     bool // Handler.Detached is queued or done, or must not be called
-	dirty        bool // in Session.dirtyLinks
-	refused      bool // counted in sessionTable.refusedLinks
+	dirty        bool // queued in Session.dirtyLinks, because it has control frames to write
+	refused      bool // refused because of a resource limit; counted in sessionTable.refusedLinks
 
 	// Reported by Conn.Links. Times are Unix nanoseconds.
 	created       int64 // when the link was created
@@ -164,8 +165,8 @@ func (l *link) acceptLocked(response amqp.Attach) bool {
 	return true
 }
 
-// clearPendingLocked records that the peer's attach has a response, and wakes the reader if a pipelined transfer is waiting for
-// that response.
+// clearPendingLocked records that the peer's attach has a response. If the peer has sent a transfer without waiting for the
+// response, the reader is paused at that transfer, and is woken.
 func (l *link) clearPendingLocked() {
 	l.pending = false
 	if c := l.session.conn; c.rd.pendingLink == l {
@@ -245,11 +246,11 @@ func (l *link) detachLocked(closed bool, err *amqp.Error) bool {
 // liveLocked reports whether new frames may still be scheduled on the link.
 func (l *link) liveLocked() bool { return !l.needDetach && !l.detachSent && l.session.liveLocked() }
 
-// usableLocked is like liveLocked, but is also false once the peer has detached or the Handler has been notified of the
-// end.
+// usableLocked is like liveLocked, but is also false once the peer has detached or Handler.Detached has been queued.
 func (l *link) usableLocked() bool { return l.liveLocked() && !l.detachRcvd && !l.notified }
 
-// dropLocked releases the link's buffered payloads. notifyDetachedLocked reports the affected deliveries later.
+// dropLocked releases the link's buffered payloads. It does not tell the Handler which deliveries are lost; notifyDetachedLocked
+// does that.
 func (l *link) dropLocked() {
 	if l.snd != nil {
 		l.snd.dropQueueLocked()
@@ -322,7 +323,8 @@ func (l *link) releaseLocked() {
 	l.unchargeLocked()
 }
 
-// unchargeLocked removes the link from the connection's link count and attach memory.
+// unchargeLocked removes the link from the connection's counts, and releases the memory that the link has charged to the user's
+// account.
 func (l *link) unchargeLocked() {
 	c := l.session.conn
 	c.sessions.links--

@@ -45,7 +45,8 @@ func (s *Session) newLinkLocked(role amqp.Role, a amqp.Attach, data any) (*link,
 		if !old.detachRcvd || old.detachHeld {
 			return nil, ErrNameInUse
 		}
-		old.respondToDetachLocked() // the old link's detach must precede the new attach
+		// The peer has detached the old link of this name. Respond now, so that the response precedes the new attach.
+		old.respondToDetachLocked()
 	}
 	l := s.addLinkLocked(role, a.Name)
 	if l == nil {
@@ -97,8 +98,9 @@ func (s *Session) removeNameLocked(l *link) {
 	}
 }
 
-// receiveAttachLocked processes an attach, which is either a request or the response to a local attach. size is the
-// memory to charge for it. Stealing a live link of the same name (2.6.1) is left to the Handler.
+// receiveAttachLocked processes an attach, which is either a request or the response to a local attach. size is the memory to
+// charge for the frame, in bytes. If a live link has the same name, the Handler decides whether the new link replaces it ("link
+// stealing", 2.6.1).
 func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 	c := s.conn
 	switch {
@@ -107,11 +109,11 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		c.failLocked(amqp.Errorf(amqp.ErrCondFramingError, "handle %d exceeds handle-max %d", a.Handle, c.cfg.HandleMax))
 		return
 	case int64(a.Handle) < int64(len(s.byRemote)) && s.byRemote[a.Handle] != nil:
-		// 2.7.3: close the connection with a session error condition.
+		// 2.7.3: a handle in use closes the whole connection, although the error condition is one of the session errors.
 		c.failLocked(amqp.Errorf(amqp.ErrCondHandleInUse, "handle %d is in use", a.Handle))
 		return
 	}
-	// Links are not resumed, so discard the unsettled map, which can be large.
+	// The unsettled map serves only to resume deliveries, which the engine does not support. Discard the map, which can be large.
 	resuming := a.Unsettled != nil
 	if resuming {
 		withMap := a.Footprint()
@@ -125,7 +127,8 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		return
 	}
 	if l != nil && l.failed && !l.detachRcvd && !resuming {
-		// 2.6.5: only a resuming attach may precede the peer's detach.
+		// 2.6.5: this side has detached the link with an error. Until the peer has detached too, the peer may attach the link
+		// again only to resume it.
 		s.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "link %.64q was detached with an error", a.Name))
 		return
 	}
@@ -161,7 +164,8 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	c := s.conn
 	size := int64(len(a.Name))
-	// After LimitBuffers, the account limits the number of refused links instead.
+	// MaxRefusedLinks does not apply after Conn.LimitBuffers, because the user's account then pays for refused links, and so
+	// limits their number.
 	tooMany := c.sessions.refusedLinks >= c.cfg.MaxRefusedLinks && c.charges.buffers.Load() == nil
 	if tooMany || c.charges.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
 		s.failLocked(err)
@@ -202,7 +206,7 @@ func (s *Session) bindLocked(l *link, a *amqp.Attach, size int64) {
 	if l.rcv != nil {
 		l.rcv.initCountLocked(a.InitialDeliveryCount.Or(0))
 	}
-	if l.needFlow { // a flow had to wait for the peer's attach
+	if l.needFlow { // schedule a flow that had to wait for the peer's attach
 		l.markDirtyLocked()
 	}
 }
@@ -217,7 +221,7 @@ func (s *Session) receiveAttachResponseLocked(l *link, a *amqp.Attach) {
 		terminus = a.Target != nil || a.Coordinator != nil || a.OtherTarget != nil
 	}
 	if !terminus {
-		return // 2.6.3: refused; the detach that follows carries the error
+		return // 2.6.3: a null terminus is a refusal. The detach that follows carries the error.
 	}
 	s.conn.events = append(s.conn.events, event{kind: evAttached, link: l})
 }

@@ -7,11 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// attachLocked appends the link's attach. It returns false if nothing was appended.
+// attachLocked appends the link's attach to the pending write. It returns false if nothing was appended.
 //
 // The peer's frame size may be as small as 512 bytes (2.7.1). If the attach does not fit, attachLocked first removes optional
-// fields (attachTrimSteps). If the attach is still too large, the link fails with amqp:frame-size-too-small (2.8.15). The session
-// ends only if not even the refusal fits.
+// fields (attachTrimSteps). If the attach is still too large, the link fails with amqp:frame-size-too-small (2.8.15). A link that
+// the peer requested is then refused, by an attach without source and target. If even that attach does not fit, the session ends.
 func (w *writer) attachLocked(l *link) bool {
 	s := l.session
 	if w.frameLocked(s.localChannel, &l.local) {
@@ -44,8 +44,8 @@ func (w *writer) attachLocked(l *link) bool {
 	return true
 }
 
-// attachTrimSteps shrink an attach, least important fields first. The steps preserve addresses, filters and outcomes, because the
-// peer would assume that an omitted setting is not in effect.
+// attachTrimSteps shrink an attach, least important fields first. The steps never remove addresses, filters or outcomes, because
+// the peer would conclude that the omitted setting is not in effect.
 var attachTrimSteps = []func(a *amqp.Attach){
 	func(a *amqp.Attach) { a.Properties = withoutPosthouseProperties(a.Properties) },
 	func(a *amqp.Attach) { a.Properties = nil },

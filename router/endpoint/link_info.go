@@ -21,8 +21,8 @@ type LinkInfo struct {
 	Since   time.Time
 	Data    any // Link.Data; nil while Pending
 
-	// Source and Target are the termini in effect, or the peer's request while Pending. Source, Target and Properties must not be
-	// modified.
+	// Source and Target are the values in effect, or the values that the peer requested if Pending is set. Source, Target and
+	// Properties must not be modified.
 	Source        *amqp.Source
 	Target        *amqp.Target
 	Properties    map[amqp.Symbol]any // from the peer's attach
@@ -33,12 +33,12 @@ type LinkInfo struct {
 	NoCreditSince time.Time // when credit ran out; zero if there is credit
 	Window        uint32    // remaining session window, in transfer frames
 	Unsettled     int
-	// OldestSince is when the oldest unsettled outgoing delivery became the oldest. The time is zero unless that delivery is
-	// waiting for an outcome.
+	// OldestSince is when the outgoing delivery that is first in line to be settled reached that position. The time is zero
+	// unless that delivery is completely written and still has no outcome.
 	OldestSince time.Time
 	Queued      int // outgoing deliveries not yet completely written
 	Deliveries  uint64
-	Available   uint32 // the sending peer's last reported backlog
+	Available   uint32 // messages that the sending peer last reported as waiting for credit
 }
 
 // Limits on the work of a call to Conn.Links, so that the lock is held only briefly, however many handles are or were in use.
@@ -47,8 +47,8 @@ const (
 	maxHandlesPerPage = 4096
 )
 
-// Links returns one page of the connection's links, starting at from. Pass the zero LinkPosition for the first page. If
-// more is true, call Links again with next; a page may be empty even then.
+// Links returns one page of the connection's links, starting at the given position. Pass the zero LinkPosition for the first
+// page. If the result more is true, call Links again with the result next, even if this page was empty.
 func (c *Conn) Links(from LinkPosition) (infos []LinkInfo, next LinkPosition, more bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -112,11 +112,12 @@ func (l *link) noteNoCreditLocked(ranOut bool) {
 	}
 }
 
-// clockStart is the origin of Sender.oldestSince. time.Since(clockStart) reads only the monotonic clock, at half the cost of
-// time.Now, which matters on the path of each delivery.
+// clockStart is the fixed time from which Sender.oldestSince is measured. That field is updated for each delivery, so it is a
+// duration: time.Since(clockStart) reads only the monotonic clock, at half the cost of time.Now.
 var clockStart = time.Now()
 
-// noteOldestLocked records the current time if d, which is being added or removed, is the oldest unsettled delivery.
+// noteOldestLocked is called when d is added to or removed from the unsettled deliveries. If d is the oldest of them, the oldest
+// delivery is changing, so noteOldestLocked records the time for LinkInfo.OldestSince.
 func (s *Sender) noteOldestLocked(d *outDelivery) {
 	if s.unsettled.first == d {
 		s.oldestSince = time.Since(clockStart)

@@ -12,17 +12,20 @@ type Message struct {
 	refs   atomic.Int32
 	data   []byte
 	buf    []byte // the whole buffer behind data, if the Message owns that buffer
-	chunk  *chunk // the read buffer behind data, or nil
+	chunk  *chunk // the connection's read buffer that data points into, or nil
 	budget *Budget
 	charge int64
-	owner  Releaser // set for a borrowed message (buf is nil) and for a segment of a Feed (buf is set)
+	// Notified when the Message is freed. Set by NewBorrowedMessage (buf is then nil), and for a part of a Feed, which is an
+	// outgoing message that is read from a source while it is sent (buf is then set).
+	owner Releaser
 
 	holders holders
-	extra   int64 // see ChargeExtra; guarded by holders.mu
+	extra   int64 // bytes added by ChargeExtra; guarded by holders.mu
 }
 
-// A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. Release may
-// run on any goroutine and with a connection's lock held, and so must not block or call into any connection.
+// A Releaser owns the bytes of a [Message] made by [NewBorrowedMessage]. Release is called once, after the last reference to the
+// Message is released. Release may run on any goroutine and with a connection's lock held, and so must not block or call into any
+// connection.
 type Releaser interface{ Release() }
 
 // NewMessage returns a Message with one reference, which the caller must release. It takes ownership of payload and charges
@@ -91,7 +94,8 @@ func (m *Message) releaseN(n int32) {
 	default:
 		pool.Put(&Message{buf: m.buf})
 	}
-	m.buf = nil // Reused slices may still point to m, and must not keep a large buffer alive.
+	// m is not pooled, but stale pointers in reused slices may keep m in memory. They must not keep a large buffer in memory too.
+	m.buf = nil
 }
 
 // A Message is pooled together with its buffer, so a small message costs a single pool access. Buffer sizes are powers of two up
@@ -156,7 +160,7 @@ func (m *Message) Append(header, payload []byte) *Message {
 	return m
 }
 
-// sliceMessage returns a message that aliases payload, which must be a slice of ch.
+// sliceMessage returns a message that refers to payload without copying it. payload must be a slice of the read buffer ch.
 func sliceMessage(payload []byte, ch *chunk, budget *Budget) *Message {
 	ch.retainForMessage(budget)
 	m := &Message{data: payload, chunk: ch, budget: budget}
@@ -173,7 +177,7 @@ func (m *Message) extend(payload []byte, maxSize uint64) *Message {
 }
 
 // grow returns m, or a larger replacement, with capacity for n more bytes. m must not be shared. The buffer grows by doubling,
-// but not beyond the size class of maxSize.
+// but not beyond maxSize rounded up to a pooled buffer size.
 func (m *Message) grow(n int, maxSize uint64) *Message {
 	need := len(m.data) + n
 	if need <= cap(m.buf) {
@@ -224,14 +228,15 @@ func newChunk(size int) *chunk {
 	return ch
 }
 
-// canSlice reports whether payload should reference ch instead of being copied. A message never pins more than four
-// times its size.
+// canSlice reports whether a message should reference its payload in ch instead of copying it. A reference keeps the whole chunk
+// in memory, so the payload must fill at least a quarter of the chunk.
 func (ch *chunk) canSlice(payload []byte) bool {
 	return len(payload) >= minSliceSize && len(payload) >= len(ch.b)/4
 }
 
-// retainForMessage adds a message's reference. Budget.Used counts the whole chunk once, while any message references the chunk.
-// Budget.Held counts the whole chunk for each message, because any single message keeps the chunk in memory.
+// retainForMessage adds a message's reference. The total usage (Budget.Used) counts the whole chunk once, while any message
+// references the chunk. The user's share (Budget.Held) counts the whole chunk for each message, because any single message keeps
+// the chunk in memory.
 func (ch *chunk) retainForMessage(budget *Budget) {
 	budget.addHeld(int64(len(ch.b)))
 	ch.refs.Add(1)

@@ -5,18 +5,19 @@ import (
 	"sync"
 )
 
-// holders lists the users whose receivers a message is queued for, except for the user who sent the message.
+// holders decides which users are charged for a message. A holder is a user, other than the sending user, who has a receiver that
+// the message is queued for.
 //
-// The message counts once in Budget.Used. In Budget.Held, the message counts once for each holder, however many receivers the
-// holder has, and counts for the sending user only while there are no holders. A stalled subscriber therefore cannot use up the
-// publisher's share of the memory.
+// The message counts once in Budget.Used, the total of all users. In Budget.Held, the total of one user, the message counts once
+// for each holder, however many receivers the holder has. It counts for the sending user only while there are no holders. A
+// stalled subscriber therefore cannot use up the publisher's share of the memory.
 //
 // For example, if alice's message of 1 MiB is queued for three receivers of bob and one of carol, Used is 1 MiB. Held is 1 MiB
 // for bob, 1 MiB for carol, and 0 for alice.
 type holders struct {
 	mu    sync.Mutex
 	all   []holder
-	first [1]holder // initial storage for all, which saves an allocation
+	first [1]holder // backs the slice holders.all, so that the first holder needs no allocation
 }
 
 type holder struct {
@@ -24,7 +25,7 @@ type holder struct {
 	holds  int
 }
 
-// footprint returns the bytes of memory that m keeps from being reused.
+// footprint returns the bytes of memory that m keeps in use. If m is a slice of a chunk (a read buffer), the whole chunk counts.
 func (m *Message) footprint() int64 {
 	if m.chunk != nil {
 		return int64(len(m.chunk.b)) + m.extra

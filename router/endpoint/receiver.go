@@ -11,7 +11,9 @@ import (
 type Receiver struct {
 	link
 
-	stretch uint64 // the last stretch of events in which Conn.markMore saw a delivery of this link; owned by the reader
+	// Conn.markMore numbers each uninterrupted run of settled deliveries among the queued events. stretch is the number of the
+	// last run in which markMore saw this link. Owned by the reader.
+	stretch uint64
 
 	count           uint32 // delivery-count (2.6.7)
 	limit           uint32 // desired delivery-limit: count plus credit
@@ -19,25 +21,26 @@ type Receiver struct {
 	maxAnnounced    uint32 // highest delivery-limit ever sent
 	withheld        uint32 // credit to deduct from future grants
 	meter           creditMeter
-	paused          bool // see PauseCredit
+	paused          bool // the peer is limited to one unsettled delivery (PauseCredit)
 	draining        bool
 	available       uint32
 	properties      map[amqp.Symbol]any // sent with the next flow
-	streamThreshold uint64              // see Config.StreamThreshold
-	streamHead      uint64              // see SetStreamHead; 0 if it is not set
-	checkStreams    bool                // see CheckStreams
-	joinStreams     bool                // see JoinStreams
+	streamThreshold uint64              // a larger message, in bytes, becomes a Stream; 0 disables Streams
+	streamHead      uint64              // bytes that the Handler needs in one piece (SetStreamHead); 0 if not set
+	checkStreams    bool                // check that each Stream is a well-formed message
+	joinStreams     bool                // deliver a Stream in one piece if it ends during the read-ahead
 	errantAfter     uint64              // highest Session.transfers that the peer can reach without having read the local detach
 
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
 
-	partialSize atomic.Int64 // memory used by cur; read by partialSet.evict
-	backlogged  atomic.Int32 // see SetBacklogged
-	heldBack    atomic.Int32 // see HoldBack
-	// refusing makes the reader refuse the link's messages during HoldBack, instead of pausing for memory. Guarded by Conn.mu.
+	partialSize atomic.Int64 // memory used by cur; partialSet.evict reads it when memory runs out
+	backlogged  atomic.Int32
+	heldBack    atomic.Int32 // positive while the link's messages wait for a consumer (HoldBack)
+	// refusing is set once the reader has waited too long for memory while heldBack is positive. The reader then refuses the
+	// link's messages instead of pausing again. Guarded by Conn.mu.
 	refusing             bool
-	closeWhenOutOfMemory atomic.Bool // see SetCloseWhenOutOfMemory
+	closeWhenOutOfMemory atomic.Bool // when out of memory, close the connection instead of rejecting a delivery
 }
 
 // partial is the delivery that a Receiver is currently receiving.
@@ -48,22 +51,21 @@ type partial struct {
 	counted    bool // a flow from the sender has already added the delivery to Receiver.count
 	settled    bool
 	disposed   bool // settled by a disposition rather than a transfer
-	registered bool // in the Budget's partialSet
+	registered bool // listed in the Budget's set of unfinished messages (partialSet)
 	id         uint32
 	format     uint32
-	in         *inDelivery // nil if settled
+	in         *inDelivery // the record of the unsettled delivery; nil if settled
 	message    *Message
-	ahead      *Stream // replaces message above the stream threshold, while reading ahead
-	stream     *Stream // replaces ahead once the Handler has seen the delivery
+	ahead      *Stream // holds the payload of a large message that the Handler has not seen yet
+	stream     *Stream // the same Stream, moved from the field ahead when it is passed to the Handler
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int
 
-	checkedSize uint64        // size() at the last call of expirePartial
-	behind      time.Duration // how far the sender is behind minUnfinishedRate; see unfinishedTimeout
+	checkedSize uint64        // size() when expirePartial last checked the sender's progress
+	behind      time.Duration // how far the sender has fallen behind the minimum rate (minUnfinishedRate)
 }
 
-// size returns the number of payload bytes received.
 func (p *partial) size() uint64 {
 	switch {
 	case p.stream != nil:
@@ -87,7 +89,8 @@ func (p *partial) charge() int64 {
 	return p.message.charge
 }
 
-// inDelivery is an unsettled incoming delivery. Records are reused; gen invalidates old DeliveryRefs.
+// inDelivery is the record of an unsettled incoming delivery. Records are reused. Freeing a record increments gen, which makes
+// the DeliveryRefs of its delivery stale, so that they have no effect.
 type inDelivery struct {
 	listNode[inDelivery]
 	conn       *Conn
@@ -110,9 +113,10 @@ func (r *Receiver) Accept(response amqp.Attach, credit uint32) bool {
 		return false
 	}
 	r.grantLocked(credit)
-	r.maxAnnounced = r.limit // pipelined transfers may use the initial credit before the flow is written
+	// The peer may send transfers right behind its attach, so allow the initial credit before our flow announces it.
+	r.maxAnnounced = r.limit
 	r.announceCreditLocked(true)
-	if r.properties != nil && !r.needFlow { // properties set while pending need a flow even if there is no credit
+	if r.properties != nil && !r.needFlow { // Properties that were set before Accept need a flow even if there is no credit to announce.
 		r.needFlow = true
 		r.markDirtyLocked()
 	}
@@ -153,8 +157,8 @@ func (r *Receiver) setPausedLocked(paused bool) {
 }
 
 // Withhold deducts n from future grants, so that the peer's credit shrinks as the peer sends. Withhold never revokes announced
-// credit, because the peer may already be using that credit, and some peers (go-amqp) underflow to about four billion when the
-// credit drops below the amount used.
+// credit, because the peer may already have used that credit. Some peers (go-amqp) would then compute a negative credit, which
+// underflows to about four billion.
 func (r *Receiver) Withhold(n uint32) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -162,7 +166,6 @@ func (r *Receiver) Withhold(n uint32) {
 	r.withheld += n
 }
 
-// deductWithheldLocked returns the part of a grant of n that remains after withheld credit is deducted.
 func (r *Receiver) deductWithheldLocked(n uint32) uint32 {
 	deducted := min(n, r.withheld)
 	r.withheld -= deducted
@@ -273,9 +276,8 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	return true
 }
 
-// initCountLocked adopts the sender's initial delivery-count.
 func (r *Receiver) initCountLocked(count uint32) {
-	credit := r.limit // granted before the count was known
+	credit := r.limit // the count was 0 until now, so the limit equals the credit granted so far
 	r.count, r.announced, r.maxAnnounced = count, count, count
 	r.limit = count + credit
 	r.announceCreditLocked(true)
@@ -293,13 +295,12 @@ func (r *Receiver) announceCreditLocked(force bool) {
 	}
 }
 
-// receiveFlowLocked processes the link state in the sender's flow.
 func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 	notify := f.Properties != nil || (f.Available.Set && f.Available.Value != r.available)
 	r.available = f.Available.Or(r.available)
 	if f.DeliveryCount.Set && serialLess(r.count, f.DeliveryCount.Value) {
-		// Some senders count a delivery at its first frame. The current delivery must then not be counted again at the last
-		// frame.
+		// We count a delivery at its last frame, but some senders count it at the first frame. If a delivery is unfinished, the
+		// sender's count already includes it, so do not count it again at the last frame.
 		r.cur.counted = r.cur.counted || r.cur.open
 		r.count = f.DeliveryCount.Value
 		if serialLess(r.limit, r.count) {
@@ -307,7 +308,9 @@ func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 			r.announced = r.count
 		}
 		if serialLess(r.maxAnnounced, r.count) {
-			r.maxAnnounced = r.count // Otherwise the sender could gain credit by advancing the count until the count wraps.
+			// Keep maxAnnounced from falling behind count. The numbers wrap around, so a sender that advanced its count far
+			// enough would otherwise make maxAnnounced look ahead again, and gain credit.
+			r.maxAnnounced = r.count
 		}
 		r.meterLocked()
 		r.announceCreditLocked(false)
@@ -328,7 +331,6 @@ func (r *Receiver) checkDrainedLocked() {
 	}
 }
 
-// senderStateLocked applies the sender's disposition to d.
 func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, settled bool) {
 	c := r.session.conn
 	if r.cur.in == d && r.cur.stream == nil {
@@ -357,7 +359,6 @@ func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, se
 	}
 }
 
-// trackLocked creates the record of an unsettled delivery.
 func (r *Receiver) trackLocked(id uint32) *inDelivery {
 	c := r.session.conn
 	c.chargeRecordsLocked(1)
@@ -389,7 +390,6 @@ func (r *Receiver) untrackLocked(d *inDelivery) {
 // maxFreeRecords limits the unused delivery records that a connection caches for each direction.
 const maxFreeRecords = 4096
 
-// loseDeliveriesLocked discards all unsettled deliveries.
 func (r *Receiver) loseDeliveriesLocked() {
 	for r.unsettled.first != nil {
 		r.untrackLocked(r.unsettled.first)

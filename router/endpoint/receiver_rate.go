@@ -24,9 +24,9 @@ import (
 // A creditMeter is guarded by Conn.mu.
 type creditMeter struct {
 	rate      *account.Rate // nil if the link is not metered
-	deferred  uint32        // credit that the Handler has granted and the peer has not got yet
+	deferred  uint32        // credit that the Handler has granted and that the rate limit still delays
 	batchSize uint32        // credit in the last reserved batch; 0 before the first reservation
-	unpaid    bool          // the first credit is unused, so its token has not been taken
+	unpaid    bool          // the peer has not used the link's first credit, whose token is taken only on use
 
 	timer *time.Timer // not nil while a reserved batch is not yet due
 	due   time.Time
@@ -44,7 +44,8 @@ func (r *Receiver) LimitRate(rate *account.Rate) {
 	r.meter.rate = rate
 }
 
-// grantLocked adds n to the credit, except for the part that is withheld or that the rate limit defers.
+// grantLocked adds n to the credit. It first deducts any credit that Receiver.Withhold has asked to hold back, and the rate limit
+// may delay the remainder.
 func (r *Receiver) grantLocked(n uint32) {
 	r.meter.deferred += r.deductWithheldLocked(n)
 	r.meterLocked()
@@ -86,7 +87,8 @@ func (m *creditMeter) reserve() time.Duration {
 	return m.rate.Reserve(uint64(m.batchSize))
 }
 
-// awaitBatchLocked gives the peer the reserved batch when the batch is due, or within a second after the rate's limit changes.
+// awaitBatchLocked gives the peer the reserved batch when the batch is due. A change of the rate's limit makes the due time
+// obsolete, so the timer checks the limit every second, and gives out the batch early after a change.
 func (r *Receiver) awaitBatchLocked() {
 	m := &r.meter
 	wait := time.Until(m.due)
@@ -108,7 +110,7 @@ func (r *Receiver) awaitBatchLocked() {
 	})
 }
 
-// creditUsedLocked is called when the peer has used credit.
+// creditUsedLocked is called when the peer has used credit. It pays for the link's first credit, and may reserve the next batch.
 func (r *Receiver) creditUsedLocked() {
 	if r.meter.unpaid {
 		r.meter.unpaid = false
@@ -118,7 +120,7 @@ func (r *Receiver) creditUsedLocked() {
 }
 
 // stopMeterLocked is called when the link ends, and refunds the tokens of unused credit. Without the refund, a client that opens
-// a link for each message would get only a third of its rate.
+// a link for each message would get only a third of its rate: each link would pay for the message, and for an unused batch of 2.
 func (r *Receiver) stopMeterLocked() {
 	m := &r.meter
 	var unused uint32

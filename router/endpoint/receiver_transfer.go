@@ -7,8 +7,15 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// receiveTransferLocked processes a transfer. It returns false, without consuming the frame, if the reader must first
-// wait for memory, for a Stream's readers, or for the Handler's response to the link's attach.
+// receiveTransferLocked processes a transfer. Each frame of a delivery takes these steps:
+//
+//  1. receiveTransferLocked checks that there is memory for the frame, and counts the frame against the session window.
+//  2. beginLocked validates the first frame, and starts the link's current delivery, Receiver.cur.
+//  3. appendLocked collects the payload. A large message becomes a Stream, which can be forwarded while it is still arriving.
+//  4. After the last frame, completeLocked queues the event for the Handler.
+//
+// receiveTransferLocked returns false, without consuming the frame, if the reader must first wait for memory, for the forwarding
+// of a Stream to catch up, or for the Handler's response to the link's attach.
 func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 	c := s.conn
 	var l *link
@@ -17,8 +24,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 	}
 	wanted := l != nil && l.rcv != nil && !l.needDetach && !l.detachSent
 	if wanted && l.pending {
-		// A pipelining peer (2.4.2) did not wait for our attach. The Handler must first accept or refuse the link, and grant
-		// credit.
+		// The peer has sent a transfer without waiting for our attach, which 2.4.2 allows. Pause until the Handler has accepted
+		// or refused the link, and granted credit.
 		c.rd.pendingLink = l
 		return false
 	}
@@ -27,8 +34,9 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
 		frame.heldBack = frame.first && l.rcv.holdsReaderBack()
 		frame.pausable = frame.heldBack && c.pausableLocked()
-		// Keep refusing for as long as HoldBack is in effect. Otherwise the link would use up any free memory and stall the
-		// reader again.
+		// Receiver.HoldBack marks a link whose messages wait for a consumer. Once the reader has begun to refuse such a link's
+		// messages, keep refusing until the mark is removed. Otherwise the link would use up any free memory and stall the reader
+		// again.
 		l.rcv.refusing = l.rcv.refusing && l.rcv.holdsReaderBack()
 		refuses := c.rd.refusing || (frame.heldBack && l.rcv.refusing)
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
@@ -70,8 +78,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory bool) {
 	detached := r.needDetach || r.detachSent
 	if r.failed && r.detachSent && r.session.transfers > r.errantAfter {
-		// 2.6.5: the peer can have window for this transfer only if it has read a flow that followed the detach, so the peer knew
-		// of the detach.
+		// We detached the link with an error, and the peer kept sending although it knew of the detach, which ends the session
+		// (2.6.5). The peer must have known, because the window for this transfer came in a flow that followed the detach.
 		r.session.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "transfer on link %.64q, which was detached with an error", r.name))
 		return
 	}
@@ -97,7 +105,8 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	if t.Aborted {
 		// 2.7.5: an aborted delivery is discarded and implicitly settled.
 		r.abortLocked()
-		r.setPausedLocked(false) // the Handler will not call Grant for this delivery
+		// Lift PauseCredit here. Grant normally does so, but the Handler will not call Grant for an aborted delivery.
+		r.setPausedLocked(false)
 		return
 	}
 	switch {
@@ -121,8 +130,8 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 		r.cur.open = true
 		return true
 	case serialDistance(r.count, r.maxAnnounced) == 0:
-		// The delivery exceeds every limit ever announced. The check uses maxAnnounced because a delivery that was in flight when
-		// credit was reduced is allowed (2.6.7).
+		// The peer has no credit for this delivery. Compare with the highest limit ever announced rather than the current limit,
+		// because a delivery that was in flight when credit was reduced is allowed (2.6.7).
 		r.failLocked(amqp.Errorf(amqp.ErrCondTransferLimitExceeded, "no credit for delivery on link %.64q", r.name))
 		return false
 	case !t.DeliveryID.Set || t.DeliveryTag == nil:
@@ -149,7 +158,7 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 	cur.open, cur.id, cur.format, cur.state = true, id, t.MessageFormat.Or(0), boundedState(t.State)
 	cur.tagLen = copy(cur.tag[:], t.DeliveryTag)
 	cur.settled = t.Settled.Or(false)
-	cur.discard = t.Resume // 2.7.5: ignore a resumed delivery that is not in the local unsettled map, which is always empty
+	cur.discard = t.Resume // Link resumption is not supported, so a resumed delivery is always unknown here, and must be ignored (2.7.5).
 	if !cur.settled && !cur.discard {
 		cur.in = r.trackLocked(id)
 		// 2.7.5: a transfer may request mode first on a link with mode second.
@@ -158,11 +167,11 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 	return true
 }
 
-// maxStateFootprint limits the bytes of memory for the sender's state of a delivery. An incomplete delivery can live for a long
-// time, and a decoded state can be much larger than its encoding.
+// maxStateFootprint limits the memory, in bytes, of the delivery state that a sender puts on a transfer. The limit is needed
+// because the state is kept until the delivery is complete, which can take long, and a decoded state can be much larger than its
+// encoding.
 const maxStateFootprint = 4 << 10
 
-// boundedState returns s, or nil if s exceeds maxStateFootprint.
 func boundedState(s amqp.DeliveryState) amqp.DeliveryState {
 	if s != nil && amqp.StateFootprint(s) > maxStateFootprint {
 		return nil
@@ -170,14 +179,12 @@ func boundedState(s amqp.DeliveryState) amqp.DeliveryState {
 	return s
 }
 
-// contradicts reports whether a continuation transfer disagrees with the first transfer of the delivery.
 func (p *partial) contradicts(t *amqp.Transfer) bool {
 	return (t.DeliveryID.Set && t.DeliveryID.Value != p.id) ||
 		(t.MessageFormat.Set && t.MessageFormat.Value != p.format) ||
 		(t.DeliveryTag != nil && !bytes.Equal(t.DeliveryTag, p.tag[:p.tagLen]))
 }
 
-// appendLocked adds a frame's payload to the current delivery.
 func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	cur := &r.cur
 	if t.State != nil {
@@ -215,8 +222,8 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	}
 }
 
-// applySettledFlagLocked settles the current delivery if t is settled. The flag counts on any frame of a delivery
-// (2.7.5).
+// applySettledFlagLocked settles the current delivery if t has the settled flag, which a sender may set on any frame of a
+// delivery (2.7.5).
 func (r *Receiver) applySettledFlagLocked(t *amqp.Transfer) {
 	cur := &r.cur
 	if t.Settled.Or(false) && !cur.settled {
@@ -268,8 +275,8 @@ func (r *Receiver) completeLocked(t *amqp.Transfer) {
 	r.resetPartialLocked()
 }
 
-// refuseLocked counts a delivery that was refused for lack of memory. If the delivery is unsettled, refuseLocked sends an
-// outcome, or closes the connection (see SetCloseWhenOutOfMemory).
+// refuseLocked counts a delivery that was refused for lack of memory. If the delivery is unsettled, refuseLocked also rejects or
+// releases the delivery, or closes the connection if SetCloseWhenOutOfMemory has asked for that.
 func (r *Receiver) refuseLocked() {
 	cur, s := &r.cur, r.session
 	s.conn.stats.Refused++
@@ -286,8 +293,8 @@ func (r *Receiver) refuseLocked() {
 	}
 	var outcome amqp.DeliveryState = amqp.Rejected{Error: errNoMemory}
 	if s.conn.isClient {
-		// The peer is a router or a broker that has already accepted the message, and would discard the message after a
-		// rejection.
+		// We dialed this connection, so the peer is a router or a broker that has already accepted the message from a publisher.
+		// Release the message, because the peer would discard it after a rejection.
 		outcome = amqp.Released{}
 	}
 	s.inDispositions.add(d.id, !d.second, outcome)
@@ -300,13 +307,14 @@ func (r *Receiver) refuseLocked() {
 	}
 }
 
-// errNoMemory rejects a delivery while the Budget is exhausted. The info map has the same keys as in the router's other
-// rejections.
+// errNoMemory is the error with which a delivery is rejected while the Budget is exhausted. Package router uses the same Info
+// keys in its own rejections.
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "out of memory for messages; try again later",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
 
-// abortLocked discards the current delivery. The Handler never sees an aborted delivery that is not a Stream, so the engine
-// itself restores the credit. Otherwise a sender that aborts enough deliveries could never send again (2.6.7).
+// abortLocked discards the current delivery. Unless the delivery is a Stream, the Handler never sees it and so grants no new
+// credit for it. abortLocked therefore restores the credit itself. Otherwise a sender that aborts enough deliveries could never
+// send again (2.6.7).
 func (r *Receiver) abortLocked() {
 	if !r.needDetach && !r.detachSent && r.cur.stream == nil {
 		r.grantLocked(1)
@@ -321,7 +329,8 @@ func (r *Receiver) resetPartialLocked() {
 	if !cur.counted {
 		r.count++
 		if serialLess(r.limit, r.count) {
-			r.limit, r.announced = r.count, r.count // the delivery was in flight when credit was reduced
+			// Credit was reduced while this delivery was in flight, so the count has passed the limit. Set the credit to 0.
+			r.limit, r.announced = r.count, r.count
 		}
 		r.noteNoCreditLocked(r.count == r.limit)
 	}

@@ -21,7 +21,8 @@ const (
 	mechAnonymous amqp.Symbol = "ANONYMOUS"
 )
 
-// maxSASLFrameSize exceeds the 512 bytes of 5.3.1 because a token that is sent as a password can be up to 16 KiB.
+// maxSASLFrameSize exceeds the 512 bytes that section 5.3.1 allows, because a token that is sent as a password can be up to 16
+// KiB.
 const maxSASLFrameSize = 17 << 10
 
 // saslServer runs the server side of the SASL exchange (5.3.2), after the peer's SASL header.
@@ -43,11 +44,11 @@ func (c *Conn) saslServer(ctx context.Context) error {
 	outcome := amqp.SASLOutcome{Code: amqp.SASLOK}
 	outcome.AdditionalData, err = c.checkInit(init, mechanisms)
 	if errors.Is(err, ErrTemporary) {
-		// Send no outcome. Proton and rhea stop retrying after any failed outcome, even sys-temp, but reconnect if the connection
-		// ends.
+		// Report a temporary failure by closing the connection without a sasl-outcome. The client libraries Proton and rhea stop
+		// retrying after any failed outcome, even one with the code sys-temp, but reconnect if the connection ends.
 		return err
 	}
-	// Restart the timeout, because the check may have been queued behind other logins, which is not the peer's fault.
+	// Restart the handshake timeout, because checkInit may have waited behind other logins, which is not the client's fault.
 	c.startHandshakeTimeout(ctx)
 	if err != nil {
 		outcome = amqp.SASLOutcome{Code: saslCode(err)}
@@ -78,7 +79,6 @@ func saslCode(err error) amqp.SASLCode {
 	return amqp.SASLSys
 }
 
-// mechanisms returns the mechanisms to offer on this connection.
 func (c *Conn) mechanisms() (list []amqp.Symbol) {
 	auth, state := c.cfg.Authenticate, c.tlsState()
 	if c.certificateLogsIn() {
@@ -90,7 +90,8 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 	if auth.Check != nil && (state != nil || !auth.PlainNeedsTLS) {
 		list = append(list, mechPlain)
 	}
-	// ANONYMOUS comes last, so that a client that picks the first mechanism it supports still sends a password.
+	// ANONYMOUS is last in the list, because some clients pick the first mechanism that they support, and would log in
+	// anonymously although they have a password.
 	if c.acceptsAnonymous() || len(list) == 0 {
 		list = append(list, mechAnonymous) // the list must not be empty (5.3.3.1)
 	}
@@ -112,7 +113,8 @@ func (c *Conn) certificateLogsIn() bool {
 
 func (c *Conn) acceptsAnonymous() bool { return c.cfg.Authenticate.Anonymous || c.certificateLogsIn() }
 
-// staysAnonymous reports whether the server admits anonymous clients and the client's certificate maps to no known identity.
+// staysAnonymous reports whether a client that has a certificate and chooses ANONYMOUS is logged in anonymously, rather than by
+// the certificate. That requires that the server admits anonymous clients, and that the certificate maps to no known identity.
 func (c *Conn) staysAnonymous() bool {
 	auth := c.cfg.Authenticate
 	return auth.Anonymous && auth.IsKnown != nil && !auth.IsKnown(c.verifiedChains())
@@ -133,7 +135,8 @@ func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, er
 		return nil, c.checkPlain(init)
 	}
 	if c.certificateLogsIn() && !c.staysAnonymous() {
-		// The response of ANONYMOUS is trace information (RFC 4505), and not an authzid.
+		// The client chose ANONYMOUS, but is logged in by its certificate. Pass no authzid (the identity that the client asks to
+		// act as), because the response of ANONYMOUS is only trace information (RFC 4505).
 		return nil, c.checkCertificate(mechAnonymous, nil)
 	}
 	return nil, c.checkUser(string(mechAnonymous), "", "")
@@ -147,7 +150,6 @@ func (c *Conn) firstResponse(init *amqp.SASLInit) ([]byte, error) {
 	return c.challenge([]byte{})
 }
 
-// challenge sends a challenge and returns the client's response.
 func (c *Conn) challenge(b []byte) ([]byte, error) {
 	if err := c.writeHandshake(amqp.AppendSASLFrame(nil, &amqp.SASLChallenge{Challenge: b})); err != nil {
 		return nil, err
@@ -163,7 +165,8 @@ func (c *Conn) challenge(b []byte) ([]byte, error) {
 	return r.Response, nil
 }
 
-// checkPlain verifies a PLAIN response: authzid NUL authcid NUL passwd. An authzid must equal the authcid.
+// checkPlain verifies a PLAIN response: authzid NUL authcid NUL passwd. The authcid is the user name, and the authzid must be
+// empty or the same name.
 func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	response, err := c.firstResponse(init)
 	if err != nil {
@@ -191,7 +194,6 @@ func (c *Conn) checkCertificate(mechanism amqp.Symbol, authzid []byte) error {
 	return c.finishAuth(mechanism, identity, err)
 }
 
-// checkUser authenticates a client through Authentication.Check.
 func (c *Conn) checkUser(mechanism, user, password string) error {
 	check := c.cfg.Authenticate.Check
 	if check == nil {
@@ -201,8 +203,8 @@ func (c *Conn) checkUser(mechanism, user, password string) error {
 	return c.finishAuth(amqp.Symbol(mechanism), identity, err)
 }
 
-// finishAuth records the mechanism and, on success, the identity. Authentication.Finish may replace err. A failure is wrapped in
-// ErrAuthentication.
+// finishAuth ends a login attempt whose result is err. It records the mechanism and, on success, the identity. The application's
+// hook Authentication.Finish may replace the result. A failure is wrapped in ErrAuthentication.
 func (c *Conn) finishAuth(mechanism amqp.Symbol, identity string, err error) error {
 	c.login.mechanism = string(mechanism)
 	if chains := c.verifiedChains(); len(chains) > 0 && c.cfg.Authenticate.OnCertificate != nil {
@@ -315,7 +317,7 @@ func requireMechanism(offered []amqp.Symbol, m amqp.Symbol) error {
 	return fmt.Errorf("%w: %w %s", ErrAuthentication, ErrNoMechanism, m)
 }
 
-// singleStep returns a mechanism that sends one response and accepts no challenge.
+// singleStep returns a saslStep that sends one response and accepts no challenge.
 func singleStep(response []byte) saslStep {
 	return func(challenge []byte) ([]byte, error) {
 		if len(challenge) > 0 {
@@ -325,7 +327,6 @@ func singleStep(response []byte) saslStep {
 	}
 }
 
-// readSASLFrame reads and decodes one SASL frame.
 func (rd *reader) readSASLFrame() (amqp.SASLBody, error) {
 	for {
 		f, rest, ok, err := amqp.NextFrame(rd.chunk.b[rd.r:rd.w], maxSASLFrameSize)

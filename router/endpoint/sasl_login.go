@@ -21,5 +21,6 @@ func Login(nc net.Conn, hostname string, k Credentials) (net.Conn, error) {
 	if err := c.saslClient(); err != nil {
 		return nil, err
 	}
-	return WithPrefix(nc, slices.Clone(c.rd.chunk.b[c.rd.r:c.rd.w])), nil // the server may have sent its header already
+	// Hand on the bytes that were read beyond the SASL exchange, because the server may already have sent its AMQP header.
+	return WithPrefix(nc, slices.Clone(c.rd.chunk.b[c.rd.r:c.rd.w])), nil
 }

@@ -35,11 +35,11 @@ func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations i
 
 var errSCRAMProof = errors.New("unknown user or wrong password")
 
-// maxSCRAMBytes bounds a client's SCRAM message, which holds two names and a nonce. The bound is needed because the scram library
-// splits the message at each comma, and keeps several copies until the client answers the challenge.
+// maxSCRAMBytes bounds a client's SCRAM message, which needs room only for two names and a nonce. A large message would cost much
+// memory, because the scram library splits the message at each comma, and keeps several copies until the client answers the
+// challenge.
 const maxSCRAMBytes = 2 << 10
 
-// checkSCRAMSize fails the login if a client's message is too large.
 func (c *Conn) checkSCRAMSize(mechanism amqp.Symbol, message []byte) error {
 	if len(message) <= maxSCRAMBytes {
 		return nil
@@ -48,11 +48,12 @@ func (c *Conn) checkSCRAMSize(mechanism amqp.Symbol, message []byte) error {
 	return c.finishAuth(mechanism, "", err)
 }
 
-// checkSCRAM runs the server side of a SCRAM exchange. It returns the server signature for the sasl-outcome.
+// checkSCRAM runs the server side of a SCRAM exchange: the client sends its user name, the server sends a challenge, and the
+// client sends a proof of the password. checkSCRAM returns the server signature for the sasl-outcome.
 //
-// A user can have several passwords, but a conversation of the scram library checks only one. So checkSCRAM replays the client's
-// two messages in a new conversation for each password. All conversations use the same nonce and salt, and therefore produce the
-// same challenge.
+// A user can have several passwords, but a scram.ServerConversation checks only one. So checkSCRAM replays the client's two
+// messages in a new conversation for each password. All conversations use the same nonce and salt, and therefore produce the
+// challenge that the client has answered.
 func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
 	clientFirst, err := c.firstResponse(init)
 	if err != nil {
@@ -128,7 +129,6 @@ func (x scramExchange) verify(proof string, passwords []SCRAMKeys) (user, signat
 	return "", "", errSCRAMProof
 }
 
-// scram returns the client side of a SCRAM exchange.
 func (k *Credentials) scram(mechanism amqp.Symbol) (saslStep, error) {
 	client, err := scramHash(mechanism).NewClient(k.User, k.Password, "")
 	if err != nil {
@@ -137,7 +137,8 @@ func (k *Credentials) scram(mechanism amqp.Symbol) (saslStep, error) {
 	conv := client.NewConversation()
 	return func(challenge []byte) ([]byte, error) {
 		if conv.Done() && len(challenge) == 0 {
-			return nil, nil // the server signature already arrived as a challenge
+			// The server sent its signature as a last challenge rather than in the sasl-outcome, so nothing is left to verify.
+			return nil, nil
 		}
 		response, err := conv.Step(string(challenge))
 		if err != nil {

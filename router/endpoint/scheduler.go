@@ -6,8 +6,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// The writer finds work in queues that Conn.mu guards: dirty sessions and links have control frames to send, and ready senders
-// have transfers. An entry in a queue is only a hint, so the writer checks the state again after popping the entry.
+// The connection's writer goroutine finds work in two kinds of queues, which Conn.mu guards. A session or link is queued as
+// "dirty" when it has control frames to send, and a sender is queued as "ready" when it has a transfer. The state can change
+// while an entry is queued, so the writer checks the state again after popping the entry.
 
 // Priority orders the senders of a connection when several have transfers to write. A lower priority still gets one frame in 16,
 // so no sender starves.
@@ -26,7 +27,7 @@ type readyQueue struct {
 	pops       uint
 }
 
-// starvationPeriod is the length of a cycle, in frames. Each priority that has a ready sender gets at least one frame per cycle.
+// starvationPeriod prevents starvation: in every starvationPeriod frames, one frame is reserved for each priority.
 const starvationPeriod = 16
 
 func (r *readyQueue) len() (n int) {
@@ -67,8 +68,8 @@ func (l *link) markDirtyLocked() {
 	l.session.markDirtyLocked()
 }
 
-// scheduleLocked adds the sender to the ready queue if the sender can write a frame, or to Session.blocked if only the session
-// window is missing.
+// scheduleLocked adds the sender to the ready queue if the sender can write a frame. If only the peer's closed session window
+// prevents that, the sender waits in Session.blocked instead.
 func (s *Sender) scheduleLocked() {
 	if s.ready || !s.sendableLocked() {
 		return
@@ -93,7 +94,8 @@ func (s *Sender) sendableLocked() bool {
 	return (s.credit > 0 || d.started) && (d.tap == nil || d.tap.ready() || d.remaining() > 0)
 }
 
-// removeBlockedLocked removes an ended sender from Session.blocked, because the peer may never reopen the window.
+// removeBlockedLocked removes an ended sender from Session.blocked. Otherwise the sender would stay in memory until the peer
+// reopens the window, which may never happen.
 func (s *Sender) removeBlockedLocked() {
 	if !s.blocked {
 		return
@@ -102,7 +104,6 @@ func (s *Sender) removeBlockedLocked() {
 	s.session.blocked = slices.DeleteFunc(s.session.blocked, func(x *Sender) bool { return x == s })
 }
 
-// unblockLocked reschedules the senders that waited for the session window.
 func (s *Session) unblockLocked() {
 	if s.remoteWindow == 0 || len(s.blocked) == 0 {
 		return

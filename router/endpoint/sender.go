@@ -22,7 +22,8 @@ type Sender struct {
 	available  uint32
 	properties map[amqp.Symbol]any // sent with the next flow
 
-	// queue holds the deliveries that are not completely written, in order. Only the first can have started.
+	// queue, the send queue, holds the deliveries that are not completely written, in order. Only the first can be partly
+	// written.
 	queue         queue.FIFO[*outDelivery]
 	queuedBytes   int64
 	unsettled     list[outDelivery, *outDelivery]
@@ -30,14 +31,14 @@ type Sender struct {
 	tagScratch    [4]byte // avoids a heap allocation for each delivery's tag
 	framesWritten uint64
 	priority      Priority
-	ready         bool // in sendQueue.ready
-	blocked       bool // in Session.blocked
+	ready         bool // in the writer's queue of senders that have a transfer (sendQueue.ready)
+	blocked       bool // waiting for the peer's session window, in Session.blocked
 
 	oldestSince time.Duration // oldestSince is when unsettled.first became the oldest unsettled delivery, as an offset from clockStart.
 
-	receivedProperties map[amqp.Symbol]any // see ReceivedFlowProperties; owned by the reader
+	receivedProperties map[amqp.Symbol]any // the latest properties in the peer's flows; owned by the reader
 
-	creditEventQueued atomic.Bool // a Credit event is queued
+	creditEventQueued atomic.Bool // a call of Handler.Credit is queued
 	capacity          queueCapacity
 }
 
@@ -77,8 +78,8 @@ func (s *Sender) Requested() uint32 {
 	return s.credit
 }
 
-// canSendNewLocked reports whether the attach exchange allows new deliveries. A peer whose unsettled map is incomplete must not
-// get any (2.7.3).
+// canSendNewLocked reports whether the link may send new deliveries. Both sides must have attached, and the peer's attach must
+// not have the flag incomplete-unsettled, which forbids new deliveries (2.7.3).
 func (s *Sender) canSendNewLocked() bool {
 	return s.remote != nil && !s.pending && !s.remote.IncompleteUnsettled
 }
@@ -112,9 +113,9 @@ func (s *Sender) Flows() uint32 {
 	return s.flows
 }
 
-// DrainedAt is like Drained, for an application that answers a drain asynchronously. flows is the value that Flows returned
-// before the application read the credit. If the peer has sent another flow since then, DrainedAt does nothing, because that flow
-// may begin another drain. Handler.Credit reports the new flow.
+// DrainedAt is like Drained, for an application that answers a drain asynchronously. The application calls Flows before reading
+// the credit, and passes the result as the parameter flows. If the peer has sent another flow since then, DrainedAt does nothing,
+// because that flow may begin a new drain that the application has not served yet. Handler.Credit reports the new flow.
 func (s *Sender) DrainedAt(flows uint32, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -157,8 +158,8 @@ func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c.signalWriterLocked(b)
 }
 
-// ReceivedFlowProperties returns the latest properties in the flows that Handler.Credit reports, or nil. It may be called only
-// within Handler.Credit.
+// ReceivedFlowProperties returns the properties that the peer sent in the flows that caused the current call of Handler.Credit,
+// or nil. If several flows had properties, the latest flow wins. Call ReceivedFlowProperties only within Handler.Credit.
 func (s *Sender) ReceivedFlowProperties() map[amqp.Symbol]any { return s.receivedProperties }
 
 // Queued returns the number of deliveries that are not completely written, and their unwritten payload bytes. These deliveries
@@ -207,8 +208,8 @@ func (s *Sender) presettleLocked(requested bool) bool {
 }
 
 // Send queues a delivery and returns a reference to the delivery. Send retains o.Message, takes ownership of o.Tap and copies the
-// other byte slices, so the caller may reuse o. A small delivery may count as written immediately. If such a delivery is
-// pre-settled, the reference is zero.
+// other byte slices, so the caller may reuse o. A small delivery may bypass the queue, and then counts as written immediately
+// (sender_encode.go). If such a delivery is pre-settled, the reference is zero.
 //
 // The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is queued, the
 // caller still owns o.Tap, and no Outcome follows.
@@ -270,7 +271,7 @@ func (s *Sender) sendLocked(o *Outgoing, b *Batch) (SendRef, error) {
 			c.out.unblocked = append(c.out.unblocked, o.Tap.stream.source)
 			c.signalWriterLocked(b)
 		}
-		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
+		size = len(o.Prefix) // Count only the prefix as queued, because the rest of the payload stays in the Stream that o.Tap reads.
 	}
 	s.adoptLocked(d, o)
 	d.takePayloadLocked(o)
@@ -291,8 +292,8 @@ func (s *Sender) sendLocked(o *Outgoing, b *Batch) (SendRef, error) {
 	return SendRef{d, d.gen}, nil
 }
 
-// Settle settles a delivery that was sent with HoldSettle, after a non-final Outcome. No further Outcome follows. It
-// returns false if ref is stale or the link has ended.
+// Settle settles a delivery that was sent with Outgoing.HoldSettle, after the peer has sent an outcome without settling. No
+// further Outcome follows. Settle returns false if ref is stale (the delivery has ended) or the link has ended.
 func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	c := s.session.conn
 	d := ref.d
@@ -310,8 +311,9 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 }
 
 // Abort withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14), and the peer never
-// sees a delivery that has not started. An unsettled or tracked delivery gets an Outcome with Lost and Aborted set. Abort returns
-// false if the delivery is already written or aborted, ref is stale, or the link has ended.
+// sees a delivery that has not started. If the delivery is unsettled or was sent with Outgoing.Track, the Handler gets an Outcome
+// with Lost and Aborted set. Abort returns false if the delivery is already written or aborted, ref is stale, or the link has
+// ended.
 func (s *Sender) Abort(ref SendRef) bool {
 	c := s.session.conn
 	d := ref.d
@@ -356,7 +358,6 @@ func (s *Sender) cancelLocked(d *outDelivery) {
 	c.signalWriterLocked(nil)
 }
 
-// receiveFlowLocked processes the link state in the receiver's flow.
 func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 	if f.Properties["txn-id"] != nil { // 4.4.3
 		s.failLocked(amqp.Errorf(amqp.ErrCondNotImplemented,
@@ -364,13 +365,14 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 		return
 	}
 	if f.LinkCredit.Set {
-		// 2.6.7: credit is relative to the receiver's delivery-count. A receiver that has not seen our attach sends none, which
-		// means the initial count, 0. Compute in 64 bits because some peers grant the full 32-bit range.
+		// The peer's link-credit is relative to the peer's delivery-count, so subtract the deliveries that the peer has not seen
+		// yet (2.6.7). A peer that has not seen our attach omits the count, which then means 0. Compute in 64 bits because some
+		// peers grant the full 32-bit range.
 		peerCount := f.DeliveryCount.Or(0)
 		credit := int64(f.LinkCredit.Value) - int64(serialDistance(peerCount, s.count))
 		if s.withinDeliveryLocked() && peerCount == s.count+1 {
-			// Proton counts a delivery at the first frame, so Proton's link-credit already excludes the partly written delivery.
-			// We deduct that credit at the last frame, and must not deduct it twice.
+			// The peer has counted the partly written delivery at its first frame, as the client library Proton does, and has
+			// already deducted the credit. We will deduct that credit at the last frame, so add it back here.
 			credit++
 		}
 		oldCredit := s.credit
@@ -382,8 +384,8 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 	}
 	s.flows++
 	s.draining = f.Drain
-	// A drain response that is not written yet applied to the previous credit, so cancel the response. The application calls
-	// Drained again after Handler.Credit.
+	// Cancel any drain response that is not written yet, because the response would give up the credit of this new flow. If the
+	// peer is still draining, the application calls Drained again after Handler.Credit.
 	s.drained = false
 	s.scheduleLocked()
 	if s.creditEventQueued.CompareAndSwap(false, true) {

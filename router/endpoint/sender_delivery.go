@@ -2,8 +2,10 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// outDelivery is an outgoing delivery that is queued, or written and unsettled. Records are reused; gen invalidates old
-// SendRefs.
+// outDelivery is the record of an outgoing delivery that is queued, or written and unsettled. The payload has two parts: a prefix
+// that is typically specific to this receiver, and a tail that receivers can share.
+//
+// Records are reused. Incrementing gen makes the existing SendRefs stale, so that they have no effect.
 type outDelivery struct {
 	listNode[outDelivery]
 	conn          *Conn
@@ -18,24 +20,23 @@ type outDelivery struct {
 	holdSettle    bool
 	hasState      bool   // the peer has sent a disposition for the delivery
 	hasOutcome    bool   // the peer sent an outcome and waits for Sender.Settle
-	revoked       bool   // ended by Sender.Revoke, so state replaces the peer's outcome
+	revoked       bool   // ended by Sender.Revoke, so the field state replaces the peer's outcome
 	aborted       bool   // the next frame is an aborted transfer
-	cookieRecords uint16 // Outgoing.CookieSize, in units of recordSize
-	messages      uint8  // see Outgoing.Messages
+	cookieRecords uint16 // the memory charged for cookie (Outgoing.CookieSize), in units of recordSize
+	messages      uint8  // how many messages the delivery counts as in Handler.Dropped
 	format        uint32
 	sent          int // bytes of prefix and tail written
 	prefix        []byte
-	prefixMessage *Message // backs prefix; nil if prefix is empty or shared
+	prefixMessage *Message // backs prefix; nil if prefix is empty or not copied (Outgoing.SharePrefix)
 	tail          []byte
 	message       *Message           // backs tail; nil if there is none
-	tap           *Tap               // replaces tail if not nil
+	tap           *Tap               // if not nil, the tail is read from a Stream through this Tap
 	state         amqp.DeliveryState // Outgoing.State, or the outcome once revoked
 	cookie        any
 	tag           [amqp.MaxTagSize]byte
 	tagLen        int
 }
 
-// adoptLocked fills in a new record from o, except for its payload and tag.
 func (s *Sender) adoptLocked(d *outDelivery, o *Outgoing) {
 	d.sender = s
 	d.format = o.Format
@@ -62,10 +63,10 @@ func (s *Sender) startLocked(d *outDelivery) {
 	}
 }
 
-// remaining returns the number of unwritten bytes in prefix and tail.
 func (d *outDelivery) remaining() int { return len(d.prefix) + len(d.tail) - d.sent }
 
-// maxInlinePayload is the largest payload without a Message that is stored entirely in the prefix buffer.
+// maxInlinePayload is the size up to which a payload is copied whole into the prefix buffer, which saves a second buffer for the
+// tail. This applies only if the caller passes no Outgoing.Message to share.
 const maxInlinePayload = 4 << 10
 
 // takePayloadLocked retains or copies o's payload, which must stay valid until the delivery is written. Copies use pooled memory
@@ -114,7 +115,7 @@ func (c *Conn) newPrefixLocked(size int) *Message {
 // maxFreePrefixes limits the 256-byte prefix buffers that a connection caches.
 const maxFreePrefixes = 256
 
-// releasePrefixLocked returns the prefix buffer to the cache or the pool.
+// releasePrefixLocked puts the prefix buffer back into the connection's cache, or releases the buffer if it cannot be cached.
 func (d *outDelivery) releasePrefixLocked() {
 	m, c := d.prefixMessage, d.conn
 	d.prefixMessage = nil
@@ -150,15 +151,14 @@ func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, se
 	c.events = append(c.events, e)
 }
 
-// settleLocked settles d and schedules the disposition.
 func (s *Sender) settleLocked(d *outDelivery, state amqp.DeliveryState) {
 	s.session.outDispositions.add(d.id, true, state)
 	s.session.markDirtyLocked()
 	s.markSettledLocked(d)
 }
 
-// markSettledLocked removes a started delivery from the unsettled tables. If the last frame is not written yet, the writer frees
-// the record later.
+// markSettledLocked removes a started delivery from the session's and the link's unsettled deliveries, and frees the record. If
+// the last frame is not written yet, the writer frees the record later instead.
 func (s *Sender) markSettledLocked(d *outDelivery) {
 	if !d.settled {
 		s.session.outUnsettled.remove(d.id)
@@ -172,8 +172,9 @@ func (s *Sender) markSettledLocked(d *outDelivery) {
 	}
 }
 
-// loseDeliveriesLocked discards the link's deliveries when the link ends. It queues a lost Outcome for each unsettled or tracked
-// delivery, and a single Dropped event for the other unwritten deliveries.
+// loseDeliveriesLocked discards the link's deliveries when the link ends. Each unsettled or tracked delivery gets an Outcome with
+// Lost set. The remaining deliveries, which are pre-settled and not completely written, are counted in one call of
+// Handler.Dropped.
 func (s *Sender) loseDeliveriesLocked() {
 	c := s.session.conn
 	lost := func(d *outDelivery) {
@@ -209,7 +210,6 @@ func (s *Sender) dropQueueLocked() {
 	}
 }
 
-// dropPayloadLocked releases the unwritten part of d's payload.
 func (s *Sender) dropPayloadLocked(d *outDelivery) {
 	n := int64(d.remaining())
 	s.queuedBytes -= n

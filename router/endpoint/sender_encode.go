@@ -6,11 +6,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// This file is the fast path of Send for small deliveries. Send normally queues a record, from which the writer later encodes
-// frames. For a small delivery, that handoff between two cores costs more than the encoding. So if the payload is at most 512
-// bytes and the writer would send the delivery next anyway, Send encodes the frame into sendQueue.encoded, and the delivery
-// counts as written from then on. The writer starts each write with sendQueue.encoded, so frames are sent in the order in which
-// they were encoded.
+// This file is the fast path of Sender.Send for small deliveries. Send normally queues a record of the delivery, from which the
+// writer goroutine later encodes frames. For a small delivery, that handoff between two CPU cores costs more than the encoding.
+// So if the payload is at most 512 bytes and the writer would send the delivery next anyway, Send itself encodes the frame into
+// the buffer sendQueue.encoded, and the delivery counts as written from then on. The writer starts each write with that buffer,
+// so frames are sent in the order in which they were encoded.
 
 const (
 	// maxEncodedPayload is the largest payload that Send encodes, in bytes. A larger payload is cheaper to share between
@@ -25,17 +25,19 @@ const (
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
 	if o.Tap != nil || o.State != nil || c.writer.smallWrites {
-		// The size of a Stream or a state is not known here, and a writer with smallWrites has no memory for the buffer.
+		// The frame's size is not known here if the payload comes from a Stream (o.Tap) or the transfer carries a state.
+		// smallWrites means that memory is too scarce for the buffer.
 		return false
 	}
 	settled := s.presettleLocked(o.Settled)
 	if settled && (o.Track || c.cfg.Internal) {
-		// Track and Handler.Dropped report whether a pre-settled delivery has left the queue, so the delivery needs a queued
-		// record.
+		// The application must learn if this pre-settled delivery is never written: through an Outcome with o.Track, or through
+		// Handler.Dropped on a connection between nodes. Both reports work only for a queued delivery.
 		return false
 	}
 	if !settled && !c.writer.parked {
-		// The writer may be blocked. Urgent frames must then be able to overtake the delivery, and Outcome.Sent must stay false.
+		// The writer is not idle, and may be blocked on the socket. Queue the unsettled delivery, so that urgent frames can still
+		// overtake it, and so that Outcome.Sent is false if it is never written.
 		return false
 	}
 	frame := size + maxTransferOverhead
@@ -78,7 +80,6 @@ func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 	return ref
 }
 
-// appendNextTagLocked appends a new delivery-tag of four bytes to b.
 func (s *Sender) appendNextTagLocked(b []byte) []byte {
 	s.nextTag++
 	return binary.BigEndian.AppendUint32(b, s.nextTag-1)

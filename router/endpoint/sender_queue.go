@@ -8,29 +8,28 @@ package endpoint
 // For example, with the default Config.SendQueue of 1024, a link queues up to 1024 deliveries if the window is closed, 1524 if
 // the window is 500 frames, and never more than 5120.
 
-// queueCapacity records that the application was limited by the send queue rather than by link credit. When the queue has room
-// again, Handler.Credit is called as if the peer had granted credit.
+// queueCapacity records that the send queue, rather than link credit, has limited the application. No flow from the peer would
+// wake such an application, so when the queue has room again, Handler.Credit is called as if the peer had granted credit.
 type queueCapacity struct {
 	refused   bool  // Send failed because the queue was full
-	reported  bool  // Credit returned the queue's free capacity, so remaining is valid
-	remaining int64 // the reported capacity minus later Sends; may be negative
+	reported  bool  // Sender.Credit returned the queue's free capacity, which was less than the link credit
+	remaining int64 // that capacity minus later Sends; may be negative; valid only if reported is set
 }
 
-// consume accounts for one Send.
 func (r *queueCapacity) consume() { r.remaining-- }
 
 // exhausted reports whether the application believes that the queue is full.
 func (r *queueCapacity) exhausted() bool { return r.refused || (r.reported && r.remaining <= 0) }
 
-// maxWindowFactor caps the session window's contribution to the queue limits, as a multiple of SendQueue and
-// SendQueueBytes. A peer with a huge window may still not read.
+// maxWindowFactor caps what the session window adds to the queue limits, as a multiple of Config.SendQueue and
+// Config.SendQueueBytes. The cap is needed because a peer can announce a huge window and then not read.
 const maxWindowFactor = 4
 
-// exhaustedSendQueue replaces SendQueue while a client's Budget is exhausted. Each queued delivery needs a separate record, so a
-// few messages that are shared by many links could otherwise take any amount of memory.
+// exhaustedSendQueue replaces Config.SendQueue on a client's connection while the user is out of memory (Budget.Exhausted). Links
+// share a message's payload, but each queued delivery needs its own record. With the normal limit, a few messages that are queued
+// on many links could therefore take any amount of memory.
 const exhaustedSendQueue = 8
 
-// queueLimitsLocked returns the current limits of the send queue.
 func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 	c := s.session.conn
 	window := int64(s.session.remoteWindow)
@@ -41,7 +40,6 @@ func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 	return deliveries + min(window, maxWindowFactor*deliveries), bytes + min(window*int64(c.limits.maxFrameSize), maxWindowFactor*bytes)
 }
 
-// fullLocked reports whether the send queue has reached either limit.
 func (s *Sender) fullLocked() bool {
 	n, bytes := s.queueLimitsLocked()
 	return int64(s.queue.Len()) >= n || s.queuedBytes >= bytes
@@ -55,8 +53,6 @@ func (s *Sender) peerCreditLocked() uint32 {
 	return 0
 }
 
-// creditLocked returns the number of deliveries that Send would accept: the link credit, limited by the queue's
-// capacity.
 func (s *Sender) creditLocked() uint32 {
 	allowed := s.peerCreditLocked()
 	n, bytes := s.queueLimitsLocked()
@@ -67,7 +63,8 @@ func (s *Sender) creditLocked() uint32 {
 	if int64(allowed) <= free {
 		return allowed
 	}
-	// If there are several callers, track the smallest capacity reported, so that no caller misses the notification.
+	// Several goroutines may have been told different capacities. Keep the smallest, so that Handler.Credit is called in time for
+	// the goroutine that runs out first.
 	if s.capacity.reported {
 		s.capacity.remaining = min(s.capacity.remaining, free)
 	} else {

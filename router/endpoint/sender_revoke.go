@@ -9,16 +9,17 @@ type Revoked struct {
 	Sent bool
 }
 
-// Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. A completely written delivery is settled
-// with state, an outcome that the peer did not ask for (2.6.12, 3.4.5). The other deliveries are canceled. match runs under the
-// connection's lock, and must not block or call into the connection.
+// Revoke takes back the deliveries that have no outcome yet and whose Outgoing.Cookie satisfies the function match. A completely
+// written delivery is settled with state, although the peer has not chosen that outcome (2.6.12, 3.4.5). A delivery that is not
+// completely written is withdrawn. match runs under the connection's lock, and must not block or call into the connection.
 //
-// With awaitOutcome, a delivery is settled only after the peer's own outcome, which is reported with Outcome.Revoked. A delivery
-// that was sent with HoldSettle always waits in this way, because go-amqp accepts one disposition per delivery, and would wait
-// forever for a second.
+// With awaitOutcome, a written delivery is settled with state only after the peer has sent its own outcome, which the Handler
+// gets with Outcome.Revoked set. A delivery that was sent with Outgoing.HoldSettle always waits in this way. The reason is
+// go-amqp, which accepts one disposition per delivery: after an early disposition, go-amqp would wait forever for the answer to
+// its own outcome.
 //
-// deferred is the number of revoked deliveries on the link that still await the peer's outcome. Only these deliveries produce an
-// Outcome.
+// The result deferred is the number of revoked deliveries on the link that still await the peer's outcome. No other revoked
+// delivery produces an Outcome.
 func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOutcome bool, b *Batch) (revoked []Revoked, deferred int) {
 	c := s.session.conn
 	c.mu.Lock()
@@ -57,7 +58,7 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOut
 	return revoked, deferred
 }
 
-// forgotten replaces the cookie of a delivery whose Outcome is suppressed.
+// forgotten is the cookie that Forget gives a delivery, so that the Handler gets no Outcome for the delivery.
 type forgotten struct{}
 
 // Forget settles a delivery without waiting for the peer's outcome (2.6.12). A delivery that is not completely written is still

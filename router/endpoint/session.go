@@ -18,25 +18,25 @@ type Session struct {
 	// The remaining fields are guarded by conn.mu.
 
 	remoteChannel uint16
-	remote        *amqp.Begin // nil until received
-	size          int64       // bytes charged to accountCharges.attachBytes for remote
+	remote        *amqp.Begin // the peer's begin; nil until received
+	size          int64       // bytes charged to the user's account for keeping the peer's begin
 	needBegin     bool
 	beginSent     bool
 	needEnd       bool
 	endSent       bool
 	endRcvd       bool
 	endHandled    bool        // Handler.Ended has returned
-	endHolds      int         // unreleased HoldEnd calls
+	endHolds      int         // HoldEnd calls that still delay our response to the peer's end
 	endErr        *amqp.Error // sent in the end frame
 	notified      bool        // Handler.Ended is queued or done
-	dirty         bool        // in sendQueue.dirty
+	dirty         bool        // queued for the writer, in sendQueue.dirty
 	needFlow      bool
 
 	endedLocally bool // End was called
 
 	held               holding
 	peakLinks          int
-	dispositionRecords int // see chargeDispositionsLocked
+	dispositionRecords int // the Budget's charge for inDispositions, in units of recordSize
 
 	// Incoming flow control (2.5.6).
 	incomingWindow
@@ -137,16 +137,15 @@ func (s *Session) liveLocked() bool {
 	return !s.endingLocked() && !s.conn.closing.hasBegunLocked()
 }
 
-// receiveBeginLocked applies the peer's begin.
 func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
 	s.remoteChannel = channel
 	s.remote = b
 	s.nextIncoming = b.NextOutgoingID
-	// Transfers that were sent before the peer's begin arrived count against the peer's window.
+	// Transfers that we sent before the peer's begin arrived count against the peer's window.
 	s.remoteWindow = remainingWindow(0, b.IncomingWindow, s.nextOutgoing)
 	s.handleMax = min(s.handleMax, b.HandleMax)
 	s.needBegin = !s.initiated
-	s.markDirtyLocked() // attaches were waiting for the begin
+	s.markDirtyLocked() // The writer can now send the attaches that were waiting for the peer's begin.
 	s.conn.events = append(s.conn.events, event{kind: evBegun, session: s})
 	for _, l := range s.byHandle {
 		if l != nil && l.handle > s.handleMax {
@@ -156,12 +155,12 @@ func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
 	s.unblockLocked()
 }
 
-// remainingWindow returns how many transfers may still be sent, given a window that starts at transfer-id from and the
-// next outgoing id (2.5.6).
+// remainingWindow returns how many transfers may still be sent (2.5.6). The peer's window starts at the transfer-id in the
+// parameter from, and the parameter next is our next outgoing transfer-id.
 func remainingWindow(from, window, next uint32) uint32 {
 	inFlight := next - from
 	if serialLess(next, from) {
-		inFlight = 0 // the peer claims transfers that were never sent
+		inFlight = 0 // the peer claims to have received transfers that we never sent
 	}
 	if inFlight >= window {
 		return 0
@@ -174,7 +173,8 @@ func remainingWindow(from, window, next uint32) uint32 {
 func (s *Session) receiveLocked(code uint64, body []byte) bool {
 	rd := &s.conn.rd
 	if s.needEnd || s.endSent {
-		// 2.5.5, DISCARDING: ignore all frames but the peer's end, which counts even if malformed.
+		// We have ended the session, so ignore all frames except the peer's end (the state DISCARDING of 2.5.5). That end is not
+		// decoded, so even a malformed end is accepted.
 		if code == amqp.CodeEnd {
 			s.receiveEndLocked(nil)
 		}
@@ -185,7 +185,8 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 	switch code {
 	case amqp.CodeTransfer:
 		var payload []byte
-		// 2.8.7: an oversized tag fails only its link, in Receiver.beginLocked.
+		// Continue despite an oversized delivery-tag (2.8.7), so that Receiver.beginLocked fails only the link and not the
+		// session.
 		if payload, err = rd.transfer.Decode(body); err == nil || err == amqp.ErrLongTag {
 			return s.receiveTransferLocked(&rd.transfer, payload)
 		}
@@ -223,18 +224,17 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 		}
 	}
 	if err != nil {
-		// 2.5.4: the framing is intact, so only the session ends.
+		// The frame's body is malformed, but later frames can still be read, so end only the session (2.5.4).
 		s.failLocked(toAMQPError(err))
 	}
 	return true
 }
 
-// receiveEndLocked processes the peer's end.
 func (s *Session) receiveEndLocked(err *amqp.Error) {
 	s.endRcvd = true
 	s.endErr = s.unsentErrorLocked()
 	s.conn.sessions.byRemoteChannel[s.remoteChannel] = nil
-	if s.notified { // the Handler already has the local error
+	if s.notified { // The session failed earlier on this side, and Handler.Ended has been given that error.
 		err = nil
 		s.endHandled = true
 	}
@@ -244,8 +244,8 @@ func (s *Session) receiveEndLocked(err *amqp.Error) {
 }
 
 // unsentErrorLocked returns an error that ended the session or an incoming link, and has not been written yet. Detach frames are
-// not written after the peer's end or close, so our end or close carries the error instead. Otherwise a pipelining sender (2.4.2)
-// would see a clean close although its messages were discarded.
+// not written after the peer's end or close, so our end or close carries the error instead. Otherwise a peer that sends its
+// messages and closes without waiting for responses (2.4.2) would see a clean close although the messages were discarded.
 func (s *Session) unsentErrorLocked() *amqp.Error {
 	if s.endSent {
 		return nil
@@ -284,7 +284,7 @@ func (s *Session) abandonLocked(err *amqp.Error) {
 }
 
 func (s *Session) receiveFlowLocked(f *amqp.Flow) {
-	// 2.5.6: a peer that has not seen the begin counts from the initial transfer-id, 0.
+	// A peer that has not seen our begin omits next-incoming-id, which then means our initial transfer-id, 0 (2.5.6).
 	s.remoteWindow = remainingWindow(f.NextIncomingID.Or(0), f.IncomingWindow, s.nextOutgoing)
 	s.nextIncoming = f.NextOutgoingID
 	if s.nextOutgoing == s.nextOutgoingAtFlow && s.transfers == s.transfersAtFlow {
@@ -301,11 +301,13 @@ func (s *Session) receiveFlowLocked(f *amqp.Flow) {
 		return
 	}
 	if h := int64(f.Handle.Value); h < int64(len(s.remoteDetached)) && s.remoteDetached[h] {
-		return // deviates from 2.7.4; see the package comment
+		// Ignore a flow for a handle that the peer has detached. 2.7.4 requires ending the session, but go-amqp can send such a
+		// flow just after its detach.
+		return
 	}
 	l := s.linkLocked(f.Handle.Value)
 	if l == nil || l.needDetach || l.detachSent {
-		return // the session failed, or the flow crossed the local detach
+		return // The handle is unknown and linkLocked has failed the session, or the peer sent the flow before seeing our detach.
 	}
 	if f.Echo {
 		l.needFlow = true
@@ -318,8 +320,6 @@ func (s *Session) receiveFlowLocked(f *amqp.Flow) {
 	}
 }
 
-// linkLocked returns the link with the peer's handle. If the handle is not attached, linkLocked fails the session and returns
-// nil.
 func (s *Session) linkLocked(handle uint32) *link {
 	if int64(handle) < int64(len(s.byRemote)) && s.byRemote[handle] != nil {
 		return s.byRemote[handle]

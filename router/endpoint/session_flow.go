@@ -9,12 +9,16 @@ import (
 )
 
 // Incoming session flow control (2.5.6). The window counts frames of any size, but memory must be bounded in bytes, and a window
-// sized for the largest frames would throttle a peer that sends small messages. The window is therefore Config.WindowBytes, plus
-// any loan (session_loan.go), divided by the recent frame size. For example, with a WindowBytes of 1 MiB, the window is 16 frames
-// of 64 KiB, or 1024 frames of 1 KiB.
+// sized for the largest frames would throttle a peer that sends small messages. The window is therefore a number of bytes divided
+// by the recent frame size. The bytes are Config.WindowBytes plus any loan, which is extra window for a busy session
+// (session_loan.go). For example, with a WindowBytes of 1 MiB, the window is 16 frames of 64 KiB, or 1024 frames of 1 KiB.
 //
-// A granted window is reduced only when a loan expires. If transfers are in flight during a reduction, some peers underflow an
-// unsigned counter, and ignore the window until the next flow.
+// A granted window is reduced only when a loan expires. Reductions are avoided because, if transfers are in flight, some peers
+// underflow an unsigned counter and ignore the window until the next flow.
+//
+// The window also slows the sender of a Stream (a large message that is forwarded while it arrives). Each Tap (read position in
+// the Stream) that falls too far behind is "lagging", and stops the renewal of the window. A Tap that falls behind by a further
+// margin is "overrun", and makes the reader stop reading the socket.
 
 // incomingWindow is the state of a session's incoming window. The backpressure counters are updated by Taps on other
 // connections; the other fields are guarded by Conn.mu.
@@ -23,7 +27,7 @@ type incomingWindow struct {
 	slack       uint32 // further transfers that are tolerated, because some peers ignore the window
 	renewAt     uint32 // remaining window at which to send a flow
 	avgPayload  uint64 // moving average of the payload bytes per frame
-	sampleBytes uint64 // payload bytes received since sampleStart
+	sampleBytes uint64 // payload bytes in the current sample, from which avgPayload is next updated
 	sampleStart uint64 // Session.transfers at the start of the current sample
 	paused      bool   // the reader paused because of an overrun, and waits until no Stream lags
 
@@ -31,14 +35,14 @@ type incomingWindow struct {
 	backpressure
 }
 
-// backpressure counts the Streams of one streamSource whose Taps are too far behind.
+// backpressure counts the Streams whose Taps are too far behind, for one source of Streams (a session or a Feed).
 type backpressure struct {
 	lagging atomic.Int32 // Streams with a lagging Tap, plus Throttle calls; the window is not renewed while positive
 	overrun atomic.Int32 // Streams with an overrun Tap; the reader pauses while positive
 }
 
 // Backpressured reports whether the engine may be keeping the peer from sending on this session. The engine does so by not
-// renewing the window or by not reading the socket, because of a lagging [Tap] or the Budget.
+// renewing the window or by not reading the socket, when a [Tap] lags or memory is short.
 func (s *Session) Backpressured() bool {
 	c := s.conn
 	c.mu.Lock()
@@ -63,9 +67,9 @@ const unlimitedWindow = math.MaxInt32
 
 // UnlimitWindows gives the connection's sessions an incoming window that never closes. Call UnlimitWindows in Handler.Opened.
 //
-// Memory stays bounded by the Budget, and the reader stops reading the socket while a Stream is too far ahead of its Taps, which
-// delays all sessions of the connection. If the peer also receives on this connection, the reader first buffers up to half of the
-// Budget to avoid a deadlock.
+// Memory stays bounded by the Budget, and the reader stops reading the socket while a Tap is overrun, which delays all sessions
+// of the connection. If the peer also receives on this connection, stopping could deadlock (see readsAheadLocked), so the reader
+// first buffers up to half of the Budget.
 func (c *Conn) UnlimitWindows() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -84,8 +88,9 @@ func (s *Session) Throttle(on bool) {
 	}
 }
 
-// adjustLagCount increments or decrements n, which counts the lagging or overrun Taps of one Stream. It keeps streams equal to
-// the number of Streams whose count is positive, and reports whether streams dropped to zero.
+// adjustLagCount updates two levels of counters when a Tap starts or stops lagging, or being overrun. n counts such Taps in one
+// Stream, and the parameter streams counts the Streams that have such a Tap. The result reports whether that second counter
+// dropped to zero.
 func adjustLagCount(n *int, increment bool, streams *atomic.Int32) (none bool) {
 	if increment {
 		if *n++; *n == 1 {
@@ -144,24 +149,25 @@ func (s *Session) targetWindowLocked() uint32 {
 			s.sampleBytes = 0
 		}
 	}
-	if !s.notified { // an ended session must not borrow again
+	if !s.notified { // The loan of an ended session has been repaid, and nothing would repay a new loan.
 		s.borrowLocked(int64(cfg.SessionWindow)*int64(s.avgPayload) - cfg.WindowBytes)
 	}
 	frames := max(uint64(cfg.WindowBytes+s.loan.bytes)/s.avgPayload, minWindow)
 	return uint32(min(frames, uint64(cfg.SessionWindow)))
 }
 
-// mustPauseLocked reports whether the reader must pause until the session's Streams drain. An internal connection never pauses,
-// because the peer respects the window, and the connection's other sessions must continue.
+// mustPauseLocked reports whether the reader must pause so that the session's Taps can catch up. The pause begins when a Tap is
+// overrun, and lasts until no Tap lags. An internal connection (between nodes) never pauses, because the peer respects the
+// window, and the connection's other sessions must continue.
 func (s *Session) mustPauseLocked() bool {
 	s.paused = !s.conn.cfg.Internal && (s.overrun.Load() > 0 || (s.paused && s.lagging.Load() > 0)) && !s.conn.readsAheadLocked()
 	return s.paused
 }
 
-// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead of its Taps, instead of pausing.
-// Pausing could deadlock a peer that has unlimited windows and also consumes the message on this connection: the peer may have
-// written the whole message ahead of the flow that lets its consumer receive, so a paused reader would never reach that flow.
-// Buffering stops when the Budget is under memory pressure.
+// readsAheadLocked reports whether the reader should keep buffering a Stream whose Tap is overrun, instead of pausing. Pausing
+// could deadlock a peer that has unlimited windows, and both publishes and consumes the message on this connection. The Tap waits
+// for a flow from the peer's consumer, but the peer may have written the whole message ahead of that flow, so a paused reader
+// would never reach the flow. Buffering stops under memory pressure, which begins when half of the Budget is in use.
 func (c *Conn) readsAheadLocked() bool {
 	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.UnderPressure() {
 		return false
@@ -186,8 +192,6 @@ func (rd *reader) awaitTaps() {
 	}
 }
 
-// consumeWindowLocked accounts for one transfer frame. If the frame exceeds both the window and the slack, consumeWindowLocked
-// fails the session and returns false.
 func (s *Session) consumeWindowLocked(payload int) bool {
 	switch {
 	case s.window > 0:
@@ -206,7 +210,6 @@ func (s *Session) consumeWindowLocked(payload int) bool {
 	return true
 }
 
-// maybeRenewWindowLocked schedules a flow if half the window is used and there is no backpressure.
 func (s *Session) maybeRenewWindowLocked() {
 	if s.window <= s.renewAt && !s.needFlow && s.lagging.Load() == 0 {
 		s.needFlow = true

@@ -5,24 +5,24 @@ import (
 	"time"
 )
 
-// Window loans. A window of Config.WindowBytes limits a distant peer to that many bytes per round trip, and Proton copies all of
-// a large message each time that the window reopens. So with Config.WidenWindow, a session that uses its window quickly borrows
-// extra window, called a loan.
+// Window loans. A session window of Config.WindowBytes slows a fast peer in two ways. A distant peer can send only that many
+// bytes per round trip, and the client library Proton copies all of a large message each time that the window reopens. So with
+// Config.WidenWindow, a session that uses its window quickly borrows extra window, called a loan.
 //
 // The spare memory is half of the Budget's limit, minus the bytes in use. All loans together take at most half of the spare
-// memory, and a session borrows half of the amount that the other sessions have left. For example, with an unused Budget of 256
-// MiB, loans can total 64 MiB: the first busy session borrows up to 32 MiB, and the second up to 16 MiB. Each byte that arrives
-// repays one byte of the loan.
+// memory, and a session borrows half of the amount that the other sessions have left. For example, an unused Budget of 256 MiB
+// has 128 MiB spare, so loans can total 64 MiB: the first busy session borrows up to 32 MiB, and the second up to 16 MiB. Each
+// byte that arrives repays one byte of the loan.
 //
 // Giving every session a wide window was rejected, because a few publishers then filled the memory during an outage, and could be
-// stopped only by not reading their connections. Growing the window slowly, as TCP does, was rejected because the first round
-// trips cost Proton the most.
+// stopped only by not reading their connections. Growing the window slowly, as TCP does, was rejected because Proton's copying
+// costs the most in the first round trips, when the window would still be small.
 //
 // A session that is no longer busy loses its loan, because otherwise a pool of idle connections could hold all loans. This is the
-// only case in which a window shrinks. The peer may use the wide window before reading the flow that narrows the window. The
-// extra transfers are tolerated, as for any peer that ignores the window.
+// only case in which a window shrinks. The peer may use the wide window before reading the flow that narrows the window, so
+// transfers within the old window are still tolerated.
 
-// burstTime is the time within which a session must use half of Config.WindowBytes in order to borrow.
+// burstTime is the length of a burst. A session is busy, and may borrow, if it receives half of Config.WindowBytes in one burst.
 const burstTime = time.Second
 
 // loanIdleTimeout is how long a session keeps its loan after the session was last busy.
@@ -37,7 +37,6 @@ type windowLoan struct {
 	expiry     *time.Timer // calls Session.expireLoan; nil if no call is scheduled
 }
 
-// received records a frame's payload, in bytes.
 func (w *windowLoan) received(cfg *Config, payload int64, now time.Time) {
 	if now.Sub(w.burstBegan) > burstTime {
 		w.burstBegan = now
@@ -50,10 +49,9 @@ func (w *windowLoan) received(cfg *Config, payload int64, now time.Time) {
 	w.repay(cfg.Budget, payload)
 }
 
-// isBusy reports whether the latest burst was large enough to borrow.
 func (w *windowLoan) isBusy(cfg *Config) bool { return w.burstBytes >= cfg.WindowBytes/2 }
 
-// repay returns up to n bytes of the loan to the Budget.
+// repay reduces the loan by up to n bytes, which other sessions can then borrow.
 func (w *windowLoan) repay(budget *Budget, n int64) {
 	if n = min(n, w.bytes); n > 0 {
 		w.bytes -= n
@@ -79,7 +77,7 @@ func (s *Session) borrowLocked(maxBytes int64) {
 		return
 	}
 	budget := cfg.Budget
-	spare := budget.limit/2 - budget.used.Load() // bytes left before any user is under memory pressure
+	spare := budget.limit/2 - budget.used.Load()
 	lentToOthers := budget.lentToWindows.Load() - w.bytes
 	available := spare/2 - lentToOthers
 	if more := min(available/2, maxBytes) - w.bytes; more > 0 {
@@ -105,8 +103,8 @@ func (s *Session) expireLoan() {
 	}
 	isWithinMessage := func(l *link) bool { return l != nil && l.rcv != nil && l.rcv.cur.open }
 	if s.backpressuredLocked() || slices.ContainsFunc(s.byHandle, isWithinMessage) {
-		// The peer is not idle. Either the peer is under backpressure, or it is in the middle of a message: Proton stops for
-		// seconds to copy a large message.
+		// Keep the loan, because the peer is quiet but not idle. Either we are keeping the peer from sending, or the peer is in
+		// the middle of a message, where Proton can stop for seconds to copy the message.
 		s.loan.expiry.Reset(loanIdleTimeout)
 		return
 	}

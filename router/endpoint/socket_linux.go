@@ -37,8 +37,8 @@ func socketPeerClosed(socket syscall.RawConn) (closed bool) {
 	return closed || err != nil
 }
 
-// socketIsResponsive reports whether TCP has no unanswered probe or retransmission, or received the peer's last acknowledgment
-// less than tolerance ago.
+// socketIsResponsive reports whether the peer's host still answers at the TCP level. That is the case if no probe or
+// retransmission is unanswered, or if the last acknowledgment arrived within the duration tolerance.
 func socketIsResponsive(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
@@ -51,7 +51,7 @@ func socketIsResponsive(socket syscall.RawConn, tolerance time.Duration) (answer
 	return answers
 }
 
-// setSocketKeepalive makes TCP probe an idle connection at an interval of at least a second.
+// setSocketKeepalive makes TCP probe an idle connection at the given interval, in whole seconds and at least one second.
 func setSocketKeepalive(socket syscall.RawConn, interval time.Duration) {
 	seconds := max(int(interval.Seconds()), 1)
 	_ = socket.Control(func(fd uintptr) { // the options fail only for non-TCP sockets

@@ -16,7 +16,7 @@ func socketRetransmits(syscall.RawConn) bool { return false }
 // socketPeerClosed is not supported on this platform, so only the reader notices a closed socket.
 func socketPeerClosed(syscall.RawConn) bool { return false }
 
-// socketIsResponsive is not supported on this platform, so Config.BusyTimeout extends nothing.
+// socketIsResponsive is not supported on this platform, so Config.BusyTimeout has no effect.
 func socketIsResponsive(syscall.RawConn, time.Duration) bool { return false }
 
 // setSocketKeepalive does nothing on this platform.

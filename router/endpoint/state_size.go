@@ -1,11 +1,12 @@
 package endpoint
 
-// A single outcome can apply to thousands of deliveries, as the state of a disposition range or as a link's default outcome, and
-// is copied or encoded for each delivery. These limits on the outcome's footprint, in bytes, bound the total cost.
+// A single outcome from the peer can apply to thousands of deliveries, as the state of a disposition range or as a link's default
+// outcome, and is copied or encoded for each delivery. To bound the total cost, an outcome is shortened if its footprint (its
+// size in memory, in bytes) exceeds these limits.
 const (
 	// maxOutcomeFootprint limits an outcome that the Handler gets.
 	maxOutcomeFootprint = 32 << 10
-	// maxEchoFootprint limits an outcome that is echoed back to the peer, because the echo stays in memory for as long as the
-	// peer does not read.
+	// maxEchoFootprint limits the copy of the peer's outcome that we send back when we settle the delivery. The limit is low
+	// because the copy stays in memory for as long as the peer does not read.
 	maxEchoFootprint = 512
 )

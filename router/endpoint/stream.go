@@ -8,33 +8,37 @@ import (
 )
 
 // A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces the Stream once
-// the message exceeds Config.StreamThreshold, and Handler.StreamEnded reports the end. A Stream buffers only the bytes from the
-// slowest [Tap] onwards. For example, if 50 MiB have arrived and the slowest Tap has read 49 MiB, about 1 MiB is in memory.
+// the message exceeds Config.StreamThreshold, and Handler.StreamEnded reports the end.
+//
+// Each link that forwards the Stream reads through a [Tap], which is a read position. A Tap's lag is the bytes that have arrived
+// and that the Tap has not read. Too much lag causes backpressure, which slows the source of the bytes. A Stream buffers only the
+// bytes from the slowest Tap onwards. For example, if 50 MiB have arrived and the slowest Tap has read 49 MiB, about 1 MiB is in
+// memory.
 //
 // The methods of Stream do not block and, except for Data and SetData, are safe for concurrent use.
 type Stream struct {
-	receiver      *Receiver     // nil for a Feed
+	receiver      *Receiver     // nil if the bytes come from a Feed (a local io.Reader) instead of a link
 	source        streamSource  // the receiver's session, or the Feed
-	pressure      *backpressure // the source's counters
-	maxLag        int64         // lag allowed for a Tap that is being sent; see Config.MaxStreamLag
-	overrunMargin int64         // additional lag at which the reader pauses
+	pressure      *backpressure // the source's counts of Streams whose Taps are too far behind
+	maxLag        int64         // lag allowed for a Tap after Sender.Send (Config.MaxStreamLag)
+	overrunMargin int64         // lag beyond the allowed lag at which a Tap is overrun, and the socket is no longer read
 	data          any
-	eventQueued   bool // a growth event is queued; guarded by the receiver's Conn.mu
+	eventQueued   bool // an event that reports new bytes is queued; guarded by the receiver's Conn.mu
 
-	checker   *amqp.StreamChecker // nil unless the remaining frames are checked; guarded by the receiver's Conn.mu
-	malformed error               // the defect that was found in the first part, or nil; immutable
+	checker   *amqp.StreamChecker // checks that later frames are well formed, or is nil; guarded by the receiver's Conn.mu
+	malformed error               // the defect in the bytes that Handler.Delivered gets, or nil; immutable
 
-	// mu is acquired after Conn.mu. Only holders.mu may be acquired while mu is held.
+	// Lock order: Conn.mu, then mu, then a Message's holders.mu. No other lock may be acquired while mu is held.
 	mu          sync.Mutex
 	segments    queue.FIFO[segment]
 	first       int   // sequence number of the first buffered segment
 	size        int64 // bytes received; written with the receiver's Conn.mu held as well
-	loan        int64 // the session's largest windowLoan so far, which adds to overrunMargin
+	loan        int64 // the most extra window (windowLoan) that the session has had; adds to overrunMargin
 	state       streamState
 	delivered   bool // Handler.Delivered has returned, so bytes that no Tap needs are dropped
 	taps        []*Tap
-	laggingTaps int // taps with lagging set
-	overrunTaps int // taps with overrun set
+	laggingTaps int // number of Taps with Tap.lagging set
+	overrunTaps int // number of Taps with Tap.overrun set
 }
 
 // A streamSource produces the bytes of Streams, and must slow down while a Tap lags.
@@ -77,14 +81,14 @@ func (st *Stream) announce() *Message {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	head := st.segments.Front().m
-	// Every Tap starts with a lag of the bytes that were read ahead. That lag is not an overrun, because the sender respected the
-	// window.
+	// The bytes that were buffered before this announcement count as lag for every new Tap. Widen the margin by those bytes, so
+	// that the reader does not pause for a sender that has respected the window.
 	st.overrunMargin += st.size - int64(len(head.data))
 	return head.Retain()
 }
 
-// join ends a Stream that has not been announced, and returns the Stream's bytes followed by last. Collecting segments and
-// copying once at the end needs half the memory of a buffer that grows by doubling.
+// join ends a Stream that has not been announced, and returns the whole message: the Stream's bytes, followed by the last frame's
+// payload. Collecting segments and copying once at the end needs half the memory of a buffer that grows by doubling.
 func (st *Stream) join(last []byte, budget *Budget) *Message {
 	st.mu.Lock()
 	whole := allocMessage(int(st.size)+len(last), nil)
@@ -127,10 +131,10 @@ func (st *Stream) Complete() bool {
 	return st.state == streamComplete
 }
 
-// Tap returns a reader positioned at byte offset from. Until the Tap is passed to [Sender.Send], a lag of more than maxLag bytes
-// causes backpressure.
+// Tap returns a new Tap that starts at the given byte offset in the message. Until the Tap is passed to [Sender.Send], a lag of
+// more than maxLag bytes causes backpressure.
 //
-// Tap returns nil if the message was aborted or the offset is not buffered. All received bytes are buffered during
+// The result is nil if the message was aborted or the offset is not buffered. All received bytes are buffered during
 // Handler.Delivered, and afterwards only the bytes that another Tap still needs.
 func (st *Stream) Tap(from, maxLag int64) *Tap {
 	st.mu.Lock()
@@ -150,11 +154,10 @@ func (st *Stream) Tap(from, maxLag int64) *Tap {
 	return t
 }
 
-// segmentAt returns the i-th buffered segment.
 func (st *Stream) segmentAt(i int) *segment { return &st.segments.All()[i] }
 
-// append adds a frame's payload, which is a slice of ch. If ch is nil, the payload is copied. The
-// caller holds the receiver's Conn.mu.
+// append adds a frame's payload, which is a slice of the read buffer ch. If ch is nil, the payload is always copied. The caller
+// holds the receiver's Conn.mu.
 func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -203,7 +206,6 @@ func (st *Stream) lastLocked() *segment {
 	return st.segmentAt(st.segments.Len() - 1)
 }
 
-// advanceLocked moves each Tap that has finished a segment to the next segment, and releases the finished segments.
 func (st *Stream) advanceLocked() {
 	for _, t := range st.taps {
 		t.advanceLocked()
@@ -211,7 +213,6 @@ func (st *Stream) advanceLocked() {
 	st.releaseConsumedLocked()
 }
 
-// releaseConsumedLocked releases the leading segments that no Tap needs.
 func (st *Stream) releaseConsumedLocked() {
 	for st.segments.Len() > 0 && st.segments.Front().taps == 0 && (st.delivered || st.state == streamAborted) {
 		st.segments.Front().m.Release()
@@ -229,15 +230,15 @@ func (st *Stream) markDelivered() {
 	st.releaseConsumedLocked()
 }
 
-// complete records that the whole message has been received.
 func (st *Stream) complete() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.state = streamComplete
 }
 
-// abort records that the message will never be complete, and reports whether the source can resume. A segment stays buffered
-// until its Taps close, because a writer may be about to read the segment.
+// abort records that the message will never be complete. The Taps then no longer count as lagging, and abort reports whether that
+// ends the source's backpressure. A segment stays buffered until its Taps close, because a writer may be about to read the
+// segment.
 func (st *Stream) abort() (unblocked bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -249,7 +250,6 @@ func (st *Stream) abort() (unblocked bool) {
 	return unblocked
 }
 
-// bufferedBytes returns the number of bytes currently buffered.
 func (st *Stream) bufferedBytes() int64 {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -269,7 +269,7 @@ func (st *Stream) unreadBytes() (lag int64) {
 	return lag
 }
 
-// wake notifies the Taps that wait for data. The caller holds no lock. taps is scratch space, and is returned for
+// wake notifies the Taps that wait for data. The caller holds no lock. The parameter taps is scratch space, and is returned for
 // reuse.
 func (st *Stream) wake(taps []*Tap, b *Batch) []*Tap {
 	st.mu.Lock()

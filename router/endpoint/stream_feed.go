@@ -6,8 +6,11 @@ import (
 	"sync"
 )
 
-// A Feed is an outgoing message whose first bytes are in memory and whose tail is read from a [FeedSource] while the delivery is
-// written. A Feed supplies exactly one delivery, and reads nothing while other deliveries are ahead on the link.
+// A Feed is an outgoing message whose first bytes are in memory, and whose tail (the remaining bytes) is read from a [FeedSource]
+// while the delivery is written. Fill reads the tail into a Stream, and the connection's writer takes the bytes out through a
+// [Tap] (a read position in the Stream).
+//
+// A Feed supplies exactly one delivery. It reads nothing until the deliveries ahead of it on the link have been written.
 type Feed struct {
 	// Tap is the Feed's only Tap. Pass it as Outgoing.Tap.
 	Tap *Tap
@@ -17,7 +20,7 @@ type Feed struct {
 	tail     FeedSource
 	end      func(complete bool)
 
-	mu   sync.Mutex // held while reading tail; acquired before any other lock in this package
+	mu   sync.Mutex // held while reading the FeedSource; acquired before any other lock in this package
 	done bool
 }
 
@@ -27,7 +30,8 @@ type FeedSource interface {
 	// more. Any error other than io.EOF aborts the delivery.
 	io.Reader
 	// Written reports that the engine has released n of the bytes that Read returned. These bytes are not charged to the Budget,
-	// so the source must account for them until Written is called. The restrictions of [Releaser] apply.
+	// so the source must account for them until Written is called. Written may run with a connection's lock held, and so must not
+	// block or call into any connection.
 	Written(n int)
 }
 
@@ -37,8 +41,9 @@ const feedReadAhead = 256 << 10
 // NewFeed returns a Feed for a message that starts with b and continues with the bytes of tail. b must be a slice of m, which
 // NewFeed retains.
 //
-// end is called once when reading stops; complete reports whether tail reached io.EOF. end is not called if Send fails and the
-// Feed is closed. Both tail.Read and end may run on any goroutine, with no connection lock held.
+// The function end is called once when reading stops, and its argument reports whether tail reached io.EOF. The function is not
+// called if the caller closes the Feed after a failed Send. Both tail.Read and end may run on any goroutine, with no connection
+// lock held.
 func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Feed {
 	f := &Feed{tail: tail, end: end}
 	st := &f.stream
@@ -48,7 +53,9 @@ func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Fe
 	st.overrunMargin = 1 << 62
 	st.segments.Push(segment{m: m.Retain(), b: b})
 	st.size = int64(len(b))
-	f.Tap = st.Tap(0, -1) // a negative limit blocks reading until the writer reaches the delivery
+	// With a negative lag limit, the Tap always counts as lagging, so Fill reads nothing. Tap.take raises the limit when the
+	// writer reaches the delivery.
+	f.Tap = st.Tap(0, -1)
 	st.delivered = true
 	return f
 }
@@ -83,7 +90,6 @@ func (f *Feed) Fill() {
 	}
 }
 
-// readLocked reads one segment from the source and appends the segment to the stream.
 func (f *Feed) readLocked() (n int, err error) {
 	st := &f.stream
 	m := allocMessage(segmentSize, nil)
@@ -116,7 +122,6 @@ func (f *Feed) readLocked() (n int, err error) {
 	return n, err
 }
 
-// feedReleaser calls FeedSource.Written when a segment is released.
 type feedReleaser struct {
 	source FeedSource
 	n      int

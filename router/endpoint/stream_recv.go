@@ -6,8 +6,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// SetStreamThreshold overrides Config.StreamThreshold for later messages on this link. size is in bytes; zero disables
-// streaming.
+// SetStreamThreshold overrides Config.StreamThreshold for later messages on this link. size is in bytes; zero disables streaming.
+//
+// A message that exceeds the threshold becomes a [Stream], which can be forwarded while it is still arriving. The bytes received
+// up to that point are the Stream's first part. The Stream is first "read ahead", which means buffered without the Handler's
+// knowledge, and then "announced" with Handler.Delivered.
 func (r *Receiver) SetStreamThreshold(size uint64) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -15,8 +18,8 @@ func (r *Receiver) SetStreamThreshold(size uint64) {
 	r.streamThreshold = size
 }
 
-// SetStreamHead declares that the Handler needs only the first size bytes of a message in one piece. While memory is short, an
-// unfinished message then becomes a Stream as soon as size bytes have arrived.
+// SetStreamHead declares that the Handler needs only the first size bytes of a message, the head, in one piece. While memory is
+// short, an unfinished message then becomes a Stream as soon as the head has arrived, even below the stream threshold.
 func (r *Receiver) SetStreamHead(size uint64) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -24,12 +27,13 @@ func (r *Receiver) SetStreamHead(size uint64) {
 	r.streamHead = size
 }
 
-// pressureStreamThreshold replaces a client's higher stream threshold while the Budget is under memory pressure. A connection
-// that interleaves many large messages must buffer this many bytes of each message.
+// pressureStreamThreshold caps the stream threshold of a client's link while memory is short. The cap saves memory when a
+// connection interleaves many large messages, because each message is buffered up to the threshold.
 const pressureStreamThreshold = 1 << 20
 
-// bufferingHeadroom is the free memory, in percent of the Budget, below which Streams start early even for a user who holds
-// little memory. A few large unfinished messages could otherwise take all the memory that is kept for the other users.
+// bufferingHeadroom is the free memory, in percent of the Budget, below which memory counts as short for every user.
+// Budget.UnderPressure alone is not enough, because it exempts a user who holds little memory. A few large unfinished messages of
+// such users could take all the memory that is kept for the other users.
 const bufferingHeadroom = 25
 
 // isShortOfMemoryLocked reports whether unfinished messages should be passed to the Handler as early as possible.
@@ -47,8 +51,9 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	case after > r.streamThreshold:
 		return true
 	}
-	// pressureStreamThreshold applies only to clients. Another router has checked the head of each message against that router's
-	// own threshold, so the first part must not be cut shorter here.
+	// Below the threshold, a Stream starts only while memory is short. pressureStreamThreshold applies only to clients. A router
+	// that forwards a message has checked that the head fits within that router's own threshold, so a shorter first part here
+	// could cut off the head.
 	cfg := &r.session.conn.cfg
 	isClient := !cfg.Internal && !cfg.Trunk
 	hasHead := r.streamHead > 0 && before >= r.streamHead
@@ -56,7 +61,7 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	return mayStartEarly && r.isShortOfMemoryLocked()
 }
 
-// CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read the bytes.
+// CheckStreams makes the link check that each later Stream is a well-formed message, before the bytes can be forwarded.
 // [Stream.Malformed] reports a defect in the first part. A defect in a later frame aborts the Stream and detaches the link.
 func (r *Receiver) CheckStreams() {
 	c := r.Conn()
@@ -114,7 +119,6 @@ func (r *Receiver) readAheadLocked(payload []byte, last bool) {
 	}
 }
 
-// announceStreamLocked queues the Delivered event of the Stream that was read ahead.
 func (r *Receiver) announceStreamLocked() {
 	c, cur := r.session.conn, &r.cur
 	cur.stream = cur.ahead
@@ -141,7 +145,8 @@ func (r *Receiver) checkStreamLocked(st *Stream, payload []byte, last bool) bool
 	return true
 }
 
-// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's Taps.
+// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's Taps (the read
+// positions through which the Stream is forwarded).
 func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.stream
 	if !r.checkStreamLocked(st, payload, last) || len(payload) == 0 {
@@ -154,7 +159,6 @@ func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
 	}
 }
 
-// completeStreamLocked ends the current Stream after its last frame.
 func (r *Receiver) completeStreamLocked() {
 	c, st := r.session.conn, r.cur.stream
 	st.complete()
@@ -163,7 +167,7 @@ func (r *Receiver) completeStreamLocked() {
 	r.cur.in = nil
 }
 
-// abortStreamLocked aborts the current Stream, if any. Any goroutine may call it.
+// abortStreamLocked aborts the current Stream, if any. The caller need not be the connection's reader.
 func (r *Receiver) abortStreamLocked() {
 	st := r.cur.stream
 	if st == nil {
@@ -179,8 +183,8 @@ func (r *Receiver) abortStreamLocked() {
 	}
 }
 
-// notifyStreamSettledLocked queues a SenderState event if the sender settles an incomplete Stream, which the Handler
-// has already seen.
+// notifyStreamSettledLocked is called when the sender settles the current delivery. If the delivery is an announced Stream, the
+// Handler has already seen it as unsettled, so a call of Handler.SenderState is queued.
 func (r *Receiver) notifyStreamSettledLocked() {
 	if d := r.cur.in; d != nil && r.cur.stream != nil {
 		c := r.session.conn

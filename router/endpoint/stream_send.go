@@ -11,7 +11,8 @@ func (s *Sender) FramesWritten() uint64 {
 	return s.framesWritten
 }
 
-// checkTapLocked reports whether a delivery that reads a Tap can continue. If not, checkTapLocked aborts the delivery.
+// checkTapLocked reports whether a delivery that forwards a Stream through a Tap (a read position) can continue. It aborts the
+// delivery if the Stream was aborted, or has outgrown the peer's max-message-size.
 func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	maxSize := s.remote.MaxMessageSize
 	switch {
@@ -26,7 +27,8 @@ func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	return false
 }
 
-// abortTapDeliveryLocked cancels d, and queues a lost Outcome if d is unsettled or tracked. Any goroutine may call it.
+// abortTapDeliveryLocked cancels d. If d is unsettled or was sent with Outgoing.Track, the Handler gets an Outcome with Lost set.
+// The caller need not be the connection's reader.
 func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState) {
 	c := s.session.conn
 	if !d.settled || d.tracked {
@@ -54,14 +56,16 @@ func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	}
 }
 
-// closeTapLocked closes d's Tap and arranges for the Stream's source to resume if necessary.
+// closeTapLocked closes d's Tap. If the Tap's lag was holding back the Stream's source (the incoming session or a Feed),
+// closeTapLocked arranges for the source to resume.
 func (d *outDelivery) closeTapLocked() {
 	t, c := d.tap, d.conn
 	d.tap = nil
 	switch {
 	case !t.close():
 	case t.stream.receiver != nil:
-		// Resume the source on a new goroutine, because this connection's writer may be blocked on a peer that does not read.
+		// The source is an incoming session, and resuming it takes that connection's lock, so it cannot be done here. Use a new
+		// goroutine rather than this connection's writer, which may be blocked on a peer that does not read.
 		go t.stream.source.resume()
 	default:
 		c.out.unblocked = append(c.out.unblocked, t.stream.source)

@@ -2,17 +2,18 @@ package endpoint
 
 import "io"
 
-// A Tap is one reader's position in a [Stream]. Bytes are released once all Taps have read them. Either pass the Tap to
-// [Sender.Send] as Outgoing.Tap, which transfers ownership to the engine, or call Read and then Close.
+// A Tap is a read position in a [Stream]. Bytes are released once all Taps have read them. Either pass the Tap to [Sender.Send]
+// as Outgoing.Tap, which transfers ownership to the engine, or call Read and then Close.
 //
-// A lagging Tap causes backpressure: the message's sender gets no more session window (2.5.6) while the lag exceeds the limit
-// passed to [Stream.Tap] or, after Send, Config.MaxStreamLag. The slowest Tap therefore sets the pace, and the application must
-// eventually close or cancel a Tap that stalls.
+// A Tap's lag is the bytes that have arrived and that the Tap has not read. The lag has a limit: the value passed to [Stream.Tap]
+// or, after Send, Config.MaxStreamLag. While the lag exceeds the limit, the Stream's source is under backpressure: an incoming
+// session grants no more window (2.5.6), and a [Feed] stops reading. The slowest Tap therefore sets the pace, and the application
+// must eventually close or cancel a Tap that stalls.
 type Tap struct {
 	stream     *Stream
 	conn       *Conn        // the sending connection; set once, under both conn.mu and stream.mu
-	out        *outDelivery // set with conn; cleared when the Tap closes
-	onReadable func()       // see OnReadable
+	out        *outDelivery // the delivery that sends the Tap; set with conn, and cleared when the Tap closes
+	onReadable func()       // called when Read has more to return (OnReadable)
 
 	// Guarded by stream.mu.
 	from    int64
@@ -37,7 +38,7 @@ func (t *Tap) Lag() int64 {
 	return st.size - t.pos
 }
 
-// Done reports whether t is completely written, closed or canceled, or the message was aborted.
+// Done reports whether t has ended: its delivery was completely written or canceled, t was closed, or the message was aborted.
 func (t *Tap) Done() bool {
 	st := t.stream
 	st.mu.Lock()
@@ -79,7 +80,7 @@ func (t *Tap) size() int64 {
 	return t.stream.size - t.from
 }
 
-// ready reports whether there are bytes to read or the message has ended. If not, ready registers t to be woken.
+// ready reports whether there are bytes to read or the message has ended. If neither is the case, t is marked to be woken.
 func (t *Tap) ready() bool {
 	st := t.stream
 	st.mu.Lock()
@@ -97,7 +98,6 @@ func (t *Tap) peek(limit int) (n int, end bool) {
 	return n, st.state == streamComplete && t.pos+int64(n) == st.size
 }
 
-// aborted reports whether the message was aborted.
 func (t *Tap) aborted() bool {
 	t.stream.mu.Lock()
 	defer t.stream.mu.Unlock()
@@ -117,14 +117,15 @@ func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	m = p.m.Retain()
 	t.pos += int64(len(b))
 	if st.receiver == nil {
-		t.maxLag = st.maxLag // A Feed starts reading ahead only when the writer reaches the delivery.
+		// A Feed's Tap starts with a negative limit, which keeps the Feed from reading. The delivery is now being written, so let
+		// the Feed read ahead.
+		t.maxLag = st.maxLag
 	}
 	t.advanceLocked()
 	st.releaseConsumedLocked()
 	return b, m, t.updateLagLocked()
 }
 
-// advanceLocked moves t to the buffered segment that contains pos.
 func (t *Tap) advanceLocked() {
 	st := t.stream
 	for i := t.segment - st.first; i+1 < st.segments.Len() && st.segmentAt(i+1).offset <= t.pos; i++ {
@@ -170,10 +171,10 @@ func (t *Tap) close() (unblocked bool) {
 	st.taps[last] = nil
 	st.taps = st.taps[:last]
 	st.releaseConsumedLocked()
-	return t.updateLagLocked() || st.receiver == nil // always resume a Feed, so that Fill notices the end
+	// Always resume a Feed (which has no receiver), so that Feed.Fill notices that the Tap is closed.
+	return t.updateLagLocked() || st.receiver == nil
 }
 
-// wake reschedules t's Sender or calls t's OnReadable function. The caller holds no lock.
 func (t *Tap) wake(b *Batch) {
 	c := t.conn
 	if c == nil {

@@ -6,8 +6,8 @@ import (
 	"net/http"
 )
 
-// hijacker captures the connection that the WebSocket library hijacks, so that deadlines on the connection can bound the
-// library's calls.
+// hijacker records the connection that the WebSocket library takes over from the HTTP server. This package needs that connection
+// to set deadlines, which limit how long the library's calls block.
 type hijacker struct {
 	http.ResponseWriter
 	socket net.Conn

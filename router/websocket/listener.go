@@ -26,7 +26,8 @@ type Listener struct {
 	isClosed bool // the closed channel has been closed
 }
 
-// New returns a Listener whose Addr is addr. A web page may connect if its origin is the requested host or matches origins.
+// New returns a Listener whose Addr is addr. A web page may connect if it comes from the host that it connects to, or if its
+// origin matches a pattern in origins.
 func New(addr net.Addr, origins Origins) *Listener {
 	return &Listener{addr: addr, origins: origins, accepted: make(chan net.Conn), closed: make(chan struct{})}
 }

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxMessageSize is the size in bytes of the largest WebSocket message that a socket sends. Qpid JMS rejects frames of 64
-	// KiB.
+	// maxMessageSize is the size in bytes of the largest WebSocket message that a socket sends. It is below 64 KiB because Qpid
+	// JMS rejects WebSocket frames of that size.
 	maxMessageSize = 32 << 10
 	// readSize is the size of a read buffer.
 	readSize = 16 << 10
@@ -29,9 +29,9 @@ var readBuffers = sync.Pool{New: func() any { return new([readSize]byte) }}
 // errNotBinary ends a connection that sends text messages (section 2.4 of the binding).
 var errNotBinary = errors.New("AMQP requires binary messages, not text")
 
-// socket adapts a WebSocket to net.Conn. The library's own adapter closes the connection when a read deadline passes,
-// but the AMQP engine uses deadlines to wake its reader. So a goroutine reads the messages into a pipe, and read
-// deadlines apply to the pipe.
+// socket adapts a WebSocket to net.Conn. The library's own adapter is not usable, because it closes the connection when a read
+// deadline passes, and package endpoint sets deadlines merely to wake its reading goroutine. So socket.receive copies the
+// messages into a pipe, and read deadlines apply only to the pipe.
 type socket struct {
 	ws   *websocket.Conn
 	raw  net.Conn // the underlying connection
@@ -50,7 +50,7 @@ type socket struct {
 
 // newSocket starts reading from ws. onClosed is called after Close, when the socket's last goroutine ends.
 func newSocket(ws *websocket.Conn, raw net.Conn, onClosed func()) *socket {
-	ws.SetReadLimit(-1) // messages are streamed, so their size needs no limit
+	ws.SetReadLimit(-1) // Messages pass through a small buffer in pieces, so their size needs no limit.
 	s := &socket{ws: ws, raw: raw, received: make(chan struct{}), onClosed: onClosed}
 	s.in, s.feed = net.Pipe()
 	go s.receive()
@@ -65,7 +65,8 @@ func (s *socket) receive() {
 	s.err = err
 	s.mu.Unlock()
 	if errors.Is(err, errNotBinary) {
-		// Send this status before the socket's reader sees the error and closes with the normal status.
+		// Only the first close status is sent. So send this status before closing the pipe, which makes the caller of Read see
+		// the error and call Close with the normal status.
 		s.closeWith(websocket.StatusUnsupportedData, err.Error())
 	}
 	s.feed.Close()

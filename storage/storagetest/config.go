@@ -11,9 +11,10 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Config returns a configuration for tests. It has tiny segments and memtables, so that collections and compactions occur, no
-// reserve file, and polling intervals of a few milliseconds. The Fatal function fails the test and exits the calling goroutine,
-// so a test that expects a fatal error should use NewFatal.
+// Config returns a configuration for tests. It has no reserve file, and polling intervals of a few milliseconds. Segments and
+// memtables are tiny, so that even a small test causes compactions and the deletion of old segments.
+//
+// The Fatal function fails the test and exits the calling goroutine, so a test that expects a fatal error should use NewFatal.
 func Config(t testing.TB, fs *FS, dir string) storage.Config {
 	return storage.Config{
 		Dir: dir, FS: fs.Handle(), Cluster: "cluster", Node: "node",
@@ -28,8 +29,8 @@ func Config(t testing.TB, fs *FS, dir string) storage.Config {
 	}
 }
 
-// testWriter writes to the test log. It drops lines after the test ends, because a Store with a hung disk cannot be
-// closed.
+// testWriter writes to the test log. It drops lines after the test ends, when t.Logf would panic. Such lines come from a Store
+// that could not be closed because its disk hangs.
 type testWriter struct{ t testing.TB }
 
 func (w testWriter) Write(p []byte) (int, error) {

@@ -34,7 +34,7 @@ func Every(ctx context.Context, interval time.Duration, f func()) {
 	})
 }
 
-// Poll is like Every, but when f reports idle, the next call of f is at the next multiple of idleInterval instead.
+// Poll is like Every, except that when f returns true (idle), the next call of f is at the next multiple of idleInterval.
 func Poll(ctx context.Context, interval, idleInterval time.Duration, f func() (idle bool)) {
 	timer := time.NewTimer(Until(interval))
 	defer timer.Stop()

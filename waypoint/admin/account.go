@@ -33,7 +33,8 @@ type ResourceUsage struct {
 	Bound    int64  `json:"bound,omitempty" doc:"The most that all users may hold together. Absent if unlimited."`
 }
 
-// Limit returns the lower of Cap and Bound, or 0 if the resource is unlimited.
+// Limit returns the lower of the user's own limit (Cap) and the limit of all users together (Bound), or 0 if the resource is
+// unlimited.
 func (u ResourceUsage) Limit() int64 {
 	if u.Cap == 0 || u.Bound == 0 {
 		return max(u.Cap, u.Bound)
@@ -47,7 +48,7 @@ func (u ResourceUsage) Fraction() float64 {
 	case u.Limit() == 0:
 		return 0
 	case u.Used < 0:
-		return 1 // an unlimited reservation leaves no room
+		return 1 // The user has reserved an unlimited amount, which leaves no room under the limit.
 	}
 	return float64(u.Used) / float64(u.Limit())
 }

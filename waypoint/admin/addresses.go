@@ -21,8 +21,8 @@ type ListAddressesRequest struct {
 }
 
 // Addresses returns a page of the addresses and patterns that have a link, a subscription, a queue or unrouted messages. A
-// message is unrouted if it had no receiver. Addresses for which [AddressSummary.ReachesNoOne] is true come first. The call works
-// without a quorum, but the result may then be incomplete; see [Omissions].
+// message is unrouted if it had no receiver. Addresses that have unrouted messages and still have no receiver come first. The
+// call works without a quorum, but the result may then be incomplete; see [Omissions].
 func (c *Client) Addresses(ctx context.Context, req ListAddressesRequest) (AddressList, error) {
 	return call[AddressList](ctx, c, http.MethodGet, PathAddresses, req)
 }
@@ -95,8 +95,8 @@ type Refusal struct {
 	Error   string `json:"error" doc:"Why the last message was refused, up to 300 bytes."`
 }
 
-// UnroutedSource counts the messages that one user published at one node, and that had no receiver. In a [Refusal], it counts
-// refused messages instead.
+// UnroutedSource counts the messages without a receiver that one user published at one node. When embedded in a [Refusal],
+// UnroutedSource counts refused messages.
 type UnroutedSource struct {
 	Node        string    `json:"node" doc:"The node that the publishers were connected to."`
 	User        string    `json:"user" doc:"The publishers' user."`

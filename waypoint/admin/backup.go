@@ -34,7 +34,7 @@ type backupStream struct {
 	cancel  context.CancelCauseFunc
 }
 
-// watch fails the request with cause unless stop is called within the timeout.
+// watch starts a timer that cancels the request with the error cause after s.timeout. stop stops the timer.
 func (s *backupStream) watch(cause error) (stop func()) {
 	if s.timeout == 0 {
 		return func() {}

@@ -33,7 +33,7 @@ type BrokerList struct {
 	Unreachable []Unreachable      `json:"unreachable,omitempty" doc:"Nodes whose bridges are missing from the list."`
 }
 
-// BrokerRuleStatus is a broker rule, together with the state of the bridges that run the rule.
+// BrokerRuleStatus is a broker rule, together with the state of its bridges. A bridge runs one direction of the rule.
 type BrokerRuleStatus struct {
 	model.BrokerRule
 	Bridges []Bridge `json:"bridges" doc:"One bridge per direction, or more while the rule moves to another node."`
@@ -58,7 +58,7 @@ func (r *BrokerRuleStatus) Problem() string {
 	return ""
 }
 
-// Values of Bridge.State for a direction that no node reports.
+// Values of Bridge.State for a bridge that no node reports as running.
 const (
 	BridgeUnassigned = "unassigned" // no reachable node runs the bridge
 	BridgeDisabled   = "disabled"   // the rule is disabled
@@ -119,8 +119,8 @@ func (c *BrokerRuleChange) WaitsFor() string {
 		"to feed that, give the rule discard-unmatched", c.Name, c.OnlyHistory)
 }
 
-// BacklogAtRisk is a queue or subscription that a broker rule can overfill: the backlog drops messages if it is full while
-// another backlog of the same address has room.
+// BacklogAtRisk is a queue or subscription that a broker rule can overfill. The rule keeps taking messages from the broker while
+// another backlog of the same address has room, so this backlog drops messages once it is full.
 type BacklogAtRisk struct {
 	Name     string `json:"name" doc:"Subscription name."`
 	Owner    string `json:"owner" doc:"The subscription's owner."`

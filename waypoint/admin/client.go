@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// HeaderUser is the HTTP header that chooses which user an issuer's token logs in as. The header is needed only if the token
-// matches several users. [Client] sets the header from Client.User.
+// HeaderUser is the HTTP header that chooses which user a token from an identity provider (an issuer) logs in as. The header is
+// needed only if the token matches several users. [Client] sets the header from Client.User.
 const HeaderUser = "Posthouse-User"
 
 // Paths on the admin listener.
@@ -54,17 +54,17 @@ const (
 type Client struct {
 	// URL is the node's admin listener, such as "http://127.0.0.1:8672".
 	URL string
-	// Token, if set, is sent as a bearer token: an API token, or an issuer's token, for which User may choose the user (see
-	// HeaderUser). Otherwise User and Password, if set, are sent with HTTP basic authentication.
+	// Token, if set, is sent as a bearer token, and is either an API token or an issuer's token. With an issuer's token, User may
+	// choose which user to log in as. Without Token, User and Password, if set, are sent with HTTP basic authentication.
 	Token, User, Password string
-	// Timeout limits the duration of each request. For TraceConnection, Timeout limits only the wait for the stream to start, and
-	// for Backup each wait for data. Zero means no timeout.
+	// Timeout limits the duration of each request. For TraceConnection, Timeout limits only the wait for the stream to start. For
+	// Backup, Timeout limits each wait for data. Zero means no timeout.
 	Timeout time.Duration
 	// HTTPClient sends the requests. Nil means http.DefaultClient.
 	HTTPClient *http.Client
 }
 
-// call performs one operation and decodes its response. See newRequest for req.
+// call performs one operation and decodes its response. req is a request struct, or nil.
 func call[Response any](ctx context.Context, c *Client, method, path string, req any) (out Response, err error) {
 	data, err := c.read(ctx, method, path, req)
 	if err != nil {

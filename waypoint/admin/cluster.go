@@ -191,7 +191,8 @@ func (g Group) Size() (bytes int64) {
 	return bytes
 }
 
-// LiveReplica returns the member's replica of the group. The result is false unless the replica has reported recently.
+// LiveReplica returns the member's replica of the group, and true. It returns false if the member has no replica that has
+// reported recently.
 func (g Group) LiveReplica(member string) (Replica, bool) {
 	if i := slices.IndexFunc(g.Replicas, func(r Replica) bool { return r.Node == member && r.Live }); i >= 0 {
 		return g.Replicas[i], true

@@ -140,7 +140,8 @@ func (c *Cluster) AddConditions(more ...Condition) {
 	c.Conditions = append(append([]Condition{}, c.Conditions...), more...)
 	slices.SortStableFunc(c.Conditions, func(a, b Condition) int { return cmp.Compare(uint(a.Kind.rank()), uint(b.Kind.rank())) })
 	problems := c.Problems()
-	// CannotStore does not set Degraded, because operators may have to restart nodes to enlarge the full disks.
+	// Degraded tells operators not to stop any node. CannotStore does not set Degraded, because operators may have to restart
+	// nodes to enlarge the full disks.
 	c.Degraded = slices.ContainsFunc(problems, func(p Condition) bool { return p.Kind != CannotStore })
 	switch {
 	case len(problems) == 0:

@@ -36,8 +36,9 @@ func ParseConnectionID(id string) (ConnectionRef, error) {
 // ID returns the connection ID, NODE/NUMBER.
 func (r ConnectionRef) ID() string { return r.Node + "/" + strconv.FormatUint(r.Number, 10) }
 
-// MinStall is how long a link must have been stalled to match the filter ListConnectionsRequest.Stalled. Shorter stalls are
-// ignored, because a consumer that is merely slow stalls briefly after each message.
+// MinStall is how long a link must have been stalled (with pending work, but without progress) to match the filter
+// ListConnectionsRequest.Stalled. Shorter stalls are ignored, because a consumer that is merely slow stalls briefly after each
+// message.
 const MinStall = 3 * time.Second
 
 // ListConnectionsRequest is the request of Client.Connections.

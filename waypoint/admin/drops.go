@@ -69,7 +69,7 @@ func (c *Client) Redeliver(ctx context.Context, req RedeliverRequest) (Redeliver
 }
 
 // FullOfRuns is the value of RedeliverPage.Full when redelivering the selected messages would split the drop log into more
-// extents than the nodes have memory for.
+// extents (also called runs) than the nodes have memory for.
 const FullOfRuns = "memory"
 
 // RedeliverPage is the result of Client.Redeliver. A page may be empty even though more pages follow, so continue until Next is

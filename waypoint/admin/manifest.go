@@ -37,7 +37,8 @@ func Sections() []string {
 	}
 }
 
-// policySections returns the sections that hold the policy. The section users has the users' caps.
+// policySections returns the sections that hold the policy. SectionUsers is among them, because the users' caps are part of the
+// policy.
 func policySections() []string {
 	return []string{SectionDefault, SectionPolicies, SectionDefaultUser, SectionUsers}
 }

@@ -42,8 +42,8 @@ type PeekRequest struct {
 }
 
 // Peek returns a page of a backlog without consuming the messages. With a selector, one call searches about 16 MiB of the
-// backlog. With a selector or with req.Dropped, a page may be empty even though more pages follow. Set req.At to the result's
-// Next, and continue until Next is 0.
+// backlog. With a selector or with req.Dropped, a page may be empty even though more pages follow. To get the next page, set
+// req.At to the result's Next, until Next is 0.
 func (c *Client) Peek(ctx context.Context, req PeekRequest) (Messages, error) {
 	return call[Messages](ctx, c, http.MethodGet, PathSubscription+"/messages", req)
 }

@@ -26,8 +26,8 @@ type SetPolicyRequest struct {
 	DryRun bool // report what would change, and change nothing
 }
 
-// SetPolicy replaces the whole policy, except for the broker rules, by applying a [PolicyManifest] with pruning. The call returns
-// when the new policy is in force at every node that has a lease.
+// SetPolicy replaces the whole policy, except for the broker rules. It applies a [PolicyManifest], and deletes the policy rules
+// that req.Policy does not list. The call returns when the new policy is in force at every node that has a lease.
 //
 // If req.Policy.Version is set and a different version is in force, SetPolicy fails with [ErrConflict]. To avoid overwriting a
 // concurrent change, modify the result of [Client.Policy], which includes the version.
@@ -35,7 +35,8 @@ func (c *Client) SetPolicy(ctx context.Context, req SetPolicyRequest) (PolicyCha
 	for {
 		result, err := c.Apply(ctx, ApplyRequest{Manifest: PolicyManifest(req.Policy), Prune: true, DryRun: req.DryRun})
 		err = cmp.Or(err, result.Err())
-		// A policy without a version replaces any other policy, so retry if a concurrent change has won the race.
+		// A request without a version must replace whichever policy is in force, so retry such a request if it conflicted with a
+		// concurrent change.
 		refusal, _ := errors.AsType[*Error](err)
 		hasLostRace := refusal != nil && refusal.Condition == ErrConflict.Condition
 		if req.Policy.Version != "" || !hasLostRace {
@@ -144,7 +145,7 @@ type ExplainedField struct {
 	Source string `json:"source" enum:"rule,default,built in,broker rule,dead-letter queue" doc:"Where the value comes from."`
 }
 
-// Usage reports, for each user, how much of the user's caps the user's subscriptions take. The user nearest to a cap comes first.
+// Usage reports how near each user's subscriptions are to that user's caps. The user nearest to a cap comes first.
 func (c *Client) Usage(ctx context.Context) ([]Usage, error) {
 	return call[[]Usage](ctx, c, http.MethodGet, PathUsage, nil)
 }

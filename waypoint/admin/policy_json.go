@@ -90,10 +90,11 @@ func setUserField(user *model.UserRule, s model.Entry) error {
 	return fmt.Errorf("unknown user field %q", s.Field)
 }
 
-// settings is a JSON object that keeps its keys in order, so that a rule starts with its pattern.
+// settings is a JSON object that is written with its keys in order, so that a rule starts with its pattern.
 type settings []model.Entry
 
-// MarshalJSON writes booleans and plain numbers unquoted, except in the fields that hold names.
+// MarshalJSON writes booleans and plain numbers unquoted. A pattern, name or address is always quoted, even if it looks like a
+// number.
 func (s settings) MarshalJSON() ([]byte, error) {
 	var members []string
 	for _, x := range s {

@@ -22,22 +22,24 @@ type Redelivery struct {
 	// Redelivered may include messages of a concurrent redelivery to the same subscription.
 	Redelivered uint64 `json:"redelivered"`
 	Remaining   uint64 `json:"remaining"`          // the messages left over when a full backlog stopped the redelivery
-	Full        string `json:"full,omitempty"`     // as in RedeliverPage
-	TooLarge    uint64 `json:"tooLarge,omitempty"` // as in RedeliverPage
+	Full        string `json:"full,omitempty"`     // why the backlog has no room, or ""
+	TooLarge    uint64 `json:"tooLarge,omitempty"` // the skipped messages that each exceed max-bytes
 }
 
 // RedeliverAll counts the recoverable messages that req selects, and redelivers them page by page. During a failover, it retries
 // a request for up to a minute.
 //
 // When the backlog is full, RedeliverAll returns with Redelivery.Full set and a nil error. With req.LeaveRoom, it waits for a
-// consumer to make room instead, unless the subscription is suspended or Full is [FullOfRuns]. With req.DryRun, it changes
-// nothing, and returns the result that a redelivery would have now.
+// consumer to make room instead, unless consuming cannot help: the subscription is suspended, or the drop log lacks memory
+// ([FullOfRuns]). With req.DryRun, it changes nothing, and returns the result that a redelivery would have now.
 //
-// progress is called after each page, and may be nil. After an error, the result holds the progress that is known so far.
+// The function progress is called after each page, and may be nil. After an error, the result holds the progress that is known so
+// far.
 func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progress func(Redelivery)) (Redelivery, error) {
 	r := redeliverer{client: c, req: req}
-	// Counting first also pins the selection and reads RedeliverPage.Total. The total then shows the progress even if the
-	// response to a later request is lost.
+	// Count the messages with a dry run first. The dry run also fixes the range that later pages select, and reads
+	// RedeliverPage.Total, the number of messages ever redelivered to the subscription. The growth of that total shows the
+	// progress even if the response to a later request is lost.
 	count, err := r.count(ctx)
 	done := Redelivery{DryRun: req.DryRun, Through: r.req.Through, Selected: count.Amount}
 	if err != nil || count.Messages == 0 {
@@ -59,7 +61,8 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 		}
 		from = page.Next
 		done.Redelivered = max(done.Redelivered+page.Messages, page.Total-min(page.Total, count.Total))
-		done.Redelivered = min(done.Redelivered, count.Messages) // the total includes concurrent redeliveries
+		// Cap the result, because page.Total also counts concurrent redeliveries.
+		done.Redelivered = min(done.Redelivered, count.Messages)
 		done.TooLarge += page.TooLarge
 		done.Full = page.Full
 		if progress != nil {
@@ -76,7 +79,7 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 			done.Remaining = left.Messages
 			return done, err
 		case page.Messages > 0:
-			wait = minRedeliverWait // the consumer is making progress
+			wait = minRedeliverWait // The consumer has made room, so reset the backoff.
 		}
 		backOff(ctx, &wait)
 	}
@@ -114,8 +117,8 @@ func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) 
 	}
 }
 
-// page requests one page, with retries, and updates r.req so that later pages select the same messages. For a dry run, counted is
-// the amount that the earlier pages have found. For a real redelivery, counted is nil.
+// page requests one page, with retries, and updates r.req so that later pages select from the same range of drops. For a dry run,
+// the parameter counted is the amount that the earlier pages have found. For a real redelivery, counted is nil.
 func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (RedeliverPage, error) {
 	req := r.req
 	req.From = from
@@ -132,7 +135,8 @@ func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (R
 			r.req.Since, r.req.Until = page.Since, page.Until
 			return page, nil
 		}
-		// If the node has never responded, a wrong URL is more likely than a failover.
+		// Retry only during a failover. A network error counts as a failover only if an earlier request has succeeded, because
+		// otherwise a wrong URL is more likely.
 		_, responded := errors.AsType[*Error](err)
 		isFailover := errors.Is(err, ErrUnavailable) || (r.connected && !responded)
 		if !isFailover || ctx.Err() != nil || time.Since(start) > redeliverRetryTime {

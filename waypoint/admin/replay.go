@@ -52,7 +52,7 @@ func (c *Client) Retentions(ctx context.Context) ([]Retention, error) {
 	return call[[]Retention](ctx, c, http.MethodGet, PathRetention, nil)
 }
 
-// RetentionChange describes the retained messages of one rule that a new policy deletes.
+// RetentionChange describes the messages that one rule has retained for replay, and that a new policy deletes.
 type RetentionChange struct {
 	Pattern string   `json:"pattern" doc:"The pattern of the rule that retains them."`
 	Removed bool     `json:"removed,omitempty" doc:"The rule no longer retains any messages."`

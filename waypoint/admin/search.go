@@ -51,7 +51,8 @@ type SubscriptionSummary struct {
 	Dropped            uint64  `json:"dropped" doc:"Messages dropped since the creation or the last seek."`
 	Consumers          uint64  `json:"consumers" doc:"Number of attached consumers."`
 	Blocked            string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
-	// AllBlocked holds the names of all blocked reasons. The node searches this field, and does not send it to clients.
+	// AllBlocked holds the names of all reasons why no messages flow ([BlockedReason]). The node searches this field, and does
+	// not send it to clients.
 	AllBlocked string `json:"-"`
 	Unmatched  uint64 `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector recently rejected."`
 	Error      string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`

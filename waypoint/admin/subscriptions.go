@@ -117,8 +117,8 @@ func (s *Subscription) Used() (share float64) {
 	return share
 }
 
-// OverflowState describes a subscription that has reached a limit with the overflow policy drop-newest or suspend, and
-// therefore stores no new messages.
+// OverflowState describes a subscription that has reached a limit with the overflow mode drop-newest or suspend, and therefore
+// stores no new messages.
 type OverflowState struct {
 	Cause   string    `json:"cause" doc:"The cause under which new messages are counted as dropped."`
 	Since   time.Time `json:"since" doc:"When it reached the limit."`
@@ -336,7 +336,8 @@ type Diagnosis struct {
 	Client  *ClientInfo     `json:"client,omitempty" doc:"The attached subscriber."`
 }
 
-// ReasonRefused is the BlockedReason.Reason with which a Diagnosis reports refused publishes. Other messages may still flow.
+// ReasonRefused is the BlockedReason.Reason with which a Diagnosis reports that some publishes were refused. Messages that were
+// not refused may still flow.
 const ReasonRefused = "refused"
 
 // BlockedReason is one reason why no messages flow to a subscriber, or a notice that the backlog is at a limit.

@@ -41,7 +41,9 @@ const (
 	recordHeadLen = 1 + 4
 	maxSmallBody  = 64 << 10 // for all records except the header and chunks
 	maxHeader     = 1 << 20  // large, because a shard export's header describes each group
-	maxChunk      = 64 << 20 // maxChunk applies before and after compression. A chunk has about 1 MiB, or holds one larger value.
+	// maxChunk applies both before and after compression. A chunk normally has about 1 MiB, but grows to hold a single larger
+	// value.
+	maxChunk = 64 << 20
 )
 
 type recordKind byte
@@ -66,8 +68,8 @@ var (
 	ErrAborted     = errors.New("the node aborted the backup")
 )
 
-// Header describes a backup. The counts are only informational. They are taken just after Created, so under load they differ
-// slightly from the contents.
+// Header describes a backup. The counts of users, subscriptions and messages are only informational. They are taken just after
+// the time Created, so under load they differ slightly from the contents.
 type Header struct {
 	Cluster      string    `json:"cluster"`
 	Node         string    `json:"node"`    // the member that wrote the backup
@@ -75,7 +77,7 @@ type Header struct {
 	Version      string    `json:"version"` // the version of Posthouse that wrote the backup
 	FeatureLevel uint32    `json:"featureLevel"`
 	Shards       uint32    `json:"shards"`
-	// Formation lets a restored cluster recognize and fence the members of the cluster that was backed up.
+	// Formation identifies the cluster that was backed up, so that a restored cluster can recognize and fence the old members.
 	Formation raft.Formation `json:"formation"`
 
 	Users         int `json:"users"`
@@ -84,7 +86,7 @@ type Header struct {
 	Messages     uint64 `json:"messages"`
 	MessageBytes uint64 `json:"messageBytes"`
 
-	// Export is nil for a backup. A shard export has no counts, and cannot be restored.
+	// Export is set only in a shard export. A shard export has no counts, and can be used for a recovery, but not for a restore.
 	Export *ShardExport `json:"shardExport,omitempty"`
 }
 

@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Import reads the rest of the backup into the states of an empty store, and calls progress with the size of each chunk. The
-// imported states have no Raft configuration, so the caller must then recover the store with waypoint.Recover. Import fails with
-// ErrShardExport if the stream is a shard export. After any other error, the store may hold a part of the backup.
+// Import reads the rest of the backup into an empty store, and calls progress with the size of each chunk. The imported groups
+// have no Raft configuration, so the caller must then recover the store with waypoint.Recover. Import fails with ErrShardExport
+// if the stream is a shard export. After any other error, the store may hold a part of the backup.
 func (r *Reader) Import(ctx context.Context, store *storage.Store, progress func(bytes int)) error {
 	if r.Header.Export != nil {
 		return ErrShardExport
@@ -30,7 +30,7 @@ func (r *Reader) ImportGroups(ctx context.Context, store *storage.Store, groups 
 }
 
 func (r *Reader) importIf(ctx context.Context, store *storage.Store, wanted func(group uint32) bool, progress func(bytes int)) error {
-	var im *storage.Import // of the current group
+	var im *storage.Import // the unfinished import of the current group, or nil
 	_, err := r.ReadAll(func(c Chunk) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)

@@ -25,7 +25,7 @@ type Reader struct {
 	r      io.Reader
 	sum    hash.Hash
 	offset int64 // bytes read
-	start  int64 // offset of the last record
+	start  int64 // offset of the record being read, for error messages
 	buf    bytes.Buffer
 }
 
@@ -50,11 +50,11 @@ func NewReader(r io.Reader) (*Reader, error) {
 	return br, nil
 }
 
-// Chunk is a verified chunk of a group's export.
+// Chunk is a verified piece of the exported state of one Raft group.
 type Chunk struct {
 	Group  uint32
 	Export storage.Header
-	Data   []byte // valid until the callback returns
+	Data   []byte // valid until the callback of ReadAll returns
 }
 
 // ReadAll reads the rest of the backup, and passes each chunk to fn. The backup is intact only if ReadAll returns a nil error. An
@@ -157,7 +157,8 @@ func (r *Reader) record(want recordKind, limit uint32) ([]byte, error) {
 	}
 }
 
-// read returns the next n bytes, or fewer with an error. The buffer grows only as bytes arrive.
+// read returns the next n bytes, or fewer with an error. The buffer grows only as bytes arrive, so a corrupt length does not by
+// itself cause a large allocation.
 func (r *Reader) read(n int) ([]byte, error) {
 	r.buf.Reset()
 	got, err := io.CopyN(&r.buf, r.r, int64(n))

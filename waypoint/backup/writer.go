@@ -42,7 +42,7 @@ func NewWriter(w io.Writer, h Header) (*Writer, error) {
 	return bw, bw.record(kindHeader, append(bw.begin(), header...))
 }
 
-// Group starts a group's export.
+// Group starts the exported state of a Raft group, whose chunks must follow.
 func (w *Writer) Group(id uint32, h storage.Header) error {
 	return w.record(kindGroup, h.Append(binary.BigEndian.AppendUint32(w.begin(), id)))
 }
@@ -91,10 +91,10 @@ func (w *Writer) Abort(reason error) error {
 	return w.record(kindAbort, fmt.Appendf(w.begin(), "%.1000s", reason.Error()))
 }
 
-// begin returns a buffer to which the caller appends the body of a record.
+// begin returns a buffer with room for a record's kind and length, to which the caller appends the record's body.
 func (w *Writer) begin() []byte { return append(w.buf[:0], make([]byte, recordHeadLen)...) }
 
-// record completes and writes a record that begin has started.
+// record fills in the kind, length and CRC of the record in b, and writes the record. b must come from Writer.begin.
 func (w *Writer) record(kind recordKind, b []byte) error {
 	b[0] = byte(kind)
 	binary.BigEndian.PutUint32(b[1:], uint32(len(b)-recordHeadLen))

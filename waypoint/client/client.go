@@ -22,13 +22,13 @@ type Client struct {
 	// ctx ends when the client is closed, or when the nodes refuse the login. Later operations fail with the cause of ctx.
 	ctx        context.Context
 	cancel     context.CancelCauseFunc
-	supervised chan struct{} // closed when supervise has returned
+	supervised chan struct{} // closed when supervise, the goroutine that reconnects, has returned
 	close      func() error
 
 	ids messageIDs
-	// These publishers send the messages of Publish, Request and Delivery.Reply. They are separate to avoid head-of-line
-	// blocking: a stored message that waits for a quorum must not delay requests, which need no quorum, and a request must not
-	// delay the reply that it is waiting for.
+	// These publishers send the messages of Publish, Request and Delivery.Reply, respectively. Each has its own link, to avoid
+	// head-of-line blocking: a published message that waits for a quorum must not delay requests, which need no quorum, and a
+	// blocked request must not delay the replies that this client sends.
 	messagePublisher *Publisher
 	requestPublisher *Publisher
 	replyPublisher   *Publisher
@@ -73,7 +73,8 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 		return nil, err
 	}
 	if !c.options.KeepURLOrder {
-		// Shuffle the whole list, not only the first node, so that the clients of a failed node also spread over the others.
+		// A failover moves to the next node in the list. So shuffle the whole list, instead of only picking a random first node,
+		// or all clients of a failed node would move to the same node.
 		rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] })
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -190,8 +191,8 @@ func (c *Client) outage() error {
 	return context.Cause(c.conn.ctx)
 }
 
-// attach attaches a link on the current connection. It retries with backoff after each error for which retry returns true, until
-// ctx ends.
+// attach attaches a link on the current connection, using open to create the link's sender or receiver. If an attempt fails and
+// retry(err) is true, attach tries again with backoff, until ctx ends.
 func (c *Client) attach(ctx context.Context, retry func(error) bool, open func(*link) error) (*link, error) {
 	var pause backoff
 	for {

@@ -26,8 +26,9 @@ type connection struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 
-	// quorumLink is attached while the node has a quorum and is not draining. The field needs no lock: the goroutine that dials
-	// uses it first, and Client.supervise afterwards.
+	// quorumLink is the link that monitors the node's health. The node keeps the link attached only while the node has a quorum
+	// and is not draining (about to disconnect its clients). The field needs no lock: the goroutine that dials uses it first, and
+	// Client.supervise afterwards.
 	quorumLink *link
 	draining   atomic.Bool
 
@@ -57,18 +58,19 @@ func (c *connection) close(cause error) {
 
 func (c *connection) isOpen() bool { return c.ctx.Err() == nil }
 
-// nodeClosed implements frameHandler.
+// nodeClosed ends c.ctx when the node has sent a close frame. It implements frameHandler.
 func (c *connection) nodeClosed(err *amqp.Error) {
 	cause := errNodeClosed
 	if err != nil {
 		cause = frameError(err)
 	}
 	c.cancel(&connectionLostError{node: c.node.url, cause: cause})
-	// go-amqp answers the close frame and stops reading, so it would not notice if the node never read the answer.
+	// go-amqp answers the close frame and stops reading. If the node never read that answer, go-amqp would not notice, and the
+	// connection would stay open. So abort the connection after flushTimeout.
 	time.AfterFunc(flushTimeout, func() { c.abort(cause) })
 }
 
-// linkEnded implements frameHandler.
+// linkEnded ends the named link when the node has detached the link or ended its session. It implements frameHandler.
 func (c *connection) linkEnded(name string, err *amqp.Error) {
 	c.mu.Lock()
 	l := c.links[name]
@@ -85,7 +87,7 @@ func (c *connection) linkEnded(name string, err *amqp.Error) {
 // errDetached is the cause of a link that has ended without an error.
 var errDetached = temporary(errors.New("the link was detached"))
 
-// quorumAddress is the source of a link that stays attached only while the node has a quorum and is not draining.
+// quorumAddress is the special address that connection.quorumLink receives from.
 const quorumAddress = "$quorum"
 
 // checkHealth attaches c.quorumLink. It returns nil if the node is healthy, which means that the node has a quorum and is not
@@ -99,12 +101,15 @@ func (c *connection) checkHealth(ctx context.Context) error {
 	refusal, isRefusal := errors.AsType[*Error](err)
 	c.draining.Store(isRefusal && refusal.Reason == "draining")
 	if isRefusal && !refusal.lacksQuorum() && !c.draining.Load() {
-		return nil // The refusal is unrelated to health. For example, the user has reached its limit of links.
+		// The node has refused the link for a reason unrelated to health, such as the user's limit on links, so assume that the
+		// node is healthy.
+		return nil
 	}
 	return err
 }
 
-// recheckInterval is the time between health checks at a node that does not allow the link to quorumAddress.
+// recheckInterval is how often the client polls the health of a node that has refused quorumLink for a reason unrelated to
+// health.
 const recheckInterval = 5 * time.Second
 
 // awaitHealthChange blocks until the node may no longer be healthy. Call it after checkHealth has succeeded.
@@ -144,8 +149,8 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 	c.links[l.name] = l
 	c.mu.Unlock()
 
-	// Complete the exchange of frames even if ctx ends. If go-amqp is interrupted, it can end a session that it never began,
-	// which is a protocol error that closes the connection.
+	// Begin the session and attach in a goroutine that ignores ctx, so that go-amqp is never interrupted. An interrupted go-amqp
+	// can end a session that it never began, which is a protocol error that closes the connection.
 	result := make(chan error, 1)
 	go func() {
 		var err error
@@ -203,7 +208,8 @@ func (l *link) openSender(address string, o goamqp.SenderOptions) (err error) {
 
 func (l *link) isOpen() bool { return l.ctx.Err() == nil }
 
-// discard ends the link's session in the background, which detaches the link without closing it.
+// discard ends the link's session in the background. In AMQP terms, the link is then detached but not closed, so the node keeps
+// any durable subscription.
 func (l *link) discard() {
 	l.end(errDetached)
 	l.conn.mu.Lock()
@@ -214,11 +220,12 @@ func (l *link) discard() {
 	}
 }
 
-// closeReceiver closes and discards a receiving link. The node answers the close after storing the link's outcomes. closeReceiver
-// returns nil only if the node has answered without an error.
+// closeReceiver closes and discards a receiving link. It returns nil only if the node has answered the close without an error.
+// The node answers only after storing the outcomes that the client has sent on the link, so nil confirms those outcomes.
 func (l *link) closeReceiver(ctx context.Context) error {
 	defer l.discard()
-	// The node's answer ends l.ctx, with the answer's error as the cause, so go-amqp's result is not needed.
+	// Ignore the result of Close, and wait for l.ctx instead. When the node answers, connection.linkEnded ends l.ctx with the
+	// node's error, or with errDetached if there is no error.
 	go l.receiver.Close(context.Background())
 	select {
 	case <-ctx.Done():

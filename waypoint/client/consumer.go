@@ -37,15 +37,17 @@ type Consumer struct {
 	newest atomic.Pointer[link] // the latest link, which may have ended
 	// attached signals that newest has changed.
 	attached chan struct{}
-	// replay is nil unless the subscription is a replay.
+	// replay tracks where a new link must resume a replay (a consumer that reads retained messages without a durable
+	// subscription). The field is nil for other consumers.
 	replay *replayCursor
-	// recreated is set when a new link had to create the durable subscription again, and cleared when a gap reports the loss.
+	// recreated is set when the durable subscription has disappeared during an outage, and a new link has created it again. The
+	// next delivery reports the lost backlog in its Gap, and clears the field.
 	recreated atomic.Bool
 
 	// receiveLock is held by the goroutine that is in Receive or Close. It guards the fields below.
 	receiveLock chan struct{}
 	reading     *link // the link that Receive reads
-	fetching    int   // the unused credit of reading, plus its prefetched messages
+	fetching    int   // the messages requested on Consumer.reading that fetch has not yet returned
 	delivered   int
 	gaps        gapFilter
 }
@@ -95,13 +97,15 @@ func (c *Consumer) open(l *link) error {
 	switch isFirstLink := c.newest.Load() == nil; {
 	case isFirstLink:
 	case s.Durable != "":
-		// The node reports whether a link has created its subscription only if the link requests a start position.
+		// Always request a start position when attaching again, because only then does the node report whether the link has
+		// created the subscription. keepAttached needs that report to detect a lost subscription.
 		s.Start = cmp.Or(s.Start, Latest())
 	case c.replay == nil:
 	case c.replay.position() > 0:
 		s.Start = AtSequence(c.replay.position())
 	case s.Start.isRelative:
-		s.Start = Ago(s.Start.ago + time.Since(c.created)) // the same point in time as for the first link
+		// A relative start counts back from the attach, so add the elapsed time to start where the first link did.
+		s.Start = Ago(s.Start.ago + time.Since(c.created))
 	}
 	return l.openReceiver(s.Address, s.receiverOptions())
 }
@@ -188,12 +192,13 @@ func (c *Consumer) keepAttached(l *link) {
 	}
 }
 
-// canResumeAfter reports whether to attach again after err has ended the link. After a takeover or a removal, attaching again
-// would undo what another consumer or the operator has asked for.
+// canResumeAfter reports whether to attach again after err has ended the link. The result is false if another consumer has taken
+// over the subscription or an operator has removed it, because attaching again would undo that action.
 func (c *Consumer) canResumeAfter(err error) bool {
 	e, ok := errors.AsType[*Error](err)
 	wasRemoved := ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceDeleted
-	// A replay resumes after a removal, because its hidden subscription is removed when an edge loses its interior router.
+	// A replay is the exception. The cluster serves a replay from a hidden subscription, which is also removed when the client's
+	// node is an edge router and loses its uplink. So a replay resumes after a removal.
 	return IsTemporary(err) || (wasRemoved && c.subscription.isReplay())
 }
 
@@ -232,8 +237,8 @@ func (c *Consumer) receive(ctx context.Context, prefetch int) (*Delivery, error)
 	}
 }
 
-// fetch returns the next message of c.reading, still wrapped by frameReader. It returns nil if the wait was interrupted, or if
-// the consumer has switched to another link.
+// fetch returns the next message of c.reading, still in the wrapper that frameReader puts around each message (newDelivery
+// unwraps it). fetch returns nil if the wait was interrupted, or if the consumer has switched to another link.
 func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
 	l := c.reading
 	m := l.receiver.Prefetched()
@@ -261,7 +266,8 @@ func (c *Consumer) grantCredit(wanted int) {
 		wanted = min(wanted, c.subscription.StopAfter-c.delivered)
 	}
 	if c.fetching <= wanted/2 {
-		_ = c.reading.receiver.IssueCredit(uint32(wanted - c.fetching)) // This fails only during a drain, which only Close starts.
+		// IssueCredit fails only while the link's credit is being drained, which only Close does.
+		_ = c.reading.receiver.IssueCredit(uint32(wanted - c.fetching))
 		c.fetching = wanted
 	}
 }
@@ -332,8 +338,8 @@ func (c *Consumer) leave() error {
 	l := c.newest.Load()
 	if !l.isOpen() {
 		l.discard()
-		// Receive already reports a permanent failure. An outage is an error here, because the last acknowledgements may not have
-		// been stored.
+		// The link has already ended, so the last acknowledgements may not have been stored. Return an error, unless Receive
+		// already reports a permanent failure, or nothing was delivered that could have been acknowledged.
 		if hasFailed || c.delivered == 0 {
 			return nil
 		}
@@ -377,8 +383,8 @@ func (c *Consumer) Unsubscribe(ctx context.Context) error {
 	_ = c.Close() // lost outcomes do not matter, because the backlog is about to be deleted
 	ctx, cancel := c.client.withTimeout(ctx)
 	defer cancel()
-	// Whether closing a link deletes the subscription is fixed when the link attaches. The consumer's own links always keep the
-	// subscription, so deleting it needs another link.
+	// To delete the subscription, attach a new link with propOnClose set to "remove", and close that link. The consumer's own
+	// link could not be used, because it was attached with "keep", and the property cannot change after the attach.
 	o := s.receiverOptions()
 	o.Properties[propOnClose] = "remove"
 	l, err := c.client.attach(ctx, isOutage, func(l *link) error { return l.openReceiver(s.Address, o) })

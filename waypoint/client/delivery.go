@@ -28,7 +28,8 @@ type Delivery struct {
 	// Sequence is the message's sequence number, similar to an offset in Kafka. The numbers of an address increase, but are not
 	// consecutive. Sequence is 0 for a direct message, which is a message that was forwarded without being stored.
 	Sequence uint64
-	// CopyOf is the Sequence of the original, if this message is the recovered copy of a dropped message. Otherwise CopyOf is 0.
+	// CopyOf is set if this message is a copy that was made to redeliver a dropped message. CopyOf is then the Sequence of the
+	// dropped message, and is otherwise 0.
 	CopyOf uint64
 	// Time is when the cluster stored the message. It is zero for a direct message.
 	Time time.Time
@@ -50,12 +51,14 @@ type Delivery struct {
 	// DecodeError is set if go-amqp cannot represent a part of the message. The other fields then lack that part.
 	DecodeError error
 
-	client   *Client
-	link     *link
-	wrapped  *goamqp.Message // the message as go-amqp received it, which is needed for settling
-	replay   *replayCursor   // nil unless the consumer is a replay
-	replyID  any             // the correlation-id for a reply; keeps its AMQP type, which the requester may compare too
-	recorder *recorder       // set only by RunHandler, whose deliveries have no client or link
+	client  *Client
+	link    *link
+	wrapped *goamqp.Message // the message as go-amqp received it, which is needed for settling
+	replay  *replayCursor   // tracks the position of a replay; nil for other consumers
+	// replyID is the correlation-id for a reply. It is not converted to a string, because the requester may also compare the ID's
+	// AMQP type.
+	replyID  any
+	recorder *recorder // recorder replaces client and link in a unit test with RunHandler, and is otherwise nil.
 	settled  atomic.Bool
 }
 
@@ -107,7 +110,8 @@ func newDelivery(c *Client, l *link, wrapped *goamqp.Message, address string) *D
 	d.Sequence = unsigned(annotations[annotationSequence])
 	d.CopyOf = unsigned(annotations[annotationCopyOf])
 	d.Time, _ = annotations[annotationTime].(time.Time)
-	// The publisher wrote the header of a direct message, so that header says nothing about deliveries.
+	// Read the delivery history only from the header of a stored message. The header of a direct message is still as the
+	// publisher wrote it, and says nothing about deliveries.
 	if header := d.Raw.Header; header != nil && d.isStored() {
 		d.Redelivered = !header.FirstAcquirer
 		d.Attempt += int(header.DeliveryCount)
@@ -135,17 +139,19 @@ func (d *Delivery) isStored() bool { return d.Sequence > 0 }
 func (d *Delivery) isWorthStarting() bool {
 	switch {
 	case !d.isStored():
-		// A direct message is not stored, so it would be lost otherwise.
+		// Always process a direct message, because the cluster has no copy to redeliver.
 		return true
 	case !d.link.isOpen():
 		// The message can no longer be acknowledged. The cluster redelivers it, perhaps to another consumer.
 		return false
 	}
-	// A draining node closes the connection at the end of the drain. A job that is still running then would run twice.
+	// Start nothing while the node is draining (about to close the connection). If the connection closed during the job, the
+	// message would be redelivered, and the job would run twice.
 	return !d.link.conn.draining.Load()
 }
 
-// Ack acknowledges the message, which removes the message from the backlog. Ack also acknowledges the delivery's gap.
+// Ack acknowledges the message, which removes the message from the backlog. If [Delivery.Gap] is set, Ack also confirms that the
+// application has seen that report.
 func (d *Delivery) Ack() error { return d.settle(settlement{outcome: Acked}) }
 
 // Retry reports that processing has failed, like a nack. A stored message is redelivered after [Limits.RedeliveryDelay], and the
@@ -177,7 +183,8 @@ func (e *retryAfterError) Unwrap() error { return e.cause }
 
 // requestedRetry returns the retryAfterError in err's chain, or nil.
 func requestedRetry(err error) (request *retryAfterError) {
-	defer func() { _ = recover() }() // a handler may have returned a nil pointer, whose Unwrap panics
+	// The error may be a nil pointer that a handler has returned, and errors.As then panics in the error's Unwrap method.
+	defer func() { _ = recover() }()
 	errors.As(err, &request)
 	return request
 }
@@ -185,7 +192,8 @@ func requestedRetry(err error) (request *retryAfterError) {
 // fail is like Retry, but also sends err, which becomes DeadLetter.Error if the message is dead-lettered.
 func (d *Delivery) fail(err error) error {
 	if !d.isStored() {
-		// A direct message never becomes a dead letter, and the outcome would reveal err to the publisher.
+		// Do not send err for a direct message. Such a message never becomes a dead letter, and its outcome goes to the
+		// publisher, which should not see the handler's error.
 		return d.Retry()
 	}
 	text := fmt.Sprint(err) // unlike err.Error, Sprint does not panic on a nil pointer
@@ -211,11 +219,13 @@ func (d *Delivery) Reject(reason string) error {
 
 // reasonText truncates reason to fit into an outcome, and makes the text valid UTF-8.
 func reasonText(reason string) string {
-	const maxReason = 2 << 10 // The node stores an outcome of up to 4 KiB, and go-amqp fails if an outcome exceeds a frame.
+	// The 2 KiB leave room for the rest of the outcome. The node stores an outcome of up to 4 KiB, and go-amqp fails if an
+	// outcome exceeds a frame.
+	const maxReason = 2 << 10
 	if len(reason) > maxReason {
 		reason = reason[:maxReason]
 	}
-	// go-amqp closes the connection if it cannot encode a string.
+	// Replace invalid UTF-8, because go-amqp cannot encode it and would close the connection.
 	return strings.ToValidUTF8(reason, "?")
 }
 

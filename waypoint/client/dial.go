@@ -34,9 +34,10 @@ type dialResult struct {
 	err   error       // why the attempt has failed or, if conn is set, why the node is unhealthy
 }
 
-// dialAny tries each node once, and returns the first connection to a healthy node. If no node is healthy, dialAny falls back to
-// a node that only lacks a quorum, because direct messages need no quorum. The result then has both conn and err. If there is no
-// connection at all, err has the errors of all nodes.
+// dialAny tries each node once, and returns the first connection to a healthy node (a node that has a quorum and is not about to
+// disconnect its clients). If no node is healthy, dialAny falls back to a node that only lacks a quorum, because such a node can
+// still forward messages that are not stored. The result then has both conn and err. If there is no connection at all, err has
+// the errors of all nodes.
 //
 // The attempts overlap, so that a frozen node does not cost a whole dialTimeout. The next attempt starts when an earlier attempt
 // ends, or after fallbackDelay. For example, if node A is frozen and B refuses connections, dialAny tries A at once, B after 1 s,
@@ -57,8 +58,10 @@ func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 			go dialAndReport(ctx, nodes[started], started, o, results)
 			started++
 		}
-		// Wait for fallbackDelay before starting the next attempt. Once all attempts have started, wait longer for silent nodes
-		// only if there is no usable answer yet: neither a fallback connection nor a refused login.
+		// The timer has two uses:
+		//   - While some nodes are untried, the timer starts the next attempt.
+		//   - Once all attempts have started, the timer ends the wait for silent nodes, but only if there is already an answer to
+		//     return: a connection to a node without a quorum, or a refused login.
 		var fallbackTimer <-chan time.Time
 		hasAnswer := fallback.conn != nil || slices.ContainsFunc(failures, isLoginError)
 		if started < len(nodes) || hasAnswer {
@@ -94,8 +97,9 @@ func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 
 var errTokenUnchecked = temporary(errors.New("the node cannot check the token: it does not know the token's key, or is busy; see its log"))
 
-// dialFirst calls dialAny, and retries every second until ctx ends while the nodes cannot check the token. After an issuer has
-// rotated its keys, the first attempt fails, but makes the cluster fetch the new key.
+// dialFirst makes a client's first connection. It calls dialAny, and retries every second while the nodes cannot check the login
+// token, until ctx ends. Retrying helps when the token's issuer has rotated its signing keys: the first attempt fails, but makes
+// the cluster fetch the new key.
 func dialFirst(ctx context.Context, nodes []*node, o *Options) dialResult {
 	r := dialAny(ctx, nodes, o)
 	for errors.Is(r.err, errTokenUnchecked) && tick.Sleep(ctx, time.Second) {
@@ -169,8 +173,9 @@ func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 	}
 	c.abort(err)
 	if lost, ok := errors.AsType[*connectionLostError](err); ok {
-		// A node refuses a connection with an open frame followed by a close frame. The error in the close frame determines
-		// whether the refusal is temporary.
+		// A node refuses a connection with an open frame followed by a close frame, so a refusal arrives as a
+		// connectionLostError, which always counts as temporary. Return the error from the close frame instead, because that
+		// error may be permanent.
 		if isRefusal {
 			return nil, refusal
 		}
@@ -215,8 +220,8 @@ func (c *connection) open(o *Options) error {
 		HostName:     n.host,
 		IdleTimeout:  o.IdleTimeout, // makes the node send heartbeats
 		MaxFrameSize: maxFrameSize,
-		// Have the node reject messages during an outage instead of holding them. The client resends by itself, and a rejection
-		// is an early signal to look for another node.
+		// Ask the node to reject published messages during an outage, instead of holding them until the outage ends. The client
+		// resends by itself, and a rejection is an early signal to look for another node.
 		Properties: map[string]any{"posthouse:outage": "reject"},
 	})
 	if err != nil {

@@ -44,7 +44,8 @@ var ErrOutcomeUnknown = errors.New("the message may have been stored or delivere
 // the cluster's configuration. Examples are an outage, a timeout and a full queue. A refused login, a missing permission,
 // an invalid selector and a subscription that another consumer has taken over are permanent.
 func IsTemporary(err error) bool {
-	// The outermost classification wins, so that the result of summarize can overrule the errors that it wraps.
+	// The outermost classification in the chain wins. An error that joins the failures of several nodes (see summarize) can thus
+	// overrule the individual failures.
 	if e, ok := errors.AsType[classifier](err); ok {
 		return e.isTemporary()
 	}
@@ -98,7 +99,8 @@ func (e *Error) isTemporary() bool {
 	case amqp.ErrCondConnectionForced, amqp.ErrCondDetachForced, amqp.ErrCondInternalError:
 		return true
 	case amqp.ErrCondResourceLimitExceeded:
-		// With these reasons, the message by itself exceeds a limit, so even an empty backlog would reject it.
+		// The reasons "size" and "delay" mean that the message itself is too large or has too long a delay, so a retry cannot
+		// succeed.
 		neverFits := e.Reason == "size" || e.Reason == "delay"
 		return !neverFits
 	}
@@ -126,7 +128,7 @@ func newError(condition, description string, info map[string]any) *Error {
 	return e
 }
 
-// frameError converts the error in a frame.
+// frameError converts the error of a detach, end or close frame to an *Error.
 func frameError(e *amqp.Error) *Error {
 	info := make(map[string]any, len(e.Info))
 	for key, value := range e.Info {
@@ -135,7 +137,8 @@ func frameError(e *amqp.Error) *Error {
 	return newError(string(e.Condition), e.Description, info)
 }
 
-// convertError converts an error of go-amqp. It returns other errors unchanged.
+// convertError converts an AMQP error that go-amqp reports to an *Error, and marks the loss of a link, session or connection as
+// temporary. It returns any other error unchanged.
 func convertError(err error) error {
 	if e, ok := errors.AsType[*goamqp.Error](err); ok {
 		return newError(string(e.Condition), e.Description, e.Info)
@@ -151,8 +154,9 @@ func endsLink(err error) bool {
 	return isError[*goamqp.LinkError](err) || isError[*goamqp.SessionError](err) || isError[*goamqp.ConnError](err)
 }
 
-// isOutage reports whether an attach failed because of a node or the network, and not because of what the link requested. An
-// exceeded quota is temporary too, but is not an outage, because the application must decide whether to wait for the quota.
+// isOutage reports whether an attach failed because of a node or the network, and not because of what the link requested.
+// Subscribe and NewPublisher retry only after an outage. An exceeded quota is a temporary error but not an outage, so that the
+// application can decide whether to wait for the quota.
 func isOutage(err error) bool {
 	if e, ok := errors.AsType[*Error](err); ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceLimitExceeded {
 		return e.lacksQuorum() || isError[*connectionLostError](err)

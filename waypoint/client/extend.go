@@ -20,19 +20,22 @@ func (d *Delivery) Extend() error {
 		return ErrSettled
 	}
 	if d.recorder != nil {
-		return nil // RunHandler has no ack timeout
+		return nil // the delivery belongs to a unit test (RunHandler), which has no ack timeout
 	}
-	// go-amqp cannot send the delivery state "received" (AMQP 3.4.1), so write the frame directly to the socket.
+	// The node restarts the ack timeout when it gets the delivery state "received" (AMQP 3.4.1). go-amqp cannot send that state,
+	// so write the frame directly to the socket.
 	channel, id := parseDeliveryTag(d.wrapped.DeliveryTag)
 	frame := amqp.AppendFrame(nil, channel, &amqp.Disposition{Role: amqp.RoleReceiver, First: id, Last: id, State: amqp.Received{}})
-	// A link ends before its session does, so checking the link ensures that the frame is not sent after the session's end frame.
+	// The frame must not follow the session's end frame. The client always marks a link as ended before ending the link's
+	// session, so it is enough to write the frame only while the link is open.
 	if !d.link.conn.socket.insertIf(d.link.isOpen, frame) {
 		return ErrDeliveryLost
 	}
 	return nil
 }
 
-// appendDeliveryTag appends the tag that frameReader gives a delivery: the client's channel and the delivery-id.
+// appendDeliveryTag appends a delivery tag that holds the client's channel and the delivery-id. Extend needs both numbers, but
+// go-amqp hides them, so frameReader replaces the tag of each incoming delivery with this tag.
 func appendDeliveryTag(b []byte, channel uint16, id uint32) []byte {
 	b = binary.BigEndian.AppendUint16(b, channel)
 	return binary.BigEndian.AppendUint32(b, id)

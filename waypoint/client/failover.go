@@ -1,7 +1,9 @@
 package client
 
-// One goroutine, Client.supervise, keeps the client connected to a healthy node. Publishers and consumers are unaware of nodes:
-// when a link ends, its owner attaches a new link on the current connection.
+// One goroutine, Client.supervise, keeps the client connected to a healthy node: a node that has a quorum and is not draining
+// (about to disconnect its clients). supervise watches a link to the special address $quorum, which the node detaches when it
+// stops being healthy. Publishers and consumers are unaware of nodes: when a link ends, its owner attaches a new link on the
+// current connection.
 //
 //	The node            How the client notices          What the client does
 //	dies                the connection ends             connects to another node
@@ -76,14 +78,14 @@ func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 		switch {
 		case attempt > 0:
 		case isDraining:
-			// Either the whole node is draining, or only this connection is, because of its token. The close frame will say
-			// which.
+			// The node may be draining all its connections, or only this connection because of its login token. The
+			// client learns which only from the close frame, so the log line covers both cases.
 			c.options.Logger.Info("posthouse: the node will close this connection; finishing the work in progress", "node", conn.node.url)
 		default:
 			c.options.Logger.Warn("posthouse: the node has no quorum; looking for another", "node", conn.node.url)
 		}
-		// Stay at a draining node, which is waiting for this client's acknowledgements. A failover would make the running jobs
-		// run twice.
+		// Look for another node only if this node lacks a quorum. A draining node is waiting for this client's acknowledgements,
+		// and leaving early would make the running jobs run twice.
 		if !isDraining {
 			r := dialAny(c.ctx, c.nodesAfter(conn.node), c.files.reread())
 			if r.conn != nil && r.err == nil {
@@ -96,8 +98,8 @@ func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 	return dialResult{}
 }
 
-// reconnect tries all nodes, with backoff, until a node accepts a connection. If the login is still refused after loginGrace,
-// reconnect stops the client, because each further attempt would count as a failed login.
+// reconnect tries all nodes, with backoff, until a node accepts a connection. If the nodes keep refusing the login for longer
+// than Client.loginGrace, reconnect stops the client, because the nodes throttle repeated failed logins.
 func (c *Client) reconnect(lost *connection) dialResult {
 	log := c.options.Logger
 	cause := errors.Unwrap(context.Cause(lost.ctx))
@@ -106,8 +108,8 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	var logged, firstRefused time.Time
 	for {
 		r := dialAny(c.ctx, c.nodesAfter(lost.node), c.files.reread())
-		// A refused token never stops the client. The token stays stale while its issuer is down, and the next token may be
-		// accepted.
+		// A refused login counts toward stopping the client only if the client uses no token. A token may be refused merely
+		// because its issuer is down and cannot renew it, so a later token may be accepted.
 		isRefused := isLoginError(r.err) && c.options.Token == nil
 		if !isRefused {
 			firstRefused = time.Time{}

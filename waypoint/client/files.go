@@ -13,9 +13,9 @@ import (
 // credentialFiles reads the credential files that Options names. If a file is missing or invalid, the last valid contents stay in
 // use, because the file may be in the middle of a rotation. Only the goroutine that dials uses a credentialFiles.
 type credentialFiles struct {
-	options Options // with the files' contents in Password and TLS
+	options Options // Password and TLS hold what was last read from the files
 	wasRead bool
-	logged  string // the latest error of reread
+	logged  string // the latest error of reread, so that a repeated error is logged once
 }
 
 // read returns the options for a dial, and the errors of the files that could not be used.

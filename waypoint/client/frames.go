@@ -16,26 +16,27 @@ import (
 const maxFrameSize = 64 << 10
 
 // frameReader inspects each incoming frame before go-amqp does, to work around four shortcomings of go-amqp:
-//
 //   - go-amqp closes the link, or panics, on some valid messages, such as a message with a list as a map key. Any publisher could
 //     thus crash a consumer, and again at each redelivery. So frameReader wraps the payload of each transfer in a data section,
 //     which go-amqp does not decode. [encodedMessage] unwraps the message.
-//   - go-amqp does not count an aborted delivery (AMQP 2.6.14), so the link would permanently lose a credit. frameReader
-//     completes the delivery with abortedMarker instead.
-//   - go-amqp reports the end of a link only after the prefetched messages, and discards the error in the response to its own
-//     detach. frameReader reports the end and the error to frameHandler at once.
+//   - go-amqp does not count a delivery that the sender has aborted (AMQP 2.6.14), so the link would permanently lose a credit.
+//     frameReader turns such a delivery into a complete message, and marks the message with abortedMarker.
+//   - go-amqp reports the end of a link only after the prefetched messages. Also, when the client detaches a link, go-amqp
+//     discards the error in the node's answer. frameReader reports the end and the error to frameHandler at once.
 //   - go-amqp hides the channel and the delivery-id, which [Delivery.Extend] needs. frameReader puts both into the delivery tag.
 type frameReader struct {
 	net.Conn
 	in      *bufio.Reader
 	handler frameHandler
 
-	links    map[uint16]string // link names by the node's channel; each session has only one link
-	channels map[uint16]uint16 // maps the node's channel of a session to the client's channel
-	tag      []byte            // the current delivery's new tag
-	frame    []byte            // the current frame as it was received
-	output   []byte            // the current frame as it was rewritten
-	unread   []byte            // the part of frame or output that Read has not returned yet
+	links map[uint16]string // links maps the node's channel number of a session to the name of the session's only link.
+	// channels maps the node's channel number of a session to the client's number. In AMQP, each side numbers a session
+	// independently.
+	channels map[uint16]uint16
+	tag      []byte // the current delivery's new tag
+	frame    []byte // the current frame as it was received
+	output   []byte // the current frame as it was rewritten
+	unread   []byte // the part of frame or output that Read has not returned yet
 }
 
 // frameHandler is notified of the frames that end a link or the connection. err is nil if the frame has no error.

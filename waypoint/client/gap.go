@@ -18,20 +18,21 @@ import (
 type Gap struct {
 	// Messages is the number of lost messages.
 	Messages uint64 `json:"messages"`
-	// UpperBound means that fewer than Messages may have been lost. For example, a purge also counts the messages that were being
-	// processed.
+	// UpperBound means that the true number of lost messages may be lower than Messages. For example, a purge also counts the
+	// messages that consumers were processing, and may have finished.
 	UpperBound bool `json:"upperBound,omitempty"`
 	// Total is the subscription's running total of lost messages, including Messages. Without a durable subscription, Total
 	// restarts when the client reconnects.
 	Total uint64 `json:"total"`
 	// Causes breaks Messages down by cause. Just after a failover, the counts can include messages of an earlier gap.
 	Causes map[Cause]uint64 `json:"causes"`
-	// Ranges says which messages were lost, in the order in which they were dropped. The ranges do not cover direct messages, or
-	// messages with CausePartitioned.
+	// Ranges says which messages were lost, in the order in which they were dropped. The ranges do not cover messages that were
+	// never stored: direct messages, and messages with CausePartitioned.
 	Ranges []GapRange `json:"ranges,omitempty"`
 
-	// PartitionedUnknown is the number of partitioned nodes that have not yet reported how many messages bypassed the
-	// subscription. If it is not 0, further messages may be missing.
+	// PartitionedUnknown counts partitioned nodes (nodes that were cut off from the quorum). A message that is published at such
+	// a node can bypass a subscription that the node does not know. The count is of the nodes that have not yet reported how many
+	// messages did so. If it is not 0, further messages may be missing.
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 	// UnknownCause, if not empty, is why an unknown number of further messages may be missing. Messages can then be 0.
 	UnknownCause Cause `json:"unknownCause,omitempty"`
@@ -41,7 +42,8 @@ type Gap struct {
 // numbers are not consecutive, and because a node merges ranges if a gap has more than 16.
 type GapRange struct {
 	// From and Through are inclusive bounds on the messages' [Delivery.Sequence]. For CauseUpstream, CauseFarUpstream and
-	// CauseReplaced, the bounds only mark the position at which the loss became known.
+	// CauseReplaced, the messages were lost in another cluster or subscription, so the bounds only mark the position at which the
+	// loss became known.
 	From    uint64 `json:"from"`
 	Through uint64 `json:"through"`
 	// Messages is the number of lost messages in the range.
@@ -60,7 +62,7 @@ const (
 	CauseMaxAge        Cause = "max-age"
 	CauseMaxDeliveries Cause = "max-deliveries"
 	CauseExpired       Cause = "expired"         // the message's own TTL has expired
-	CauseDisk          Cause = "disk"            // the backlog was among the largest while disk space was low
+	CauseDisk          Cause = "disk"            // dropped from one of the largest backlogs because disk space was low
 	CauseLimitInFlight Cause = "limit-in-flight" // dropped at a limit while in flight, so it may have been processed
 	CauseSuspended     Cause = "suspended"       // published while the subscription was suspended
 	CauseOperator      Cause = "operator"        // skipped or purged by an operator
@@ -69,12 +71,14 @@ const (
 	CausePartitioned   Cause = "partitioned"     // published at a partitioned node that did not know the subscription
 	CauseRecovered     Cause = "recovered"       // the cluster was recovered from one node
 	CauseRestored      Cause = "restored"        // the cluster was restored from a backup
-	CauseUpstream      Cause = "upstream"        // dropped by a cluster that forwards to this cluster; an upper bound
-	CauseFarUpstream   Cause = "far-upstream"    // like CauseUpstream, but one forwarding cluster further away
-	CauseReplaced      Cause = "replaced"        // was in a subscription that this subscription replaced; an upper bound
-	CauseDisconnected  Cause = "disconnected"    // published while a non-durable consumer was reconnecting
-	CauseRemoved       Cause = "removed"         // the subscription was removed or expired while the consumer reconnected
-	CauseWindow        Cause = "window"          // the buffer of a non-durable consumer was full
+	// The message was dropped by a cluster that forwards to this cluster. The count is an upper bound.
+	CauseUpstream    Cause = "upstream"
+	CauseFarUpstream Cause = "far-upstream" // dropped by a cluster that forwards to the upstream cluster
+	// The message was left in an earlier subscription that this subscription has replaced. The count is an upper bound.
+	CauseReplaced     Cause = "replaced"
+	CauseDisconnected Cause = "disconnected" // published while a non-durable consumer was reconnecting
+	CauseRemoved      Cause = "removed"      // the subscription was removed or expired while the consumer reconnected
+	CauseWindow       Cause = "window"       // the buffer of a non-durable consumer was full
 )
 
 // String describes the gap, as in "42 messages lost (2 expired, 40 max-age)".
@@ -153,20 +157,22 @@ func gapRangeOf(value any) GapRange {
 	}
 }
 
-// gapFilter removes repeated gap reports, so that a consumer's gaps still add up after a failover. A new link reports drops again
-// if their acknowledgement was lost. The application does not see the failover, and so could not recognize the repetition.
+// gapFilter removes repeated gap reports, so that a consumer's gaps still add up after a failover. If the acknowledgement of a
+// delivery with a gap is lost in the failover, the node reports the same drops again on the new link. The application does not
+// see the failover, and so could not recognize the repetition.
 //
 // The filter compares running totals. For example, the old link's last gap had Total 100, and the new link's first gap has
 // Messages 30 and Total 110. Only 10 of these drops are new, so the application gets a gap with Messages 10.
 type gapFilter struct {
-	// allowsRepeats turns off the removal of repeats, because totals cannot identify a repeat in two cases. With competing
-	// consumers, the total that this consumer has seen can include drops that were reported only to another consumer, which has
-	// since crashed. In a replay, each link has its own total.
+	// allowsRepeats turns off the removal of repeats. It is set in the two cases in which totals cannot identify a repeat:
+	//   - With competing consumers, the total that this consumer has seen can include drops that were reported only to another
+	//     consumer. If that consumer crashes, the drops are reported again, and are new to this consumer.
+	//   - In a replay (a read of retained messages without a durable subscription), each link has its own total.
 	allowsRepeats bool
 
 	total         uint64 // Gap.Total of the latest gap
-	mayRepeat     bool   // the current link is not the first, and has not reported a gap
-	wasUnattached bool   // the current link is not the first, and has not delivered a message
+	mayRepeat     bool   // the link has changed, and its first gap must be checked for repeats
+	wasUnattached bool   // the link has changed, and the new link has delivered nothing yet
 }
 
 func (f *gapFilter) linkChanged() {
@@ -183,10 +189,12 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	}
 	f.wasUnattached = false
 	if g == nil || isDirect {
-		// Without a durable subscription, each link counts from zero, so there are no repeats to remove.
+		// A gap on a direct message needs no filtering. Such a consumer has no durable subscription, so each link counts from
+		// zero and never repeats the drops of an earlier link.
 		return g
 	}
-	// A lower total means that the counters have restarted, for example after a seek, so the whole gap is new.
+	// Keep only the drops by which the total has grown. If the total has fallen instead, the counters have restarted, for example
+	// after a seek, and the whole gap is new.
 	if f.mayRepeat && g.Total >= f.total {
 		g.keepLast(g.Total - f.total)
 	}
@@ -198,8 +206,8 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	return g
 }
 
-// restart is used instead of filter for the first delivery of a subscription that was created again. The old backlog and its
-// counters are lost, so the gap reports an unknown loss with CauseRemoved.
+// restart is used instead of gapFilter.filter for the first delivery after a durable subscription has disappeared and the
+// consumer has created it again. The old backlog and its counters are lost, so the gap reports an unknown loss with CauseRemoved.
 func (f *gapFilter) restart(d *Delivery) *Gap {
 	f.total = 0
 	g := cmp.Or(f.filter(d), new(Gap))
@@ -218,7 +226,8 @@ func (g *Gap) keepLast(n uint64) {
 		clear(g.Causes)
 		g.UpperBound = false
 	}
-	// A range that is partly kept retains its bounds, because the positions of the messages within the range are unknown.
+	// Keep the ranges of the last n messages. If only a part of a range is kept, From and Through stay unchanged, because the
+	// positions of the messages within the range are unknown.
 	first := len(g.Ranges)
 	for first > 0 && n > 0 {
 		first--

@@ -27,7 +27,7 @@ func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Deli
 	if handler == nil {
 		return errors.New("the handler is nil; pass a function, or use Subscribe and Receive")
 	}
-	// Consume is meant to run forever, so it waits for the end of an outage even before the first attach.
+	// Subscribe times out during a long outage. Consume is meant to run forever, so keep subscribing until ctx ends.
 	consumer, err := c.Subscribe(ctx, s)
 	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 		c.options.Logger.Warn("posthouse: cannot subscribe yet; still trying", "error", err)
@@ -47,8 +47,8 @@ func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Deli
 	return err
 }
 
-// slowHandler is the running time at which a handler counts as slow. With slow handlers, prefetching withholds work from idle
-// consumers, which costs more time than this consumer saves.
+// slowHandler is the running time at which a handler counts as slow. A slow handler resets the default prefetch of a competing
+// consumer, because prefetched messages would wait behind slow handlers while other consumers are idle.
 const slowHandler = time.Second
 
 // handlerPool runs the handlers of one call of Consume, each in its own goroutine.
@@ -58,8 +58,9 @@ const slowHandler = time.Second
 // overtake in the meantime. For example, if A1, A2 and B1 arrive with a Concurrency of 2, then A1 and B1 run at once, and A2
 // starts when A1 ends.
 //
-// The pool limits only the number of queued direct messages. max-in-flight already limits the stored messages, and a lower limit
-// would let one hung handler block all groups.
+// The pool stops receiving when too many direct (not stored) messages are queued. Queued stored messages are not counted, because
+// the cluster already limits them with max-in-flight. If the pool stopped sooner than that, the messages behind one hung handler
+// could fill the pool and block all other groups.
 type handlerPool struct {
 	consumer *Consumer
 	handler  func(*Delivery) error
@@ -69,18 +70,19 @@ type handlerPool struct {
 	finished sync.Cond                // signals that a handler has ended
 	running  int                      // the number of running handlers
 	groups   map[groupKey][]*Delivery // the queued deliveries of each group that has a running handler
-	queued   int                      // the number of direct messages in groups
+	queued   int                      // the number of direct messages that are queued in handlerPool.groups
 	// fastHandlerStreak counts the handlers that have ended since the last slow handler, up to defaultSharedPrefetch.
 	fastHandlerStreak int
-	// gap holds the gaps of released deliveries for the next handler, because the Consumer reports each gap only once.
+	// gap collects the Gap reports of queued deliveries that were released without being handled. The next delivery to start
+	// carries these reports, which would otherwise be lost, because the Consumer reports each gap only once.
 	gap *Gap
 }
 
 // groupKey identifies deliveries that must not run at the same time. A delivery with the zero groupKey is not restricted.
 type groupKey struct {
 	name string
-	// sequence is set for a stored message without a group, so that the message and its redeliveries run one at a time. Otherwise
-	// a hung job would occupy another handler after each ack timeout.
+	// sequence is set for a stored message without a group, so that the message and its redeliveries run one at a time.
+	// Otherwise, if a handler hung, each ack timeout would redeliver the message and start another handler for it.
 	sequence uint64
 }
 
@@ -122,8 +124,8 @@ func (p *handlerPool) awaitRoom() (prefetch int) {
 	}
 	idle := maxRunning - p.running
 	if s.hasOtherConsumers() && s.Prefetch == 0 {
-		// Raise the prefetch only while handlers are fast. Otherwise the first consumer to start would take ten slow jobs, while
-		// the other consumers stayed idle.
+		// With competing consumers and the default prefetch, raise the prefetch only while handlers are fast. Otherwise the first
+		// consumer to start would take defaultSharedPrefetch (10) slow jobs, while the other consumers stayed idle.
 		return max(idle, p.fastHandlerStreak)
 	}
 	return max(idle, s.prefetch())
@@ -162,11 +164,11 @@ func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
 	})
 }
 
-// extendQueued extends the ack timeout of the deliveries that are queued behind a running handler, until ended is closed.
-// Otherwise a hung handler would make the whole group reach max-deliveries without being processed. Redeliveries of the running
-// message are not extended, and do time out.
+// extendQueued extends the ack timeout of the deliveries that are queued behind a running handler, until the channel ended is
+// closed. Otherwise, if the handler hung, the queued messages would time out repeatedly, and reach max-deliveries without ever
+// being processed. Queued redeliveries of the running message itself (runningSequence) are not extended, and do time out.
 func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended <-chan struct{}) {
-	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // nil if there is no ack timeout
+	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // without an ack timeout, ticks is nil and never fires
 	for {
 		select {
 		case <-ended:
@@ -177,7 +179,8 @@ func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended
 		queue := slices.Clone(p.groups[group])
 		p.mu.Unlock()
 		for _, d := range queue {
-			// One successful Extend is enough, because the node times only the oldest delivery of the current link.
+			// Stop at the first delivery that can be extended. The node runs the ack timeout only for the oldest delivery of the
+			// current link, so the later deliveries need no extension.
 			if d.Sequence != runningSequence && d.Extend() == nil {
 				break
 			}
@@ -232,15 +235,16 @@ func (p *handlerPool) handle(d *Delivery) {
 
 var errHandlerExited = errors.New("the handler called runtime.Goexit")
 
-// fail reports a handler's error to the cluster and to the log. The log line never promises a retry, because an operator may have
-// lowered max-deliveries since the link attached.
+// fail reports a handler's error to the cluster and to the log. The log line never says that the message will be retried, because
+// the client cannot be sure: it knows max-deliveries only as of the attach, and an operator may have lowered the limit since.
 func (p *handlerPool) fail(d *Delivery, err error) {
 	log := p.consumer.client.options.Logger.With("address", d.Address, "id", d.ID, "attempt", d.Attempt, "error", err)
 	isReported := d.fail(err) == nil
 	limit := p.consumer.Limits().MaxDeliveries
 	isLast := limit > 0 && int64(d.Attempt) >= limit
 	if isReported && isLast {
-		// Attempt also counts interrupted deliveries, so the client cannot be sure that the limit has been reached.
+		// Attempt also counts deliveries that were interrupted, for example by a failover, but max-deliveries does not. So the
+		// client cannot be sure that the limit has been reached.
 		log.Error("posthouse: the handler failed on the last attempt; the message is dead-lettered or dropped, "+
 			"unless an earlier attempt was only interrupted", "max-deliveries", limit)
 		return

@@ -31,9 +31,9 @@ type Message struct {
 	// "last_value_key".
 	Properties map[string]any
 
-	// ID identifies the message. The default is a unique ID. Within the deduplication window, an address stores only the first
-	// message with a given ID and [Options.Name], and accepts later such messages without storing them. So set an ID only to make
-	// a retried publish idempotent, and never give the same ID to different messages.
+	// ID identifies the message. The default is a unique ID. If clients with the same [Options.Name] publish the same ID to an
+	// address again within the deduplication window ([DedupWindow]), the cluster accepts the later message but does not store it.
+	// So set an ID only to make a retried publish idempotent, and never give the same ID to different messages.
 	ID string
 	// Subject is a summary of the message, for use by the application.
 	Subject string
@@ -65,7 +65,7 @@ type Message struct {
 
 const (
 	annotationDelay = "x-opt-delivery-delay"
-	defaultPriority = 4 // AMQP 3.2.1; go-amqp would send 0
+	defaultPriority = 4 // AMQP 3.2.1; set explicitly, because go-amqp would otherwise send 0
 	maxPriority     = 9
 	// maxAMQPDuration is the longest duration that AMQP can express (AMQP 2.8.6), about 49 days.
 	maxAMQPDuration = math.MaxUint32 * time.Millisecond
@@ -83,7 +83,7 @@ type outgoing struct {
 	verbatimBytes int
 }
 
-// recycle returns the body to the pool. Nothing may use the message afterwards.
+// recycle puts the body's buffer back into the pool. Nothing may use the message afterwards.
 func (o *outgoing) recycle() { pool.Put(o.body) }
 
 // toAMQP returns the message in go-amqp's form. It copies Body and the Properties map, so that the caller can reuse both while
@@ -98,7 +98,7 @@ func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 	out := &outgoing{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
 	if m.Base != nil {
 		out.Message = *m.Base
-		out.DeliveryTag = nil // the tag of a received message could collide with the sending link's tags
+		out.DeliveryTag = nil // Base may be a received message, whose delivery tag could collide with the tags of the sending link.
 		out.header = *cmp.Or(m.Base.Header, &out.header)
 		out.properties = *cmp.Or(m.Base.Properties, &out.properties)
 	}
@@ -219,9 +219,11 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 	}
 	var sections amqp.Sections
 	if sections.Scan(encoded) != nil {
-		_, _ = sections.ScanHead(encoded) // if this fails too, sections is empty
+		// The body may be malformed, so index only the sections before the body. If that fails too, sections is empty.
+		_, _ = sections.ScanHead(encoded)
 	}
-	// go-amqp may have failed on the publisher's annotations, so decode the node's annotations separately.
+	// The annotations that the node has added (those with amqp.ReservedPrefix) share a section with the publisher's annotations,
+	// on which go-amqp may have failed. So copy the node's annotations into a message of their own, and decode that message.
 	var head amqp.Message
 	for entries := sections.Map(amqp.SectionMessageAnnotations); entries.Next(); {
 		if key, _ := entries.Key().Text(); bytes.HasPrefix(key, []byte(amqp.ReservedPrefix)) {
@@ -241,8 +243,8 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
-// decodeShared is like Decode, but the data sections of the result point into encoded. Letting go-amqp decode and copy the
-// sections lowers a consumer's throughput by about 7% at 16 KiB.
+// decodeShared is like Decode, but the data sections of the result point into the parameter encoded instead of being copied. The
+// copy that go-amqp makes would lower a consumer's throughput by about 7% with messages of 16 KiB.
 func decodeShared(encoded []byte) (*goamqp.Message, error) {
 	var sections amqp.Sections
 	endsWithData := sections.Scan(encoded) == nil && sections.BodyKind() == amqp.BodyData && !sections.Has(amqp.SectionFooter)
@@ -268,7 +270,8 @@ func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
 		}
 	}()
 	m = new(goamqp.Message)
-	// A large message can be nested deeply enough to overflow the stack in go-amqp, and recover cannot catch a stack overflow.
+	// Check a large message before go-amqp sees it. Such a message can be nested deeply enough to overflow the stack in go-amqp,
+	// and recover cannot catch a stack overflow.
 	if len(encoded) > maxFrameSize {
 		if err := amqp.CheckMessage(encoded, true); err != nil {
 			return m, err

@@ -44,13 +44,14 @@ type Options struct {
 	// the order is random, which spreads clients over the nodes.
 	KeepURLOrder bool
 
-	// Name identifies the application in `posthouse connection ls`. It is also the producer name under which message IDs are
-	// deduplicated. The default is random, so set Name if duplicates must be recognized after a restart of the application.
+	// Name identifies the application in `posthouse connection ls`. Name also scopes deduplication: a message is a duplicate only
+	// if an earlier message had the same ID and the same Name. The default is random, so set Name if duplicates must be
+	// recognized after a restart of the application.
 	Name string
 
 	// Timeout bounds an operation whose context has no deadline, such as a publish while no node is reachable. It does not apply
-	// to receiving. The default is 30 seconds. Keep Timeout below the deduplication window (10 minutes by default), or a resent
-	// message may be stored twice.
+	// to receiving. The default is 30 seconds. The client resends a message for up to Timeout, so keep Timeout below the time for
+	// which the cluster remembers message IDs (10 minutes by default), or a resent message may be stored twice.
 	Timeout time.Duration
 	// IdleTimeout is how long a node may be silent before the client fails over. A healthy node sends heartbeats, even without
 	// messages. The default is 5 seconds, and the minimum is 1 second.
@@ -66,7 +67,7 @@ type Options struct {
 const (
 	defaultTimeout     = 30 * time.Second
 	defaultIdleTimeout = 5 * time.Second
-	minIdleTimeout     = time.Second // nodes rate-limit faster heartbeats
+	minIdleTimeout     = time.Second // A shorter timeout would need faster heartbeats, which a node rate-limits.
 )
 
 // withDefaults validates the options, and returns a copy in which defaults are filled in.
@@ -139,7 +140,8 @@ func parseNodes(urls string, o *Options) ([]*node, error) {
 	return nodes, nil
 }
 
-// parseNode parses one URL. The error text has no subject, because parseNodes prepends the URL or its number.
+// parseNode parses one URL. An error is the second half of a sentence, such as "has a path", to which parseNodes prepends the URL
+// or its position in the list.
 func parseNode(text string, o *Options) (*node, error) {
 	defaultPorts := map[string]string{"amqp": "5672", "amqps": "5671"}
 	u, err := url.Parse(text)

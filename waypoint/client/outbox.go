@@ -19,14 +19,17 @@ type Receipt struct {
 	done   chan struct{}
 	err    error // set before done is closed
 
-	// outbox.mu guards the fields below.
-	message   *outgoing
-	element   *list.Element // in outbox.pending; nil once the message has its result
-	weight    int64         // the message's share of outbox.window
-	isAsync   bool
-	inFlight  bool  // sent on the current link, with no outcome yet
-	inDoubt   bool  // sent on an earlier link, which ended without an outcome
-	abandoned error // the reason, if the message was abandoned while being sent
+	// outbox.mu guards the fields below. They are the message's state in the outbox (the publisher's list of unfinished
+	// messages).
+	message  *outgoing
+	element  *list.Element // in outbox.pending; nil once the message has its result
+	weight   int64         // the message's share of outbox.window
+	isAsync  bool
+	inFlight bool // sent on the current link, with no outcome yet
+	inDoubt  bool // sent on an earlier link that ended before the outcome arrived
+	// abandoned is the error with which endSend must fail the message. It is set if the client stopped trying, for example after
+	// a timeout, while go-amqp was sending the message.
+	abandoned error
 }
 
 // Done returns a channel that is closed when the message has its outcome, or has failed.
@@ -53,7 +56,8 @@ func (r *Receipt) Wait(ctx context.Context) error {
 const (
 	defaultWindow = 1000
 	windowBytes   = 64 << 20
-	// sendGrace is how long the send of an abandoned message may continue before the link is ended to interrupt the send.
+	// sendGrace is how long go-amqp may continue to send a message that has timed out or was canceled. After that time, the link
+	// is ended to interrupt the send.
 	sendGrace = 100 * time.Millisecond
 )
 
@@ -68,8 +72,9 @@ type outbox struct {
 	address string
 	timeout time.Duration
 	outage  func() error // returns why the client has no connection, or nil
-	// If sendsOnce is set, a message that may have reached the node fails instead of being resent. The field is set for requests,
-	// because direct messages to a responder are not deduplicated.
+	// If sendsOnce is set, a message that may have reached the node fails instead of being resent. The field is set for the
+	// messages of Client.Request. A request that is not stored is not deduplicated either, so a responder could process a resent
+	// request twice.
 	sendsOnce bool
 
 	// window limits both the number and the bytes of the pending messages. A message weighs its size, but at least minWeight. By
@@ -81,20 +86,21 @@ type outbox struct {
 
 	mu      sync.Mutex
 	pending list.List     // of *Receipt, oldest first
-	next    *list.Element // the first message that take has not yet considered for the current link
-	sending *Receipt      // the message that is being written to link
+	next    *list.Element // next is where outbox.take resumes its search for a message to send on the current link.
+	sending *Receipt      // the message that go-amqp is sending on outbox.link, or nil
 	link    *link
-	refusal error // if set, add fails with this error
+	refusal error // if set, outbox.add fails with this error
 
-	resendTimer *time.Timer // set while rejected messages wait to be sent again
+	resendTimer *time.Timer // set while messages rejected for lack of a quorum wait to be resent
 	stallTimer  *time.Timer // runs checkProgress; set while there may be pending messages
 	progress    time.Time   // the time of the last outcome, or when pending last became non-empty
 	stallReason error       // the latest reason for a lack of progress, or nil
 
 	failures     int // the number of asynchronous messages that have failed since the last flush
 	firstFailure error
-	// asyncTimeoutErr is set when asynchronous messages have timed out, and cleared when add or flush has reported the timeout.
-	// Otherwise a loop that publishes in order would continue without noticing that earlier messages are missing.
+	// asyncTimeoutErr makes the next PublishAsync fail after earlier asynchronous messages have timed out. Otherwise a loop that
+	// publishes in order would continue without noticing that those messages are missing. The field is cleared once outbox.add or
+	// outbox.flush has reported the timeout.
 	asyncTimeoutErr error
 }
 
@@ -199,7 +205,7 @@ func (o *outbox) take(l *link) (*Receipt, *goamqp.Message) {
 	return nil, nil
 }
 
-// endSend records whether the message from beginSend may have been sent in full.
+// endSend ends the send that beginSend has started. maybeSent says whether the whole message may have reached the node.
 func (o *outbox) endSend(r *Receipt, maybeSent bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -292,11 +298,13 @@ func (o *outbox) finishLocked(r *Receipt, err error) {
 	o.pending.Remove(r.element)
 	r.element = nil
 	if r != o.sending {
-		// Never recycle o.sending, which go-amqp may still be reading. The garbage collector frees that message.
+		// Put the message's buffer back into the pool only if go-amqp is not sending the message. Otherwise go-amqp may still be
+		// reading the buffer, so leave the buffer to the garbage collector.
 		r.message.recycle()
 	}
 	r.message = nil
-	// Even a rejection applies only to the latest attempt, so an earlier attempt may still have been stored.
+	// Add ErrOutcomeUnknown if any attempt to send the message got no outcome. This applies even if the node has rejected the
+	// latest attempt, because an earlier attempt may have been stored.
 	if err != nil && (r.inFlight || r.inDoubt) && !errors.Is(err, ErrOutcomeUnknown) {
 		err = fmt.Errorf("%w; %w", err, ErrOutcomeUnknown)
 	}
@@ -339,15 +347,17 @@ func (o *outbox) abandonLocked(r *Receipt, cause error) {
 		return
 	}
 	// go-amqp is sending the message, or is waiting for credit and could send the message at any later time. Only ending the link
-	// stops go-amqp, but then all other messages in flight must be resent. So first allow sendGrace for the send to complete.
-	// Either way, endSend learns whether the message may have been sent.
+	// stops go-amqp, but then all other messages in flight must be resent. So end the link only if the send has not completed
+	// after sendGrace. In both cases endSend fails the message, because only endSend knows whether the message may have been
+	// sent.
 	r.abandoned = err
 	time.AfterFunc(sendGrace, func() {
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		if o.sending == r {
 			o.link.end(errNoCredit)
-			// If the node is not reading, even the end of the link does not interrupt the write, so stop waiting for endSend.
+			// If the node is not reading from the connection, even ending the link does not interrupt go-amqp's write, and
+			// endSend is not called. So fail the message after another sendGrace in any case.
 			time.AfterFunc(sendGrace, func() { o.finish(r, err) })
 		}
 	})
@@ -355,8 +365,9 @@ func (o *outbox) abandonLocked(r *Receipt, cause error) {
 
 var errNoCredit = temporary(errors.New("the node takes no messages: the address has no consumer, or the node lacks disk, memory or a quorum"))
 
-// checkProgress abandons all asynchronous messages if no outcome has arrived for o.timeout. A timeout per message would fail the
-// messages of a full window that drains slowly but steadily.
+// checkProgress abandons all asynchronous messages if no outcome at all has arrived for o.timeout. There is no timeout per
+// message, because a message at the end of a full window could exceed such a timeout even while the node is making slow but
+// steady progress.
 func (o *outbox) checkProgress() {
 	o.mu.Lock()
 	defer o.mu.Unlock()

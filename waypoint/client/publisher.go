@@ -1,14 +1,13 @@
 package client
 
 // A Publisher survives a failover by resending messages:
-//
-//  1. Publish or PublishAsync adds the message to the outbox, which holds each message until it has a result.
+//  1. Publish or PublishAsync adds the message to the outbox, which holds each message until it has an outcome or has failed.
 //  2. One goroutine, Publisher.run, sends the messages of the outbox on the current link, in order.
 //  3. When the link ends, run attaches a new link, and starts again with the oldest message in the outbox.
 //
 // For example, if messages 1 to 5 were sent and only 1 and 2 have outcomes, the new link resends 3 to 5, which the cluster may
-// already have stored. The link has a producer name and each message has an ID, so the cluster stores a resent message only once.
-// PublisherOptions.NoDeduplication turns the deduplication off.
+// already have stored. The cluster recognizes a resent message by its ID and the link's producer name (Options.Name), and stores
+// the message only once. PublisherOptions.NoDeduplication turns the deduplication off.
 
 import (
 	"context"
@@ -48,7 +47,8 @@ type Publisher struct {
 	cancel context.CancelCauseFunc
 	close  func() error
 
-	// anycast is set once the node has refused the producer name, because the address stores nothing and so cannot deduplicate.
+	// anycast is set once the node has refused the producer name. The node does so for an address that passes each message to one
+	// consumer without storing it, and so cannot deduplicate. Later links omit the name.
 	anycast     atomic.Bool
 	dedupWindow atomic.Pointer[DedupWindow]
 }
@@ -246,7 +246,8 @@ const (
 // attach attaches a sending link, and retries after each error for which retry returns true.
 func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, error) {
 	l, err := p.client.attach(ctx, func(err error) bool {
-		// A balanced, closest or temporary address stores nothing, and so refuses a producer name. Retry without the name.
+		// A balanced, closest or temporary address stores nothing and cannot deduplicate, so the node refuses a link with a
+		// producer name. Setting p.anycast makes the retry omit the name.
 		if e, ok := errors.AsType[*Error](err); ok && e.Info["property"] == propProducer && !p.anycast.Swap(true) {
 			return true
 		}
@@ -259,7 +260,8 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 	properties := l.sender.Properties()
 	p.dedupWindow.Store(&DedupWindow{Time: duration(properties[propProducerWindow]), Messages: unsigned(properties[propProducerMessages])})
 	if p.noDedup && p.DedupWindow() != (DedupWindow{}) {
-		// The policy deduplicates anyway, so the node would accept a message with a repeated ID without storing the message.
+		// The caller has asked for NoDeduplication, but the node has announced a deduplication window, because the policy
+		// deduplicates all publishers. Fail, or a message with a repeated ID would be accepted without being stored.
 		l.discard()
 		return nil, errAlwaysDeduplicated
 	}
@@ -312,7 +314,8 @@ const lateOutcomeWait = time.Second
 func (p *Publisher) sendOn(l *link) error {
 	stop := context.AfterFunc(p.ctx, func() { l.end(context.Cause(p.ctx)) })
 	defer stop()
-	// A send that is waiting for the session's window ignores its context, and can only be interrupted by ending the session.
+	// End the session as soon as the link ends. A send that is blocked by AMQP's session flow control ignores its context, so
+	// only the end of the session interrupts the send.
 	context.AfterFunc(l.ctx, l.discard)
 	outcomesCtx, stopOutcomes := context.WithCancel(context.Background())
 	defer stopOutcomes()
@@ -338,8 +341,8 @@ func (p *Publisher) sendOn(l *link) error {
 			})
 		case endsLink(err) || !l.isOpen():
 			l.end(convertError(err))
-			// go-amqp uses this condition for an interrupted wait for credit. In that case, the message's last frame was not
-			// sent.
+			// go-amqp returns ErrCondTransferLimitExceeded if it was interrupted while waiting for credit. The message's last
+			// frame was then not sent, so the node cannot have stored the message.
 			e, ok := err.(*goamqp.Error)
 			wasHeldBack := ok && e.Condition == goamqp.ErrCondTransferLimitExceeded
 			p.outbox.endSend(r, !wasHeldBack)
@@ -356,7 +359,7 @@ func (p *Publisher) sendOn(l *link) error {
 	return context.Cause(l.ctx)
 }
 
-// warnOfDuplicates logs how many of the messages for a new link may have been stored through an earlier link.
+// warnOfDuplicates logs how many of the messages that are about to be resent may already have been stored.
 func (p *Publisher) warnOfDuplicates() {
 	if n := p.outbox.countInDoubt(); n > 0 {
 		p.client.options.Logger.Warn("posthouse: resending messages that have no outcome; each may be stored twice",
@@ -364,8 +367,8 @@ func (p *Publisher) warnOfDuplicates() {
 	}
 }
 
-// errModified is the error of a direct message whose consumer has reported a failure or was lost. The consumer may have seen the
-// message.
+// errModified is the error for the AMQP outcome "modified". A message that is not stored gets this outcome if its consumer has
+// reported a failure or has disconnected. The consumer may have seen the message.
 var errModified = temporary(fmt.Errorf("the consumer did not finish the message; %w", ErrOutcomeUnknown))
 
 // handleOutcome completes a message with the outcome that the node has sent (AMQP 3.4), or schedules a resend.
@@ -383,9 +386,9 @@ func (p *Publisher) handleOutcome(l *link, r *Receipt, state goamqp.DeliveryStat
 		switch {
 		case e.lacksQuorum():
 			p.outbox.resendLater(r, e)
-			// The node still holds later messages, which would overtake r if the quorum returned now. End the link, so that the
-			// node withdraws the later messages. An anonymous link has no order to preserve, because each caller waits for its
-			// own message.
+			// r will be resent, but the node may still hold messages that were sent after r. If the quorum returned now, those
+			// messages would be stored before r. So end the link, which makes the node withdraw them. An anonymous link
+			// (p.address is empty) has no order to preserve, because each caller waits for its own message.
 			if p.address != "" {
 				l.end(e)
 			}

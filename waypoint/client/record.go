@@ -61,7 +61,7 @@ func (r *recorder) reply(m Message) error {
 	if err := m.validate(); err != nil {
 		return err
 	}
-	// Copy both, because the handler may reuse them, as it may after a real reply.
+	// Copy Body and Properties, because a handler may reuse both once Delivery.Reply has returned.
 	m.Body = bytes.Clone(m.Body)
 	m.Properties = maps.Clone(m.Properties)
 	r.mu.Lock()

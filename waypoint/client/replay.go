@@ -15,8 +15,10 @@ import (
 //
 // A replayCursor is safe for concurrent use.
 type replayCursor struct {
-	mu      sync.Mutex
-	next    uint64 // the highest sequence delivered on the current link plus 1, or where that link started
+	mu sync.Mutex
+	// next is one more than the highest sequence that the current link has delivered. Until the link's first delivery, next is
+	// the sequence at which the link started.
+	next    uint64
 	highest uint64 // the highest sequence delivered on any link
 	// unfinished has the sequences that the current link has delivered and that are neither acknowledged nor rejected. The value
 	// is true while the message is waiting for redelivery, after a retry or a release.
@@ -48,7 +50,8 @@ func (r *replayCursor) linkChanged() {
 	clear(r.unfinished)
 }
 
-// track records a delivery. It sets Redelivered if an earlier link may have delivered the message, which the cluster cannot know.
+// track records a delivery. It sets Redelivered if an earlier link may have delivered the message. The cluster cannot set the
+// flag in that case, because it has forgotten the earlier link.
 func (r *replayCursor) track(d *Delivery) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -64,9 +67,9 @@ func (r *replayCursor) track(d *Delivery) {
 	}
 }
 
-// forgetDroppedLocked handles a gap of n messages by forgetting up to n messages that are waiting for redelivery. A dropped
-// message is never redelivered, and would otherwise hold back the position forever. A gap does not identify individual messages,
-// so the oldest messages are assumed to be the dropped ones.
+// forgetDroppedLocked is called when the cluster reports that it has dropped n messages. It removes from r.unfinished up to n
+// messages that are waiting for redelivery. A dropped message is never redelivered, and would otherwise hold back the position
+// forever. The report does not identify individual messages, so the oldest waiting messages are assumed to be the dropped ones.
 func (r *replayCursor) forgetDroppedLocked(n uint64) {
 	for _, sequence := range slices.Sorted(maps.Keys(r.unfinished)) {
 		if isAtCluster := r.unfinished[sequence]; isAtCluster && n > 0 {

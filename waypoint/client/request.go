@@ -40,7 +40,8 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 	if err != nil {
 		return nil, err
 	}
-	// Some responders copy the message-id into the reply's correlation-id, and others copy the correlation-id.
+	// Use the same value for both IDs, because some responders take the reply's correlation-id from the request's message-id, and
+	// others from the request's correlation-id.
 	m.ID = c.ids.next()
 	m.CorrelationID = m.ID
 	m.ReplyTo = l.receiver.Address()
@@ -54,12 +55,15 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 	if err != nil {
 		return nil, err
 	}
-	// A balanced address accepts a request only when the responder does, so the outcome can arrive before or after the reply.
+	// Wait for the request's outcome and for the reply at the same time, because either can arrive first. At a balanced address,
+	// the outcome comes from the responder, which may reply before it accepts the request.
 	outcome := r.done
 	for {
 		select {
 		case reply := <-replies:
-			c.requestPublisher.outbox.settle(r, nil) // an answered request must not be resent
+			// The reply proves that the request has arrived, so remove the request from the outbox, which might otherwise resend
+			// it.
+			c.requestPublisher.outbox.settle(r, nil)
 			return reply, nil
 		case <-outcome:
 			if r.err != nil {
@@ -107,8 +111,8 @@ func (d *Delivery) Reply(ctx context.Context, m Message) error {
 	return nil
 }
 
-// replyCredit is the credit of the link for replies. route reads replies at once, so the credit limits only the replies in
-// transit.
+// replyCredit is the credit of the link for replies. replyRouter.route reads each reply as soon as it arrives, so the credit
+// limits only the replies in transit, and not the number of waiting requests.
 const replyCredit = 1000
 
 // replyRouter receives the replies to all of a client's requests at one temporary address, and passes each reply to the waiting
@@ -116,8 +120,9 @@ const replyCredit = 1000
 type replyRouter struct {
 	client *Client
 
-	attaching chan struct{} // a lock that guards link; a channel, so that a context can interrupt the wait
-	link      *link         // nil before the first request
+	// attaching is a lock that guards replyRouter.link. It is a channel, so that a context can interrupt the wait for the lock.
+	attaching chan struct{}
+	link      *link // nil before the first request
 
 	mu      sync.Mutex
 	waiting map[string]chan<- *Delivery // by correlation ID

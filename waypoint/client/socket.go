@@ -68,7 +68,8 @@ func (s *socket) Read(b []byte) (int, error) {
 
 var errNodeClosed = errors.New("the node closed the connection")
 
-// Write copies b into the buffer, and blocks while the buffer is full. An error comes from an earlier write.
+// Write copies b into the buffer, and blocks while the buffer is full. writeLoop sends the bytes later, so an error from Write
+// means that earlier bytes could not be sent.
 func (s *socket) Write(b []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -83,9 +84,9 @@ func (s *socket) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// insertIf appends frame to the buffer if isValid returns true, and returns the result of isValid. No other frame can be written
-// between the check and the append. frame cannot split a frame of go-amqp, because go-amqp writes each frame with one call of
-// Write.
+// insertIf adds a frame that does not come from go-amqp. It appends the frame to the buffer if isValid returns true, and returns
+// the result of isValid. Nothing else can be written between the check and the append. The frame never lands in the middle of
+// another frame, because go-amqp writes each frame with one call of Write.
 func (s *socket) insertIf(isValid func() bool, frame []byte) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

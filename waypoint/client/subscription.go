@@ -61,8 +61,8 @@ type Subscription struct {
 	// ready to process the message. Use 1 for slow jobs. Also use 1, without Concurrency, if later messages must not overtake a
 	// retried message.
 	//
-	// The default is 100, or 10 for a queue or a shared subscription. In the latter case, Consume raises the prefetch gradually
-	// from 1 to 10, and starts again at 1 whenever a handler takes a second or more.
+	// The default is 100, or 10 for a queue or a shared subscription. With the default of 10, Consume raises the prefetch
+	// gradually from 1 to 10, and starts again at 1 whenever a handler takes a second or more.
 	Prefetch int
 	// StopAfter, if positive, is the number of deliveries after which the consumer stops with [ErrStopped]. The consumer does not
 	// prefetch beyond that number.
@@ -176,9 +176,9 @@ type Position struct {
 // Earliest returns the position of the oldest retained message.
 func Earliest() Position { return Position{text: "earliest"} }
 
-// Latest returns the position of the next message to be published. Latest differs from the zero Position for a consumer without a
-// durable subscription: with Latest, the consumer reads from the retained history, and so can have limits and resumes after a
-// failover.
+// Latest returns the position of the next message to be published. The zero Position means the same, except for a consumer
+// without a durable subscription. With Latest, such a consumer reads from the address's retained history, so it can have Limits,
+// and resumes where it stopped after a failover. With the zero Position, it receives messages only while connected.
 func Latest() Position { return Position{text: "latest", isRelative: true} }
 
 // AtTime returns the position of the first message that was stored at or after t.
@@ -271,10 +271,12 @@ type limitField struct {
 	field    string
 	property string
 	value    *int64
-	unit     int64 // the field's value that corresponds to 1 in the property, or switchUnit
+	// unit divides the field's value to give the property's value: 1 for a count, or 1 ms for a duration. A Switch has
+	// switchUnit.
+	unit int64
 }
 
-// switchUnit is the unit of a Switch, whose property is a boolean.
+// switchUnit in limitField.unit marks a Switch, whose link property is a boolean instead of a number.
 const switchUnit = 0
 
 // text formats the value of a limit, at the resolution of its link property.
@@ -348,7 +350,8 @@ func (l *Limits) linkProperties() map[string]any {
 	return properties
 }
 
-// limitsOf returns the limits in the properties of an attach response. The result is zero if nothing is stored for the link.
+// limitsOf returns the limits in the properties of an attach response. The result is zero if the cluster stores no messages for
+// the consumer.
 func limitsOf(properties map[string]any) Limits {
 	var l Limits
 	overflow, isStored := properties[propOverflow].(string)

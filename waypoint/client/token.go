@@ -35,7 +35,8 @@ func (o *Options) withToken(ctx context.Context) (*Options, error) {
 	if token == "" {
 		return nil, temporary(errors.New("get a token: it is empty; check its file, or the function in Options.Token"))
 	}
-	const maxTokenBytes = 16 << 10 // a node disconnects without an answer if a token is much longer
+	// Check the size here, because a node disconnects without an explanation if a token is much longer than 16 KiB.
+	const maxTokenBytes = 16 << 10
 	if len(token) > maxTokenBytes {
 		return nil, permanent(fmt.Errorf("the token has %d bytes, and the limit is %d; have the issuer include fewer claims", len(token), maxTokenBytes))
 	}

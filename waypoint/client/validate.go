@@ -1,7 +1,8 @@
 package client
 
-// Messages are validated before they enter the outbox, because go-amqp encodes them later, in the publisher's goroutine, where no
-// caller could recover from a panic. go-amqp panics on a nil pointer, and overflows the stack on a cyclic value.
+// This file validates a message on the caller's goroutine, before the message is queued for sending. go-amqp panics on a nil
+// pointer, and overflows the stack on a cyclic value. It encodes the message later, on the publisher's goroutine, where such a
+// failure would crash the program.
 
 import (
 	"cmp"
@@ -17,7 +18,7 @@ import (
 
 var errZeroDelivery = errors.New("the Delivery is nil or was not received; get one from Consume or Receive, or use RunHandler in a test")
 
-// check fails for a Delivery that this package has neither received nor passed through RunHandler.
+// check returns an error if d is nil, or if the caller has built d itself and has not passed it to RunHandler.
 func (d *Delivery) check() error {
 	isUsable := d != nil && (d.client != nil || d.recorder != nil)
 	return errorIf(!isUsable, errZeroDelivery)

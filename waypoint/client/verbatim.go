@@ -1,8 +1,8 @@
 package client
 
-// Message.Verbatim must bypass go-amqp's codec, because a round trip changes some messages: a symbol becomes a string, and a
-// decimal causes an error. go-amqp has no API for sending encoded bytes, but lets a value encode itself. So Message.Verbatim is
-// sent as a body value whose Marshal method replaces the whole contents of go-amqp's send buffer.
+// Message.Verbatim must bypass go-amqp's codec, because decoding and encoding again changes some messages: a symbol becomes a
+// string, and a decimal causes an error. go-amqp has no API for sending encoded bytes, but lets a value encode itself. So
+// Message.Verbatim is sent as a body value whose Marshal method replaces the whole contents of go-amqp's send buffer.
 
 import goamqp "github.com/Azure/go-amqp"
 
@@ -15,7 +15,8 @@ type sendBuffer interface {
 // verbatimValue is an encoded message. B is go-amqp's buffer type, which cannot be imported.
 type verbatimValue[B sendBuffer] []byte
 
-// Marshal replaces the contents of buffer with v. When go-amqp calls Marshal, buffer holds only the start of a value section.
+// Marshal replaces the contents of buffer with v. This discards only the opening bytes of the body section that go-amqp has begun
+// for v, because the message has no other sections.
 func (v verbatimValue[B]) Marshal(buffer B) error {
 	buffer.Reset()
 	buffer.Append(v)

@@ -16,7 +16,7 @@ type Fabric struct {
 	closed  bool
 	nodes   map[string]*Node
 	paths   map[direction]*path
-	adverts map[string]map[string]uint64 // the advertised term, by address and then by node
+	adverts map[string]map[string]uint64 // the Raft term in which a node has advertised itself as leader, by address and node
 	wg      sync.WaitGroup
 }
 
@@ -286,18 +286,18 @@ func (n *Node) Resolve(address string) (node string, ok bool) {
 type path struct {
 	fabric *Fabric
 	direction
-	cond sync.Cond // L is fabric.mu
+	cond sync.Cond // cond.L is fabric.mu
 
 	// Guarded by fabric.mu.
 	queue       []queuedPacket
 	generation  int // incremented whenever the packets in transit are discarded
-	bytes       int // sent so far
+	bytes       int // the total size of the packets sent so far
 	delay       time.Duration
 	partitioned bool
 	blackholed  bool
 	blocked     []uint32 // groups whose packets stay in queue
 	dropNext    int
-	maxSize     int // 0: no limit
+	maxSize     int // larger packets are dropped; 0 means no limit
 }
 
 type queuedPacket struct {

@@ -34,7 +34,8 @@ const (
 const (
 	// maxMessages bounds the messages of a run, because a run keeps two latencies in memory for each message.
 	maxMessages = 10_000_000
-	// maxWindowBytes bounds the total size of the bodies in one window. A node buffers this much for a non-durable subscriber.
+	// maxWindowBytes bounds the total size of the bodies in one window. It equals what a node buffers for a non-durable
+	// subscriber, so that a full window fits into that buffer.
 	maxWindowBytes = 16 << 20
 	// interruptGrace is how long an interrupted run waits for the pending messages.
 	interruptGrace = time.Second

@@ -12,7 +12,8 @@ import (
 // MinBodySize is the size of the smallest body, in bytes.
 const MinBodySize = 16
 
-// bodyCount returns the number of bodies in a set, which is large enough that no compression window contains the same body twice.
+// bodyCount returns how many different bodies of the given size to generate: about 16 MiB of them, but from 3 to 16,384. The aim
+// is that a body repeats too rarely for a compressor to find the repetition.
 func bodyCount(size int) int { return min(max(16<<20/size, 3), 1<<14) }
 
 // RandomBodies returns a set of incompressible bodies of size bytes each. The result is the same on every call.

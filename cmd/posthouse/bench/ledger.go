@@ -51,8 +51,9 @@ func NewLedger(window int) *Ledger {
 
 // admit waits for room in the window, and records a new message. ok is false if ctx has ended.
 //
-// If due is not zero, the message's latency counts from due instead of from the current time. Otherwise a stall would raise the
-// latency of only the messages in the window, and not of the messages that the stall has delayed.
+// The parameter due is when a rate-limited publisher should have sent the message, or zero without a rate limit. The message's
+// latency counts from that time. Otherwise the latencies would hide most of a stall, because the time that messages wait for room
+// in the window would not be measured.
 func (l *Ledger) admit(ctx context.Context, publisher int, due time.Time) (e entry, ok bool) {
 	if l.window.Acquire(ctx, 1) != nil {
 		return entry{}, false
@@ -65,8 +66,8 @@ func (l *Ledger) admit(ctx context.Context, publisher int, due time.Time) (e ent
 	return e, true
 }
 
-// settle records that a message was accepted or answered, or that it failed with err. A failed message must never be delivered,
-// unless err matches client.ErrOutcomeUnknown.
+// settle records that a message was accepted or answered, or that it failed with err. If a failed message is delivered anyway,
+// Totals counts it as Unexpected, unless err matches client.ErrOutcomeUnknown.
 func (l *Ledger) settle(e entry, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -103,11 +104,12 @@ func (l *Ledger) Deliver(subject string) {
 	l.window.Release(1)
 }
 
-// awaitDeliveries waits until no message is pending. No message can be admitted afterwards.
+// awaitDeliveries waits until no message is pending, by acquiring all slots of the window. It never releases them, so no message
+// can be admitted afterwards.
 func (l *Ledger) awaitDeliveries(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_ = l.window.Acquire(ctx, l.size) // messages that stay pending are reported as missing
+	_ = l.window.Acquire(ctx, l.size) // after a timeout, the pending messages are reported as missing
 }
 
 // Totals summarizes a ledger. The last four fields count broken guarantees.
@@ -141,7 +143,7 @@ func (l *Ledger) Totals() Totals {
 		}
 		switch _, isPending := l.pending[number]; {
 		case isPending:
-			t.Lost-- // the message was not accepted, so it is not lost
+			t.Lost-- // Lost began as the count of all pending messages, but a message that was not accepted is not lost.
 		case isUnknown:
 			t.UnknownDelivered++
 		default:

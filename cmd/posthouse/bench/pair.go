@@ -14,10 +14,11 @@ import (
 const (
 	// expiry is how long a subscription remains if its run is killed before the cleanup.
 	expiry = time.Minute
-	// backlogWindows is the backlog capacity that a subscription needs, in windows. One window is not enough, because delivered
-	// messages stay in the backlog until their acknowledgments are stored.
+	// backlogWindows is the backlog capacity that a subscription needs, as a multiple of Config.Window. One window is not enough,
+	// because a delivered message leaves the window at once, but stays in the backlog until its acknowledgment is stored.
 	backlogWindows = 4
-	// spareBytes is additional capacity, because acknowledgments can lag by many windows if the window is small.
+	// spareBytes is backlog capacity in addition to backlogWindows. With a small window, many windows of messages can be
+	// delivered before the first acknowledgment is stored.
 	spareBytes = 4 << 20
 	// envelopeBytes is a generous estimate of the size of a stored message without its body.
 	envelopeBytes = 512
@@ -30,7 +31,7 @@ type pair struct {
 	name    string // name of the durable subscription
 	address string
 
-	// Each of these fields is nil until open has created its value.
+	// Each of these fields is nil until pair.open has created its value.
 	sending, receiving *client.Client
 	publisher          *client.Publisher
 	consumer           *client.Consumer
@@ -69,8 +70,8 @@ func (p *pair) open(ctx context.Context) (err error) {
 		return err
 	}
 	if p.cfg.Workload == Stored {
-		// The policy may grant lower limits than requested. Shrink the window to fit, because a full subscription would drop
-		// messages.
+		// The policy may grant lower limits than requested. Shrink the window to fit, because a subscription at its limit would
+		// drop messages.
 		granted := p.consumer.Limits()
 		room := min(granted.MaxMessages, granted.MaxBytes/messageBytes)
 		if room < backlogWindows {
@@ -101,7 +102,8 @@ func (p *pair) close(ctx context.Context) (err error) {
 	return err
 }
 
-// run publishes count messages, or fewer if the context publishing ends, and waits for their delivery until ctx ends.
+// run publishes count messages, and waits for their delivery. Ending the context named publishing stops the publisher early, and
+// ending ctx stops the wait.
 func (p *pair) run(ctx, publishing context.Context, count int) error {
 	ctx, finish := context.WithCancelCause(ctx)
 	publishing, stop := context.WithCancel(publishing)
@@ -159,7 +161,8 @@ func (s *schedule) await(ctx context.Context, offset time.Duration) time.Time {
 	return s.start.Add(max(offset, s.woke.Sub(s.start)))
 }
 
-// consume records, acknowledges and answers deliveries until ctx ends. fail must end ctx.
+// consume records, acknowledges and answers deliveries until ctx ends. It passes each error to the function fail, which must
+// cancel ctx.
 func (p *pair) consume(ctx context.Context, fail func(error)) {
 	for ctx.Err() == nil {
 		d, err := Receive(ctx, p.consumer)

@@ -21,7 +21,8 @@ type Result struct {
 	Confirmed  Latency  `json:"confirmed"`         // from sending until the message is accepted, or the reply arrives
 }
 
-// Latency holds percentiles over all messages. With Config.Rate, a message counts as sent when it was due.
+// Latency holds percentiles over all messages. If Config.Rate is set, a latency counts from the time at which the message was
+// scheduled, even if it was sent later.
 type Latency struct {
 	P50 time.Duration `json:"p50Nanoseconds"`
 	P90 time.Duration `json:"p90Nanoseconds"`
@@ -51,7 +52,8 @@ func summarize(cfg Config, start time.Time, ledgers []*Ledger) *Result {
 		confirmed = append(confirmed, l.confirmed...)
 	}
 	if cfg.Rate > 0 {
-		// Count a whole interval for the last message too, so that the measured rate does not exceed Config.Rate.
+		// At a fixed rate, n messages span only n-1 intervals, because the first is sent at once. Count at least n intervals, so
+		// that the measured rate does not exceed Config.Rate.
 		r.Seconds = max(r.Seconds, float64(r.Sent)/float64(cfg.Rate))
 	}
 	if r.Seconds > 0 {

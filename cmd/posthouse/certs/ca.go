@@ -64,7 +64,7 @@ type Issued struct {
 	Cert    string    `json:"cert"`
 	Expires time.Time `json:"expires"` // in UTC
 	Key     string    `json:"key"`
-	Serial  string    `json:"serial"` // see auth.Serial
+	Serial  string    `json:"serial"` // in hexadecimal, as OpenSSL prints it
 	// Replaces is the serial number of the certificate that Renew has overwritten. Copies of the old certificate stay valid.
 	Replaces string `json:"replaces,omitempty"`
 }
@@ -109,7 +109,8 @@ func Issue(dir string, r Request) (Issued, error) {
 					continue // an IPv6 address is not a valid DNS name
 				}
 			}
-			tmpl.DNSNames = append(tmpl.DNSNames, host) // including IPv4 addresses, because Qpid Proton checks only DNS names
+			// IPv4 addresses are listed as DNS names too, because Qpid Proton checks only DNS names.
+			tmpl.DNSNames = append(tmpl.DNSNames, host)
 		}
 	}
 	issued, err := write(pairIn(dir, name), tmpl, ca, r.Overwrite)
@@ -214,8 +215,8 @@ func template(subject pkix.Name, validity time.Duration) (*x509.Certificate, err
 }
 
 // write generates a key, signs the template with parent (or self-signs if parent is nil), and writes the key and then the
-// certificate. Unless overwrite is set, write fails without writing anything if either file exists, because an existing
-// certificate's key may be stored elsewhere.
+// certificate. Unless overwrite is set, write fails without writing anything if either file exists. Even a certificate without a
+// key file may be in use, because its key may be stored elsewhere.
 func write(p Pair, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bool) (Issued, error) {
 	if parent != nil && tmpl.NotAfter.After(parent.Leaf.NotAfter) {
 		tmpl.NotAfter = parent.Leaf.NotAfter
@@ -238,7 +239,7 @@ func write(p Pair, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bo
 	if err != nil {
 		return Issued{}, err
 	}
-	signed, err := x509.ParseCertificate(cert) // CreateCertificate has chosen a random serial number
+	signed, err := x509.ParseCertificate(cert) // to learn the random serial number that CreateCertificate chose
 	if err != nil {
 		return Issued{}, err
 	}

@@ -17,9 +17,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. A Group reloads
-// the CRLFile independently of the Set, so that an invalid CRL does not delay a certificate renewal, and an invalid certificate
-// does not delay a revocation. CRLFile is safe for concurrent use.
+// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. A Group (the
+// node's reloader) reloads the CRLFile independently of the certificates, which are in a Set. So an invalid CRL does not delay a
+// certificate renewal, and an invalid certificate does not delay a revocation. CRLFile is safe for concurrent use.
 type CRLFile struct {
 	name    string
 	trust   *Set // holds the CAs that sign the CRLs
@@ -41,8 +41,8 @@ type crl struct {
 	serials                map[string]bool   // the revoked serial numbers, in decimal
 }
 
-// LoadCRLFile reads a file in PEM or DER with at most one CRL for each CA of trust. Errors name the file. An expired CRL is not
-// an error, because its revocations still apply; see Expired.
+// LoadCRLFile reads a file in PEM or DER, which may have at most one CRL for each CA in the Set trust. Errors name the file. An
+// expired CRL is not an error, because its revocations still apply; see Expired.
 func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 	f := &CRLFile{name: name, trust: trust}
 	f.current.Store(&loadedCRLs{})
@@ -96,7 +96,8 @@ func (l *loadedCRLs) parse(content []byte) error {
 	der := content
 	if begun := bytes.Count(content, []byte("-----BEGIN ")); begun > 0 {
 		blocks := pemBlocks(content, "X509 CRL")
-		// Package pem skips a damaged block, which would silently drop the block's revocations.
+		// Package pem skips a damaged block, which would silently drop the block's revocations. So check that every BEGIN line
+		// gave a CRL.
 		if len(blocks) != begun {
 			return errors.New("a PEM block is damaged, or is not an X509 CRL; copy the CA's CRL again")
 		}
@@ -150,8 +151,9 @@ func isUnsupported(e pkix.Extension) bool {
 	if !e.Id.Equal(oidIssuingDistributionPoint) {
 		return e.Critical
 	}
-	// Many complete CRLs name their distribution point, or say that they cover only users. Both are allowed. The later fields in
-	// section 5.2.5 mean that the CRL omits some revoked users, or lists the certificates of another CA.
+	// The issuing distribution point extension (section 5.2.5) describes the scope of a CRL. Its fields with tags 0 and 1 name
+	// the distribution point, and say that the CRL covers only users. Many complete CRLs have these fields, so both are allowed.
+	// A field with a higher tag means that the CRL omits some revoked users, or lists the certificates of another CA.
 	const onlyContainsUserCerts = 1
 	var fields []asn1.RawValue
 	_, err := asn1.Unmarshal(e.Value, &fields)
@@ -174,8 +176,8 @@ func (c *crl) isSignedBy(ca *x509.Certificate) bool {
 	return bytes.Equal(c.ca.RawSubject, ca.RawSubject) && bytes.Equal(c.ca.RawSubjectPublicKeyInfo, ca.RawSubjectPublicKeyInfo)
 }
 
-// checkReplaces returns an error if l must not replace previous, because a stale or partial file would make revoked certificates
-// valid again.
+// checkReplaces returns an error if l lacks a CRL that previous has, or has an older version of that CRL. Loading such a file
+// would make revoked certificates valid again.
 func (l *loadedCRLs) checkReplaces(previous *loadedCRLs) error {
 	for _, old := range previous.crls {
 		switch next := l.signedBy(old.ca); {
@@ -212,8 +214,8 @@ func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
 				return fmt.Errorf("the certificate %s of %q has been revoked by its CA", auth.Serial(c), c.Subject)
 			}
 		}
-		// A chain may end at an intermediate CA in the CA file. Extend the path, because the CAs above the intermediate CA can be
-		// revoked too.
+		// A verified chain ends at the first CA that is in the CA file, which may be an intermediate CA. Append the issuer of c
+		// to path, so that the CAs above the intermediate CA are checked for revocation too.
 		for _, ca := range l.cas {
 			if bytes.Equal(ca.RawSubject, c.RawIssuer) && !slices.ContainsFunc(path, ca.Equal) {
 				path = append(path, ca)

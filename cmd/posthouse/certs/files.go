@@ -40,8 +40,8 @@ type loaded struct {
 	contents []string          // contents holds the text of the files, to detect changes. Modification times are too coarse for that.
 }
 
-// Load reads the files. Errors name the file. A Server presents an extra certificate if the requested server name matches that
-// certificate and does not match the main certificate.
+// Load reads the files. Errors name the file. The certificate in files is the main certificate. A configuration from Set.Server
+// presents one of the extra certificates only if the requested server name matches that certificate and not the main certificate.
 func Load(files Files, extra ...Pair) (*Set, error) {
 	s := &Set{pairs: append([]Pair{{files.Cert, files.Key}}, extra...), ca: files.CA}
 	if _, err := s.Reload(); err != nil {
@@ -50,7 +50,8 @@ func Load(files Files, extra ...Pair) (*Set, error) {
 	return s, nil
 }
 
-// LoadNode is like Load, for the certificate that the named node presents to other nodes. See NodeError.
+// LoadNode is like Load, for the certificate that the named node presents to other nodes. It also checks whether other nodes
+// would accept the certificate, and NodeError returns the result.
 func LoadNode(files Files, node string) (*Set, error) {
 	s := &Set{pairs: []Pair{{files.Cert, files.Key}}, ca: files.CA, node: node}
 	if _, err := s.Reload(); err != nil {
@@ -155,9 +156,9 @@ func parsePair(p Pair, cert, key string) (tls.Certificate, error) {
 	return c, nil
 }
 
-// NodeError returns why other nodes are likely to refuse the certificate in use, or nil. LoadNode accepts such a certificate,
-// because the other nodes may trust a CA that this node does not. Reload never replaces a good certificate with such a
-// certificate.
+// NodeError returns why other nodes are likely to refuse the certificate in use, or nil. LoadNode does not fail for that reason,
+// because the other nodes may trust a CA that this node does not. But Reload never replaces a certificate that passes the check
+// with one that fails it.
 func (s *Set) NodeError() error { return s.current.Load().nodeErr }
 
 // verifyNode checks the main certificate as another node with the same CA file would. The certificate must be valid for the
@@ -171,7 +172,8 @@ func (l *loaded) verifyNode(node string) error {
 		opts.KeyUsages = []x509.ExtKeyUsage{usage}
 		_, err := l.certs[0].Leaf.Verify(opts)
 		if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
-			// The text of err includes the current time, so a Group would log it as a new error at every poll.
+			// Replace err, because its text includes the current time. Group logs each distinct error text once, and would log
+			// err again at every poll.
 			return fmt.Errorf("%q is valid only from %s to %s", invalid.Cert.Subject,
 				invalid.Cert.NotBefore.Format(time.RFC3339), invalid.Cert.NotAfter.Format(time.RFC3339))
 		} else if err != nil {
@@ -217,9 +219,10 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 	}}
 }
 
-// NodeServer returns a configuration for the ports between nodes. names is called at each handshake, and the peer must present a
-// certificate for one of the returned node names. A name that ends with * matches by prefix. The certificate must be valid for
-// servers as well as for clients, because a user's certificate can have a DNS name too.
+// NodeServer returns a configuration for the ports between nodes. The function names is called at each handshake, and the peer
+// must present a certificate for one of the returned node names. A name that ends with * matches by prefix. The certificate must
+// also be valid for servers, although the peer is a client here. Otherwise a user's certificate that has a DNS name could pass as
+// a node's.
 func (s *Set) NodeServer(names func() []string) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		return &tls.Config{ClientCAs: l.ca, ClientAuth: tls.RequireAndVerifyClientCert,

@@ -11,8 +11,8 @@ import (
 // ExpiryWarning is the remaining validity below which a certificate causes a warning.
 const ExpiryWarning = 14 * 24 * time.Hour
 
-// Group reloads the Sets of one node, and logs each change once, even if several Sets name the same file. It is safe
-// for concurrent use.
+// Group reloads the certificates (Sets) and revocation lists of one node, and logs each change once, even if several Sets name
+// the same file. It is safe for concurrent use.
 type Group struct {
 	log  *slog.Logger
 	sets []*Set // the Set from LoadNode first
@@ -20,8 +20,9 @@ type Group struct {
 	crls        *CRLFile // nil without AddCRLs
 	crlsChanged func()
 
-	mu              sync.Mutex
-	previous, found map[string]bool // keys of the log records that applied at the previous poll, and at the current poll
+	mu sync.Mutex
+	// previous and found hold the keys that were passed to logOnce in the previous poll and in the current poll.
+	previous, found map[string]bool
 }
 
 // NewGroup returns a Group of the given Sets, ignoring nil Sets, and logs their certificates. node is the Set from LoadNode.
@@ -73,8 +74,8 @@ func (g *Group) poll(now time.Time, requested bool) {
 		}
 		g.logOnce(slog.LevelError, message, err.Error(), "error", err)
 	}
-	// refused is the node's certificate file, if that file cannot be loaded. Other Sets skip the file, because clients would most
-	// likely refuse the certificate too.
+	// refused is the path of the node's certificate, if its Set (the first in g.sets) has failed to reload. Later Sets that use
+	// the same file are not reloaded either, because clients would most likely refuse that certificate too.
 	var refused string
 	for _, s := range g.sets {
 		if s.pairs[0].Cert == refused {

@@ -67,7 +67,7 @@ func start(t testing.TB, options *Options) (*Node, error) {
 	}
 	runUntilCleanup(t, server)
 
-	// The test may have replaced http.DefaultTransport with a mock.
+	// Use a separate transport, because the test may have replaced http.DefaultTransport with a mock.
 	httpClient := &http.Client{Transport: &http.Transport{}}
 	t.Cleanup(httpClient.CloseIdleConnections)
 	n := &Node{
@@ -96,17 +96,18 @@ func open(ctx context.Context, dir string, log *slog.Logger) (*node.Node, error)
 	cfg.Data = dir
 	cfg.AMQP.Listen = "127.0.0.1:0"
 	cfg.Admin.Listen = "127.0.0.1:0"
-	// Most of the startup time is the wait for the first election, so shorten only that timeout. TimeScale would also shorten the
-	// leases, which a busy machine would then fail to renew in time.
+	// Most of the startup time is the wait for the first election, so shorten only that timeout. Setting cfg.TimeScale, which
+	// shortens timeouts in general, would also shorten the router's leases, and a busy machine would then fail to renew them in
+	// time.
 	cfg.ElectionTimeout = 100 * time.Millisecond
-	// Many nodes may share a small temporary volume.
+	// Require little free disk space, because the nodes of many tests may share a small temporary volume.
 	cfg.Disk.Reserve = 1 << 20
 	cfg.Disk.Full = 1 << 20
 	cfg.Disk.Low = 2 << 20
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	// The node's own goroutines call fatal, so fatal cannot use t.Fatal.
+	// Panic, because the node calls this function from its own goroutines, where t.Fatal is not allowed.
 	fatal := func(msg string, err error) { panic(fmt.Sprintf("posthousetest: %s: %v", msg, node.WithRemedy(err))) }
 	return node.Open(ctx, cfg, "posthousetest", log, fatal)
 }
@@ -142,7 +143,8 @@ func (n *Node) applyPolicy(ctx context.Context, text string) error {
 	if err != nil {
 		return err
 	}
-	policy.Version = "" // an exported policy has the version of another cluster
+	// Clear the version. An exported policy has the version of another cluster, which would not match this cluster's version.
+	policy.Version = ""
 	_, err = n.Admin.SetPolicy(ctx, admin.SetPolicyRequest{Policy: policy})
 	return err
 }

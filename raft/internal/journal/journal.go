@@ -22,16 +22,17 @@ const (
 type Record struct {
 	Version    int
 	Membership membership.Membership
-	// Roster is the newest Roster of Membership.Formation that this node knows.
+	// Roster is the newest member list that this node knows for its formation (the cluster's current lifetime).
 	Roster membership.Roster `json:",omitzero"`
 	// Excluded is the reason why this directory may never serve again, or ""; see raft.Node.Excluded.
 	Excluded string `json:",omitempty"`
-	// Seen is the latest incarnation of each peer directory; see package membership.
+	// Seen holds the latest incarnation (start of the node) that this node has seen for each peer's data directory.
 	Seen map[string]membership.Incarnation `json:",omitempty"`
-	// Observed holds the observations of each peer directory at the time contact was lost; see package membership.
+	// Observed holds the terms and commit indexes that each peer directory had reported when contact was lost. Together with
+	// Seen, it reveals a peer that returns with an older copy of its data.
 	Observed map[string]membership.Observations `json:",omitempty"`
-	// Member holds, by group, the latest committed configuration that included this node's replica. A directory that returns
-	// after being removed needs Member to detect the removal, because Raft does not contact a removed replica.
+	// Member holds, by group, the latest committed Raft configuration that included this node's replica. Raft does not contact a
+	// removed replica, so the node detects a removal by finding a later configuration that lacks the replica.
 	Member map[uint32]MemberRecord `json:",omitempty"`
 	// Removed holds the groups that have removed this node's replica, each with a message for the operator.
 	Removed map[uint32]string `json:",omitempty"`
@@ -40,11 +41,12 @@ type Record struct {
 	Reseeded map[uint32]uint64 `json:",omitempty"`
 	// Recovering is set from the first write of a recovery or a restore until the last write; see raft.Recover.
 	Recovering bool `json:",omitempty"`
-	// Survivor describes this directory before the recovery, and is set together with Recovering.
+	// Survivor identifies this directory as it was before the recovery, so that peers can reject a recovery from a removed or
+	// replaced member. Survivor is set together with Recovering.
 	Survivor membership.Survivor `json:",omitzero"`
-	// Inventory describes the replicas by their terms and indexes in the old formation, which a recovery overwrites. Inventory is
-	// set together with Recovering, and remains until the recovered node first serves. Copies of a Record share the value, so
-	// replace the pointer instead of modifying the value.
+	// Inventory saves the terms and indexes that the replicas had before a recovery, because the recovery overwrites them.
+	// Inventory is set together with Recovering, and remains until the recovered node first serves. Copies of a Record share the
+	// value, so replace the pointer instead of modifying the value.
 	Inventory *membership.Inventory `json:",omitempty"`
 }
 
@@ -90,8 +92,8 @@ func Open(log *storage.Log) (*Journal, error) {
 	return j, nil
 }
 
-// damagedJournal adds a remedy to the error of a truncated journal. The whole directory must be replaced, because peers cannot
-// restore the lost promises and observations.
+// damagedJournal adds a remedy to the error of a truncated journal. The whole data directory must be replaced, because peers
+// cannot restore the lost record.
 func damagedJournal(err error) error {
 	var d *storage.DamagedError
 	if !errors.As(err, &d) {
@@ -118,7 +120,7 @@ func (j *Journal) Update(change func(r *Record)) error {
 		return fmt.Errorf("encode journal: %w", err)
 	}
 	if bytes.Equal(b, j.written) {
-		return nil // skip the sync: on a slow disk, retried requests queue up with the same change
+		return nil // Nothing has changed, so skip the sync. This matters on a slow disk, where retries of the same change queue up.
 	}
 	index := j.log.Last() + 1
 	if err := j.log.Append([]storage.Entry{{Index: index, Term: 1, Data: b}}); err != nil {

@@ -39,17 +39,18 @@ const (
 	StateRestored State = "restored" // filled from a backup; see raft.Recover
 )
 
-// Membership is a node's formation state. A formation is one life of a cluster, from its first start, a recovery or a restore
-// until the next. Directories are named "name/directory ID".
+// Membership is a node's state in the formation protocol, and identifies the formation that the node belongs to. A formation is
+// one life of a cluster, from its first start, a recovery or a restore until the next. Directories are named "name/directory ID".
 type Membership struct {
 	State     State    `json:",omitempty"`
 	Initial   []string `json:",omitempty"` // the promised or founding directories, sorted
 	Formation string   `json:",omitempty"` // unique ID of the formed cluster
 
-	Generation   uint64   `json:",omitempty"` // see raft.Formation
-	Predecessors []string `json:",omitempty"` // see raft.Formation
+	Generation   uint64   `json:",omitempty"` // 0 if formed from empty directories; otherwise the formation's first term
+	Predecessors []string `json:",omitempty"` // IDs of the formations that this one was recovered from, oldest first
 	NoPeerJoined bool     `json:",omitempty"` // this directory was recovered, and has not met another member since
-	Pending      bool     `json:",omitempty"` // This directory was recovered, and has not started a replica yet; see lineage.go.
+	// This directory was recovered, and starts no replica until it has checked that the old cluster is gone; see lineage.go.
+	Pending bool `json:",omitempty"`
 	// For each entry of Predecessors, the directory that the recovery of that formation ran on.
 	Survivors []Survivor `json:",omitempty"`
 }
@@ -73,7 +74,7 @@ func (m Membership) Founder(self string) bool {
 type PeerView struct {
 	Self       string   // name/directory id
 	Names      []string // the peer's configured nodes, sorted
-	Shards     uint32   // see raft.Config.Shards
+	Shards     uint32   // the peer's number of shards, or 0 if unknown
 	Membership Membership
 }
 
@@ -157,11 +158,12 @@ func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error 
 			memberErr = fmt.Errorf("cluster.shards is %d, but the cluster has %d according to node %s; "+
 				"set cluster.shards to %[2]d and restart this node", shards, p.Shards, name)
 		case !agrees && m.State == StateRestored:
-			// The peer would never join, so this node could end up accepting messages as the only voter.
+			// A peer with another number of shards would never join. If this node formed anyway, it could accept messages as the
+			// only voter.
 			return fmt.Errorf("cluster.shards is %d on %s, but the backup has %d; set it to %[3]d there, and restart that node",
 				p.Shards, name, shards)
 		case !agrees && founderErr == nil:
-			// Without a cluster, nothing shows which of the two numbers is right.
+			// Neither node is in a cluster yet, so either number may be wrong. The error therefore blames neither node.
 			founderErr = fmt.Errorf("cluster.shards is %d on this node, but %d on %s; set it identically on all nodes",
 				shards, p.Shards, name)
 		}
@@ -198,7 +200,8 @@ func (m Membership) join(self string, peers map[string]PeerView) (next Membershi
 		found = true
 		next = f.Joined()
 		if slices.Contains(f.Initial, self) {
-			// Every founder synced its promise before the cluster formed, so a founder without the promise was rolled back.
+			// The cluster lists this directory as a founder, and every founder synced its promise before the cluster formed. If
+			// the promise is missing, the directory must have been reverted to an older copy.
 			if m.State != StatePromised || !slices.Equal(m.Initial, f.Initial) {
 				return m, true, errOldDirectory
 			}

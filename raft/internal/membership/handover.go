@@ -3,11 +3,13 @@ package membership
 import "time"
 
 const (
-	// HandoverInterval is the minimum time between two handovers of a stalled group.
+	// HandoverInterval is the minimum time between two handovers of a group. In a handover, a leader that makes no progress (a
+	// stalled leader; see stall.go) transfers the leadership to a follower.
 	HandoverInterval = 30 * time.Second
-	// After a handover the balancer (raft/balance.go) does not return the leadership to the stalled node for minPenalty, because
-	// some faults show only while the node leads. If the same node causes the next handover too, within twice maxPenalty, the
-	// penalty doubles: 1, 2, 4 minutes and so on, up to maxPenalty.
+	// The penalty is the time after a handover during which the leader balancer (raft/balance.go) does not move the leadership
+	// back to the stalled node. The node may look healthy, but some faults show only while it leads. The penalty starts at
+	// minPenalty. If the same node causes the next handover too, within twice maxPenalty, the penalty doubles: 1, 2, 4 minutes
+	// and so on, up to maxPenalty.
 	minPenalty = time.Minute
 	maxPenalty = time.Hour
 )
@@ -27,7 +29,7 @@ func (h Handover) Within(d time.Duration) bool { return h.From != "" && h.Age < 
 // Penalizes reports whether the balancer should still avoid node.
 func (h Handover) Penalizes(node string) bool { return h.From == node && h.Within(h.Penalty) }
 
-// Next returns the record of a new handover by node from, which stalled in term.
+// Next returns the record that follows h after a new handover. The parameters name the stalled leader and its term.
 func (h Handover) Next(from string, term uint64) Handover {
 	penalty := minPenalty
 	if h.From == from && h.Within(2*maxPenalty) {

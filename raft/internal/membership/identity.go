@@ -18,8 +18,9 @@ func NodeOf(self string) string {
 	return name
 }
 
-// ServerID returns the Raft ID of the replica in directory self whose log has the given generation. A new directory or a
-// discarded log results in a new ID, so that the new replica never votes as its predecessor.
+// ServerID returns the Raft ID of a replica in the directory self. generation counts how often the group's log was discarded
+// there. A new directory or a discarded log thus results in a new ID, so that the new replica never votes under the old replica's
+// ID.
 func ServerID(self string, generation uint32) string { return fmt.Sprintf("%s.%d", self, generation) }
 
 // DirectoryOf returns the "name/directory ID" in a server ID.

@@ -11,8 +11,8 @@ type Inventory struct {
 	Cluster   string
 	Formation string // the formation's ID
 	Directory string // "name/directory ID"
-	// NextRun is the incarnation number that the directory will have at its next start. Seen holds the latest known incarnation
-	// number of each other directory.
+	// NextRun is the incarnation number (the count of starts) that the directory will have at its next start. Seen holds the
+	// latest incarnation number that this node knows for each other directory.
 	NextRun uint64
 	Seen    map[string]uint64 `json:",omitempty"`
 	Roster  Roster
@@ -20,7 +20,7 @@ type Inventory struct {
 	// since overwritten those replicas.
 	Copies   map[uint32]Copy
 	Replaced map[uint32]Copy `json:",omitempty"`
-	// Commits holds the highest commit that another member has reported for each group.
+	// Commits holds the highest commit index that another member has reported for each group.
 	Commits map[uint32]Commit `json:",omitempty"`
 }
 
@@ -44,13 +44,13 @@ func (v Inventory) CurrentCopy(group uint32) Copy {
 // Copy describes one replica. The zero value means that the replica is absent.
 type Copy struct {
 	Replica     string    `json:",omitempty"` // server ID
-	Term, Index uint64    `json:",omitempty"` // of the last entry
+	Term, Index uint64    `json:",omitempty"` // of the last log entry
 	LastWrite   time.Time `json:",omitzero"`  // when the leader wrote that entry; zero if unknown
 	Voters      []string  `json:",omitempty"` // server IDs in the latest configuration, committed or not
 	Damage      string    `json:",omitempty"` // describes what the replica has lost, or ""
 }
 
-// Usable reports whether the copy exists and is not damaged. A usable copy may still be partial or old.
+// Usable reports whether the copy exists and is not damaged. A usable copy may still be outdated, or may never have caught up.
 func (c Copy) Usable() bool { return c.Index > 0 && c.Damage == "" }
 
 // Newer reports whether c is more up to date than other, as in section 5.4.1 of the Raft paper. The term comes first,

@@ -8,9 +8,9 @@ import (
 // Inventories describes the directories that a recovery can choose from. The first element is the directory being recovered.
 type Inventories []Inventory
 
-// Choice is the best copy of a group, and what is known about that copy.
+// Choice is the copy (a stopped node's replica) of a group that a recovery should use, and what is known about that copy.
 type Choice struct {
-	Copy       // the first directory's copy if none is usable
+	Copy       // if no copy is usable, the copy of the directory being recovered
 	Source int // the index of the copy's directory in Inventories
 
 	// Complete means that the copy is at least as new as some replica that had caught up with its leader.
@@ -18,7 +18,8 @@ type Choice struct {
 	// Confirmed means that the copy has every committed entry: a majority of the copy's voters have nothing newer, so the copy
 	// could win an election.
 	Confirmed bool
-	// Stale means that the group has moved away from all the nodes that have a complete copy.
+	// Stale means that the copy may be a leftover: it is Complete, but only by comparison with replicas on nodes that the group
+	// has moved away from.
 	Stale bool
 
 	Holders   []string // the members that stored the group, sorted
@@ -71,7 +72,8 @@ func (s Inventories) ranAgain(v Inventory) bool {
 	})
 }
 
-// Choose returns the newest usable copy of a group. The first directory wins a tie, which saves an import.
+// Choose returns the newest usable copy of a group. The directory being recovered wins a tie, because its copy need not be
+// imported.
 func (s Inventories) Choose(group uint32) Choice {
 	c := Choice{Copy: s[0].CurrentCopy(group)}
 	roster := s.Roster()
@@ -89,7 +91,8 @@ func (s Inventories) Choose(group uint32) Choice {
 		}
 	}
 	for _, v := range s {
-		// Even a copy that an interrupted recovery has overwritten shows how far the group's log had advanced.
+		// Compare with the directory's original copy too. Even if an interrupted recovery has overwritten that copy, its
+		// description still shows how far the group's log had advanced.
 		for _, other := range []Copy{v.Copies[group], v.CurrentCopy(group)} {
 			if c.covers(other) && other.complete() {
 				c.Complete = true
@@ -98,8 +101,8 @@ func (s Inventories) Choose(group uint32) Choice {
 		}
 	}
 	c.Confirmed = s.confirm(group, c)
-	// Just after a formation or a recovery, a group's voters are not yet on the nodes that the Roster assigns. A copy that these
-	// voters confirm is not stale.
+	// A confirmed copy is never stale, even on a node that the Roster does not assign to the group. That case arises just after a
+	// formation or a recovery, when the group's voters have not yet moved to their assigned nodes.
 	c.Stale = Placed(roster, group) && c.Complete && !completeOnHolder && !c.Confirmed
 	c.Holders = placed
 	for _, name := range Names(roster) {
@@ -117,7 +120,8 @@ func (c Choice) mayBeBetterOn(name string) bool {
 	case c.Confirmed:
 		return false
 	case !c.Complete || c.Stale:
-		// Even a leftover copy on a node that the group has moved away from could be better.
+		// The chosen copy is incomplete or stale, so any member could have a better copy, even a member that the group has moved
+		// away from.
 		return true
 	}
 	votes := slices.ContainsFunc(c.Voters, func(id string) bool { return NodeOf(id) == name })
@@ -131,7 +135,7 @@ func (c Choice) covers(other Copy) bool { return c.Usable() && other.Usable() &&
 func (s Inventories) confirm(group uint32, c Choice) bool {
 	votes := map[string]bool{}
 	for _, v := range s {
-		// A node that has run again may have acknowledged more than its inventory shows.
+		// Do not count a node that has run again since its inventory was taken, because it may have acknowledged newer entries.
 		if voter := v.Copies[group]; c.covers(voter) && slices.Contains(c.Voters, voter.Replica) && !s.ranAgain(v) {
 			votes[voter.Replica] = true
 		}
@@ -144,7 +148,7 @@ func holders(r Roster, group uint32) (names []string) {
 	for _, p := range r.Nodes {
 		holds := !Placed(r, group) || r.Hosts(group, p.Name)
 		for _, m := range r.Moving {
-			// The old replica votes until the move has finished.
+			// The source of a started move counts too, because its replica votes until the move has finished.
 			holds = holds || (m.Group == group && m.From == p.Name)
 		}
 		if holds {

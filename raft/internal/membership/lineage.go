@@ -7,24 +7,26 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// A recovery or a restore creates a new formation at the addresses of an old formation, whose members may return. Replicas of
-// different formations never exchange entries or votes (see package stream). That is not enough, because both formations could
-// accept messages, which is a split brain. So when two formations meet, one supersedes the other:
+// A formation is one life of a cluster. A recovery or a restore creates a new formation at the addresses of an old formation,
+// whose members may return. Replicas of different formations never exchange entries or votes (see package stream). That is not
+// enough, because both formations could accept messages, which is a split brain. So when two formations meet, one supersedes the
+// other, and the loser's members yield (stop serving):
 //
-//   - A recovered formation supersedes its predecessors.
+//   - A recovered formation supersedes its predecessors, the formations that it was recovered from.
 //   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member with the
 //     same name and address. A recovered node that no peer has joined yields to a rival that peers have joined. Otherwise the
 //     later rival wins. A formation that started from empty directories never wins against a recovered formation.
 //
 // Two rules protect a working cluster from a mistaken recovery:
 //
-//   - A recovered node is pending until it has polled its peers and listened for unlisted callers. All nodes ignore a pending
-//     node. If a predecessor still has a leader, the pending node yields instead. The node syncs the end of the pending state
-//     before reporting it, so the two formations never yield to each other.
+//   - A recovered node is pending until it has polled the members in its Roster, and has waited for calls from members that the
+//     Roster lacks. All nodes ignore a pending node. If the pending node finds a predecessor that still has a leader, the pending
+//     node yields. The node syncs the end of the pending state before reporting it, so the two formations never yield to each
+//     other.
 //   - A node rejects a formation that was recovered from a directory that the node knows to be removed or replaced. The node
 //     never yields to the rejected formation. Instead, that formation's members yield while the node has a leader.
 //
-// A superseded directory is fenced: it is excluded permanently, and retains its files. A directory without data joins the winner
+// A superseded directory is fenced: it never serves again, but retains its files. A directory without data joins the winner
 // instead.
 //
 // For example, nodes b and c fail, and the operator recovers a. If b and c return after a has stopped being pending, they are
@@ -35,8 +37,8 @@ import (
 // Survivor describes the directory that a formation was recovered from.
 type Survivor struct {
 	Directory string // "name/directory ID"
-	Since     uint64 `json:",omitempty"` // see Peer.Since
-	Config    uint64 `json:",omitempty"` // the index of the directory's latest configuration of RosterGroup
+	Since     uint64 `json:",omitempty"` // the Roster version that added the node; 0 for a founder
+	Config    uint64 `json:",omitempty"` // the log index of the directory's latest Raft configuration of RosterGroup
 }
 
 // RemovedIn reports whether r shows that the survivor's node was removed, even if the name has been added again.
@@ -45,7 +47,8 @@ func (s Survivor) RemovedIn(r Roster) bool {
 		// The name is listed. A higher Since means that the node was removed and then added again.
 		return p.Since > s.Since
 	}
-	// A Roster from before the survivor was added may record the removal of an earlier node with that name.
+	// The name is not listed. Trust r.Removed only if r is newer than the survivor's addition, because an older Roster may record
+	// the removal of an earlier node with the same name.
 	return r.Version > s.Since && slices.Contains(r.Removed, NodeOf(s.Directory))
 }
 
@@ -84,8 +87,8 @@ func (m Membership) SharesPredecessor(other Membership) bool {
 	return slices.ContainsFunc(m.Predecessors, func(id string) bool { return slices.Contains(other.Predecessors, id) })
 }
 
-// Supersedes reports whether a member of another formation must yield to m. claimed means that m's Roster has the name
-// and address of that member. Two formations never supersede each other.
+// Supersedes reports whether a node of the formation other must yield to m. claimed means that m's Roster lists that node's name
+// and address. Two formations never supersede each other.
 func (m Membership) Supersedes(other Membership, claimed bool) bool {
 	switch {
 	case m.Pending:

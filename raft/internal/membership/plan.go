@@ -58,7 +58,8 @@ func (r *Roster) clearPlacement() {
 	r.Leaders = nil
 }
 
-// fullLayout returns the layout in which every staying member stores all the given groups. RosterGroup is left out.
+// fullLayout returns the layout in which every member that is not leaving stores all the given groups. RosterGroup is left out,
+// because all members always store it.
 func (r Roster) fullLayout(groups []uint32) placement.Layout {
 	l := placement.Layout{}
 	for _, id := range groups {
@@ -102,7 +103,7 @@ func withZones(peers []Peer, nodes []*NodeStatus) []Peer {
 // isRepair reports whether m takes a replica off a leaving node.
 func (r Roster) isRepair(m placement.Move) bool { return Departing(r, m.From) }
 
-// needsRepair reports whether the group of a started move has a replica on a leaving node.
+// needsRepair reports whether a started move is a repair, or its group has another replica on a leaving node.
 func (r Roster) needsRepair(started placement.Move) bool {
 	isLeaving := func(name string) bool { return Departing(r, name) }
 	return r.isRepair(started) || slices.ContainsFunc(r.Placement[started.Group], isLeaving)
@@ -157,7 +158,8 @@ func (r Roster) startedMove(group uint32) (placement.Move, bool) {
 	return placement.Move{}, false
 }
 
-// plan adds to k.next the moves that are needed when c is applied to the Roster old.
+// plan is the part of changeCheck (roster_change.go) that plans moves. It adds to k.next, the resulting Roster, the moves that
+// are needed when c is applied to the Roster old.
 func (k *changeCheck) plan(old Roster, c RosterChange) error {
 	if c.Replicas != nil {
 		if !ValidReplicas(*c.Replicas) {
@@ -165,11 +167,12 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 		}
 		k.next.Replicas = *c.Replicas
 	}
-	// Rebalance together with Resume only returns the leaders to a member after maintenance, and must not copy data.
+	// An operator combines Rebalance with Resume to give a drained member its share of the leaders back after maintenance. That
+	// combination must not move replicas.
 	spreadsReplicas := c.Rebalance && len(c.Resume) == 0
 	affectsPlacement := len(k.added) > 0 || len(k.removed) > 0 || spreadsReplicas || k.next.Replicas != old.Replicas
 	usesPlacement := old.Placement != nil || k.next.needsPlacement()
-	// checkRemovals refuses a change that leaves no member.
+	// If no member stays, there is nothing to plan. checkRemovals refuses such a change afterwards.
 	if !affectsPlacement || !usesPlacement || len(k.next.staying()) == 0 {
 		return nil
 	}
@@ -180,7 +183,8 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 	k.next.replan(k.nodes, k.added)
 	for _, m := range k.next.Planned {
 		isNew := m.To != "" && !old.Final().Hosts(m.Group, m.To)
-		// A removal may be urgent, so only the destinations of its repairs have to be live.
+		// The destinations of new moves must be live. If the change removes a node, which may be urgent, only the destinations of
+		// the repairs must be live.
 		isNeeded := len(k.removed) == 0 || k.next.isRepair(m)
 		if isNew && isNeeded && k.live(m.To) == nil {
 			return refuse("a replica of shard %d would move to %s, which is down; start that node, or remove it too", m.Group, m.To)

@@ -20,14 +20,15 @@ func NeedsReconcile(r Roster, groups []uint32, nodes []*NodeStatus) bool {
 }
 
 // Reconcile returns the next Roster that the leader of RosterGroup should commit on its own initiative, or r itself if nothing
-// needs to change. It records zones, places a new cluster's groups, starts and finishes moves, and finishes removals. nodes holds
-// the statuses of the live members, the leader's first.
+// needs to change. It records the members' zones, assigns a new cluster's groups to members, starts and finishes moves (see
+// plan.go), and deletes leaving members that no group uses any more. nodes holds the statuses of the live members, the leader's
+// first.
 func Reconcile(r Roster, nodes []*NodeStatus) Roster {
 	next := r.next()
 	next.Nodes = withZones(next.Nodes, nodes)
 	if groups := nodes[0].groupIDs(); r.lacksPlacement(groups) && allHaveOpened(groups, r, nodes) {
-		// The founders have bootstrapped every group with all founders as voters, which needs no agreement on zones. Placing the
-		// groups therefore only removes replicas.
+		// A new cluster starts with every group on all of its founding members, so that the founders need not agree on zones
+		// beforehand. Placing the groups therefore only removes replicas, and needs no planned moves.
 		next.Groups = groups
 		return PlaceAtOnce(next, nodes)
 	}
@@ -84,7 +85,8 @@ func hasFinished(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 		return true
 	}
 	if to := statusOf(m.To, nodes); to != nil && to.Group(m.Group) != nil && !to.Group(m.Group).CaughtUp {
-		// Wait for the new replica to catch up, because the node's readiness depends on it after the move.
+		// The move is not finished until the new replica has caught up, because once the move is deleted, the destination counts
+		// as ready only if that replica is ready.
 		return false
 	}
 	return includesNode(leader.Members, m.To) && !includesNode(leader.Nonvoters, m.To)
@@ -112,7 +114,8 @@ func (r *Roster) startMove(nodes []*NodeStatus) {
 	position := i - len(r.Moving)
 	r.Planned = slices.Delete(r.Planned, position, position+1)
 	if overtaken, ok := r.startedMove(m.Group); ok {
-		// A group has at most one started move, so the overtaken move is undone and planned again.
+		// m overtakes a started move of the same group that is blocked. A group may have only one started move, so undo the
+		// blocked move and plan it again.
 		r.undo(overtaken)
 		r.Planned = slices.Insert(r.Planned, 0, overtaken)
 	}
@@ -123,7 +126,8 @@ func (r *Roster) startMove(nodes []*NodeStatus) {
 // canOvertake reports whether a planned move can start before the blocked moves of its group.
 func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 	if !r.isRepair(m) || m.To == "" {
-		// Other moves stay in order, because the order preserves the group's replica count and spread over the zones.
+		// Only a repair (a move off a leaving node) with a destination may overtake. Other moves stay in order, because the order
+		// preserves the group's replica count and spread over the zones.
 		return false
 	}
 	if started, ok := r.startedMove(m.Group); ok {
@@ -132,7 +136,7 @@ func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 		}
 		r.undo(started)
 	}
-	// The destination may still have a replica of the group, which an earlier move must remove first.
+	// m cannot start if its destination still stores the group, because an earlier move must remove that replica first.
 	return !r.Hosts(m.Group, m.To) && obstacle(m, r, nodes) == ""
 }
 
@@ -156,8 +160,8 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	started := slices.Contains(r.Moving, m)
 	// Removing a running replica without a replacement is safe only while all remaining replicas are running.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
-	// A voter is removed only once all nodes that host the group vote. After a recovery, the move's source may be a lost node
-	// that is not a voter, and removing that node need not wait.
+	// The group's leader removes a voter only once all nodes that should store the group are voters, so these nodes must be able
+	// to join. The rule does not apply if the move's source is not a voter, such as a lost node after a recovery.
 	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)
@@ -186,8 +190,9 @@ func (r Roster) otherIncomingBytes(name string, except uint32, nodes []*NodeStat
 	return bytes
 }
 
-// hostProblem describes why a node cannot be a running voter of the leader's group, or returns "". The advice on disk
-// space includes otherBytes, so that the operator enlarges the volume only once.
+// hostProblem describes why a node cannot be a running voter of the leader's group, or returns "". otherBytes is the size of the
+// other groups that will move to the node. The advice on disk space includes otherBytes, so that the operator enlarges the volume
+// only once.
 func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherBytes int64) string {
 	s := statusOf(name, nodes)
 	switch {
@@ -196,7 +201,7 @@ func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherByt
 	case s.Group(leader.ID).Problem != "":
 		return fmt.Sprintf("the replica on %s is damaged or has stopped", name)
 	case !includesNode(leader.Voters, name) && !hasRoom(s, leader):
-		// Do not suggest a removal, because the other members may have no room for the node's existing replicas.
+		// The message does not suggest removing the node, because the other members may have no room for its existing replicas.
 		const mib = 1 << 20
 		return fmt.Sprintf("node %s has too little disk space for the shard, and needs %dMiB free; enlarge its volume, or run "+
 			"`posthouse cluster replace %[1]s NEW=HOST`", name, (leader.Size+otherBytes+s.LowSpace+mib-1)/mib)
@@ -208,7 +213,8 @@ func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherByt
 func hasRoom(s *NodeStatus, leader *GroupStatus) bool {
 	replica := s.Group(leader.ID)
 	if hasPartialCopy := replica.Applied > 0 || replica.Transfer.Received > 0; hasPartialCopy {
-		// The node's free space already reflects an unknown part of the copy.
+		// An unknown part of the copy is already on disk, so the space that is still needed cannot be calculated. Only require
+		// that the disk is not full.
 		return s.Level < storage.SpaceFull
 	}
 	sizeIsUnknown := s.Total == 0

@@ -5,15 +5,15 @@ import (
 	"maps"
 )
 
-// A data directory can be rolled back, for example by reverting a virtual machine. The directory's replicas then forget
-// acknowledged entries and cast votes, so committed entries may survive on only one disk. Peers distinguish a rollback from a
-// restart in two ways:
+// A data directory can be rolled back to an older copy, for example by reverting a virtual machine. The directory's replicas then
+// forget entries that they have acknowledged, and votes that they have cast, so committed entries may survive on only one disk.
+// Peers distinguish a rollback from a restart in two ways:
 //
 //   - Each open of a directory increments its incarnation number, and peers persist the highest number seen. A copy taken while
 //     the node was stopped comes back with a number that was already used.
 //   - Each replica reports the durable term and last index that it had when opened. A copy taken while the node was running comes
-//     back with the next number, like a restart, but with a lower term or a shorter log than the peers have observed. For
-//     example, a replica that reported commit index 900 reopens with a log that ends at 700.
+//     back with the next incarnation number, like a restart, but with a lower term or a shorter log than the peers have observed.
+//     For example, a replica that reported commit index 900 reopens with a log that ends at 700.
 //
 // A rollback goes unnoticed if it loses only entries that the replica did not yet know to be committed, or if the peers have lost
 // their observations. A node persists its observations of a peer on losing contact with that peer.
@@ -35,11 +35,12 @@ type Observation struct {
 type Observations map[uint32]Observation
 
 var (
-	// ErrRolledBack means that a directory was rolled back. Nodes compare the text of a refusal with this error's text.
+	// ErrRolledBack means that a directory was rolled back. The text is part of the protocol and must not change, because a
+	// refused node recognizes the error by its text.
 	ErrRolledBack = errors.New("this data directory is an older copy, and has lost entries that it acknowledged: " +
 		"move it away and start with an empty directory")
-	// ErrUnverified means that a status does not show yet whether the directory was rolled back. Nodes compare this error's text
-	// too.
+	// ErrUnverified means that a status does not show yet whether the directory was rolled back. This text is part of the
+	// protocol too.
 	ErrUnverified = errors.New("the restarted node has not reported all of its groups yet")
 )
 
@@ -54,13 +55,15 @@ func (k Observations) Check(reported *NodeStatus, shards uint32) error {
 		isSurplus := shards != 0 && reported.Shards == shards && group > shards
 		switch {
 		case g == nil && isSurplus:
-			// An earlier run was configured with too many shards. Both nodes agree that this group does not exist, so no report
-			// will come. The observation is kept, and applies to any later run that has the group.
+			// The group was observed in an earlier run of the peer, which was configured with too many shards. Both nodes agree
+			// that the group does not exist, so do not wait for a report. The observation is kept, and applies to any later run
+			// that has the group.
 		case g == nil:
 			return ErrUnverified
-		case g.Replica != known.Replica || g.Opened == nil: // a new or damaged replica
+		case g.Replica != known.Replica || g.Opened == nil: // a new or damaged replica, so there is nothing to compare
 		case g.Opened.Term < known.Term || g.Opened.Last < known.Commit:
-			// Compare the log with the commit index, because a leader may legitimately truncate uncommitted entries.
+			// The log is compared with the observed commit index, not with an earlier last index, because uncommitted entries may
+			// legitimately be truncated.
 			return ErrRolledBack
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
-// Roster and Peer are public as raft.Roster and raft.Peer. Helpers that only package raft needs are therefore functions, because
-// methods would be public too.
+// Package raft exports Roster and Peer, including their methods. Helpers that must stay internal, such as Placed and Staying, are
+// therefore plain functions.
 
 // Peer is a member of the cluster.
 type Peer struct {
@@ -20,7 +20,7 @@ type Peer struct {
 	Drained bool `json:",omitempty"` // the node votes, but leads only if no other voter can
 	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
 
-	// The leader of RosterGroup sets these fields.
+	// The leader of RosterGroup, the Raft group that commits the member list, sets these fields.
 	Zone  string `json:",omitempty"` // the Config.Zone that the node last reported
 	Since uint64 `json:",omitempty"` // the Roster version that added the node; 0 for a founder
 	Moved bool   `json:",omitempty"` // The name had other addresses before, so its addresses in Config.Peers are ignored.
@@ -32,11 +32,13 @@ type Roster struct {
 	Version      uint64   // increases with each change; 0 until the node has formed or joined a cluster
 	Nodes        []Peer   // sorted by name
 	Removed      []string `json:",omitempty"` // names of former members, sorted
-	FeatureLevel uint32   `json:",omitempty"` // the level that all members support; never decreases
+	FeatureLevel uint32   `json:",omitempty"` // the feature level in use, which all members support; never decreases
 
-	Groups     []uint32 `json:",omitempty"` // These groups must all remove a Leaving node before the node is deleted from Nodes.
-	Rebalanced uint64   `json:",omitempty"` // the version of the latest RosterChange.Rebalance
-	Compare    uint64   `json:",omitempty"` // the version of the latest RosterChange.Compare
+	// The IDs of the cluster's groups. A Leaving node is deleted from Nodes only after all these groups have removed its
+	// replicas.
+	Groups     []uint32 `json:",omitempty"`
+	Rebalanced uint64   `json:",omitempty"` // the Version at which an operator last requested a rebalance
+	Compare    uint64   `json:",omitempty"` // The Version at which an operator last requested a comparison of the replicas.
 
 	// Replicas is the number of members that store each group other than RosterGroup, or 0 for all members.
 	Replicas int `json:",omitempty"`
@@ -132,7 +134,8 @@ func (r Roster) staying() []Peer {
 // ComparePeers orders peers by name, as in Roster.Nodes.
 func ComparePeers(a, b Peer) int { return strings.Compare(a.Name, b.Name) }
 
-// SeedRoster returns the Roster at version 0 of a node with the given configuration.
+// SeedRoster returns the Roster at version 0, which a node uses until it has formed or joined a cluster. It lists the configured
+// peers and the node self.
 func SeedRoster(self string, peers []Peer) Roster {
 	r := Roster{Nodes: slices.Clone(peers)}
 	if _, ok := r.Node(self); !ok {
@@ -142,8 +145,9 @@ func SeedRoster(self string, peers []Peer) Roster {
 	return r
 }
 
-// WithAddresses returns r with the addresses of the configured nodes. Configured addresses take precedence so that a whole
-// cluster can move: at the new addresses, the cluster would otherwise have no quorum to commit the change.
+// WithAddresses returns r with the members' addresses replaced by the configured addresses, except for Moved members. The
+// configuration takes precedence so that a whole cluster can move to new addresses. The Roster cannot be updated in that case,
+// because the members could not reach a quorum at the old addresses.
 func WithAddresses(r Roster, configured []Peer) Roster {
 	r.Nodes = slices.Clone(r.Nodes)
 	for i, p := range r.Nodes {

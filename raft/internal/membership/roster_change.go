@@ -19,10 +19,12 @@ type RosterChange struct {
 	Drain  []string // members that stop leading
 	Resume []string // drained members that may lead again
 
-	Replicas     *int   // if not nil, the new Roster.Replicas
-	Rebalance    bool   // spreads the replicas, and then the leaders without waiting for Config.BalanceStable
+	Replicas *int // if not nil, the new Roster.Replicas
+	// Spreads the replicas evenly, and then the leaders, without the usual wait for a replica to be stable
+	// (Config.BalanceStable).
+	Rebalance    bool
 	Compare      bool   // compares the replicas of every group without waiting for Config.CompareInterval
-	FeatureLevel uint32 // if not 0, raises the cluster's level
+	FeatureLevel uint32 // if not 0, raises the cluster's feature level to this value
 	DryRun       bool   // only checks the change, and returns the Roster that would result
 }
 
@@ -204,7 +206,8 @@ func (k *changeCheck) add(c RosterChange) error {
 		if s.Membership.Member() {
 			return refuseData(p)
 		}
-		// A name that is used again counts as Moved, because Config.Peers may still have the former member's addresses.
+		// A node that reuses the name of a removed member is marked Moved, so that its addresses in Config.Peers are ignored.
+		// Those may still be the former member's addresses.
 		removed := slices.Contains(k.next.Removed, p.Name)
 		k.next.Removed = slices.DeleteFunc(k.next.Removed, func(name string) bool { return name == p.Name })
 		member := Peer{Name: p.Name, Address: p.Address, Router: p.Router, Zone: s.Zone, Since: k.next.Version, Moved: removed}
@@ -239,14 +242,15 @@ func (k *changeCheck) contact(p Peer) (*NodeStatus, error) {
 	if !s.Membership.Member() && len(s.Names) == 1 {
 		return nil, refuse("the cluster.nodes of %s lists only itself; add the members there, and restart it", p.Name)
 	}
-	// s has the addresses in the node's own configuration. Compare only the ports, because a host can have several
-	// names. A different Raft port means that the ports are forwarded, so the router port may differ too.
+	// Catch a wrong router port in the change, by comparing p with s, which has the addresses in the node's own configuration.
+	// Compare only the ports, because a host can have several names. Skip the check if the Raft ports differ, because port
+	// forwarding is then in use, and the router ports may differ too.
 	if port(s.Address) == port(p.Address) && s.Router != "" && port(s.Router) != port(p.Router) {
 		return nil, refuse("the router of %s is at %s according to its cluster.nodes, not at %s; correct the router port", p.Name,
 			s.Router, p.Router)
 	}
 	if own, its := k.groups(), s.groupIDs(); !slices.Equal(own, its) {
-		// One group is the meta group, and the others are the shards.
+		// Subtract the meta group to get the number of shards.
 		return nil, refuse("%s has %d shards, but the cluster has %d; set its cluster.shards to %[3]d, or try again if it is "+
 			"still starting", p.Name, max(len(its)-1, 0), len(own)-1)
 	}
@@ -307,7 +311,7 @@ func (k *changeCheck) raiseLevel(c RosterChange) error {
 	return nil
 }
 
-// checkRemovals refuses to remove the last member, and a removal that some group could not complete.
+// checkRemovals refuses a change that would leave no member, or whose removals some group could not complete.
 func (k *changeCheck) checkRemovals() error {
 	removed := k.removed
 	if len(removed) == 0 {
@@ -369,7 +373,8 @@ func (k *changeCheck) removalProblem(group uint32) string {
 		return fmt.Sprintf("%s would lose its quorum, because %s; repair or remove those nodes first", name,
 			strings.Join(slices.Concat(problems, absent), " and "))
 	case len(absent) > 0:
-		// GroupView.nextRemoval would wait for these nodes indefinitely, and a removal cannot be canceled.
+		// The group's leader would wait indefinitely for the absent nodes to become voters (GroupView.nextRemoval). Refuse the
+		// removal now, because it cannot be canceled later.
 		return fmt.Sprintf("a running voter leaves only after all other members vote, but %s; repair or remove those nodes first",
 			strings.Join(absent, " and "))
 	}
@@ -383,8 +388,8 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 	if s == nil {
 		return "is down"
 	}
-	// A cluster with full disks must be able to replace a member with a larger node. A replacement puts no more data on the
-	// voters that stay.
+	// With a Placement, a voter may have a full disk if the change adds at least as many nodes as it removes, which puts no more
+	// data on the voters that stay. Otherwise a cluster with full disks could never replace a member with a larger node.
 	isExchange := k.next.Placement != nil && len(k.added) >= len(k.removed)
 	mayBeFull := isExchange && includesNode(voters, name)
 	switch gs := s.Group(group); {
@@ -399,7 +404,8 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 		return "has not caught up"
 	}
 	for _, peer := range k.next.staying() {
-		// Ignore links to a peer that is down, which is the peer's fault. A node that does not vote yet may still be connecting.
+		// A broken link counts against this node only if the peer is live and both nodes vote. A link to a peer that is down is
+		// the peer's fault, and a node that does not vote yet may still be connecting.
 		bothVote := includesNode(voters, name) && includesNode(voters, peer.Name)
 		switch link := s.Links[peer.Name]; {
 		case !bothVote || k.live(peer.Name) == nil:

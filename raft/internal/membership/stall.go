@@ -1,7 +1,8 @@
 package membership
 
-// A leader can keep sending Raft heartbeats while it serves no work, for example because its router is stuck. The rules in this
-// file use the nodes' stall reports to decide whether such a leader should hand over, and to which follower.
+// A leader can keep sending Raft heartbeats while it serves no work, for example because its router is stuck. So each node
+// reports its stalls: work that it has sent to a node, and that makes no progress. The rules in this file use these reports to
+// decide whether a leader should hand over the leadership, and to which follower.
 //
 // A report does not say which end is at fault, so the stall counts against both ends. The senders are the nodes whose reports
 // count: the voters, and the live members that do not store the group. A node's score is the number of senders, itself included,
@@ -23,8 +24,9 @@ import (
 const (
 	// StallTimeout is how long work may make no progress before its leader counts as stalled.
 	StallTimeout = 5 * time.Second
-	// suspectTimeout is the lower threshold that applies to a prospective leader. The stalls caused by one fault begin at
-	// slightly different times. With a single threshold, the first stall to reach StallTimeout would decide alone.
+	// suspectTimeout is how long a stall must last to count against a prospective leader. It is shorter than StallTimeout,
+	// because the stalls caused by one fault begin at slightly different times. With a single threshold, a faulty follower could
+	// still look healthy when the leader's first stall reaches StallTimeout, and be made leader.
 	suspectTimeout = StallTimeout / 2
 )
 
@@ -35,7 +37,7 @@ type Stall struct {
 	For     time.Duration // time without progress
 	NoRoute bool          `json:",omitempty"` // nothing can be sent to Node at all
 	// Recovered marks a stall that has just ended, and still counts against a prospective leader. The stalls caused by one fault
-	// also end at different times, so the last remaining stall would otherwise decide alone.
+	// also end at different times, so a faulty follower could otherwise look healthy while the leader's last stall remains.
 	Recovered bool `json:",omitempty"`
 }
 
@@ -51,7 +53,7 @@ func noRoute(s Stall) bool { return s.NoRoute }
 // StallReports holds the stalls of one group, by reporting node.
 type StallReports map[string][]Stall
 
-// has reports whether node from has reported a matching stall of work sent to node to.
+// has reports whether the first node has reported a stall that satisfies match, for work that it sent to the second node.
 func (r StallReports) has(from, to string, match func(Stall) bool) bool {
 	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
 }
@@ -68,7 +70,8 @@ func (r StallReports) Score(node string, senders []string, match func(Stall) boo
 	return len(r.StalledWith(node, senders, match))
 }
 
-// Isolated reports whether node has no route to a quorum of the voters. A missing route is certain, so no timeout applies.
+// Isolated reports whether the voters that node has a route to are fewer than a quorum. Unlike slow work, a missing route is a
+// definite fault, so it counts without waiting for StallTimeout.
 func (r StallReports) Isolated(node string, voters []string) bool {
 	return len(voters)-r.Score(node, voters, noRoute) <= len(voters)/2
 }
@@ -83,7 +86,8 @@ func (r StallReports) Replacements(leader string, senders, candidates []string) 
 	if !reported && own <= len(senders)/2 {
 		return nil // the leader merely waits for a faulty follower
 	}
-	// A successor needs a strictly lower score, counting recent stalls too; see suspectTimeout and Stall.Recovered.
+	// A successor needs a strictly lower score than the leader. A candidate's score also includes stalls that have lasted only
+	// suspectTimeout, or have just ended.
 	lowest := own - 1
 	for _, c := range candidates {
 		switch score := r.Score(c, senders, recent); {

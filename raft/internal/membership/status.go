@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// NodeStatus is the message that a node sends about itself on a control stream, as JSON. A received NodeStatus is shared, and
-// must not be modified.
+// NodeStatus is the message in which a node describes itself, as JSON. Nodes poll each other on control streams, and both the
+// request and the response are a NodeStatus. A received NodeStatus is shared, and must not be modified.
 type NodeStatus struct {
 	Self        string // "name/directory ID"
 	Incarnation Incarnation
@@ -20,17 +20,18 @@ type NodeStatus struct {
 	LowSpace    int64 // the free bytes below which the node throttles publishers
 	Level       storage.SpaceLevel
 	SyncTime    time.Duration `json:",omitempty"` // how long a sync takes; see raft/slow_disks.go
-	Zone        string        `json:",omitempty"` // see Config.Zone
-	Replicas    int           `json:",omitempty"` // see Config.Replicas
-	Shards      uint32        `json:",omitempty"` // see Config.Shards
+	Zone        string        `json:",omitempty"` // the node's failure domain, or ""
+	Replicas    int           `json:",omitempty"` // the configured number of replicas per shard; 0 for all members
+	Shards      uint32        `json:",omitempty"` // the configured number of shards, or 0 if unknown
 	Features    uint32        // the highest feature level that the node supports
 	Groups      []GroupStatus
-	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
+	Stalls      []Stall `json:",omitempty"` // work that this node has sent and that makes no progress
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
-	Excluded    bool    `json:",omitempty"` // see Node.Excluded
+	Excluded    bool    `json:",omitempty"` // the directory may never serve again; see Node.Excluded
 	Serving     bool    `json:",omitempty"` // at least one of the node's groups has a leader
 	Disowns     bool    `json:",omitempty"` // in a response: the responder rejects the requester's formation; see lineage.go
-	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
+	// In a request: the sender is not running (see raft.Assess and raft.OccupiedPeers), so the request must have no effect.
+	Probe bool `json:",omitempty"`
 
 	// Links describes the node's connection to each other member, by name. Earlier releases do not send this field.
 	Links map[string]Link `json:",omitempty"`
@@ -38,8 +39,8 @@ type NodeStatus struct {
 	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
 
 	RosterVersion uint64
-	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or newer
-	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
+	Roster        *Roster  `json:",omitempty"` // in a response, if the requester has an older version or another formation
+	GroupIDs      []uint32 `json:",omitempty"` // replaces Groups in a response that omits the replicas' details
 }
 
 // Link describes one direction of the connection between two members: from the reporting node to a peer.
@@ -55,7 +56,7 @@ type Link struct {
 type GroupStatus struct {
 	ID      uint32
 	Replica string
-	Dormant bool `json:",omitempty"` // see Group.Dormant; of the fields below, only Opened is then set
+	Dormant bool `json:",omitempty"` // Only other members store the group. Of the fields below, only Opened is then set.
 	Term    uint64
 	Leader  bool
 	Last    uint64
@@ -69,9 +70,9 @@ type GroupStatus struct {
 	Nonvoters []string `json:",omitempty"`
 	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
 	Voters   []string `json:",omitempty"`
-	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
-	Damaged  bool     `json:",omitempty"` // see raft.Status.Damaged
-	Problem  string   `json:",omitempty"` // see raft.Status.Problem
+	CaughtUp bool     `json:",omitempty"` // the replica is intact, and has reached the leader's commit index as a voter
+	Damaged  bool     `json:",omitempty"` // the replica has lost data, and does not serve
+	Problem  string   `json:",omitempty"` // describes the damage, or why the replica has stopped
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
@@ -87,10 +88,11 @@ type GroupStatus struct {
 	Comparison ComparisonStatus `json:",omitzero"`
 }
 
-// ComparisonStatus is a replica's part in a round of comparison. See raft/compare.go.
+// ComparisonStatus is a replica's part in a round of comparison. In a round, every replica hashes its state at the same log
+// entry, and the leader commits a verdict that lists the replicas that differ. See raft/compare.go.
 type ComparisonStatus struct {
 	Round   int64  // the latest round that the replica has applied, or 0
-	Request uint64 `json:",omitempty"` // the Roster.Compare that the round answers
+	Request uint64 `json:",omitempty"` // identifies the operator's request (Roster.Compare) that the round serves
 	Hashing bool   `json:",omitempty"`
 	Read    int64  `json:",omitempty"` // bytes hashed so far
 	Hash    string `json:",omitempty"` // empty during hashing, and if hashing was interrupted
@@ -110,8 +112,9 @@ func (s *NodeStatus) Group(id uint32) *GroupStatus {
 	return nil
 }
 
-// IdleSince reports whether the node is a member without stalls, and its disk level, Roster version and replicas' progress are
-// the same as in the earlier status before, which may be nil. A node with a damaged replica or a full disk can be idle.
+// IdleSince reports whether the node has been idle since its earlier status, the parameter before. Idle means that the node is a
+// member without stalls, and that its disk space level, Roster version and replicas' progress are unchanged. A node with a
+// damaged replica or a full disk can be idle. The result is false if before is nil.
 func (s *NodeStatus) IdleSince(before *NodeStatus) bool {
 	return before != nil && s.Membership.Member() && len(s.Stalls) == 0 && s.Level == before.Level &&
 		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b GroupStatus) bool {
@@ -131,8 +134,8 @@ func (s *NodeStatus) groupIDs() []uint32 {
 // estimate, and at least Received.
 type Transfer struct{ Received, Size int64 }
 
-// ElapsedReport is a replica's estimate of the group's elapsed time. Time is in milliseconds. Term and N identify the last
-// applied command, which the estimate is based on.
+// ElapsedReport is a replica's estimate of the group's elapsed time, in milliseconds. The estimate is based on the last applied
+// command, which Term and N identify.
 type ElapsedReport struct {
 	Term, N uint64
 	Time    int64
@@ -147,7 +150,8 @@ func SameFormation(nodes []*NodeStatus) []*NodeStatus {
 // GroupLeader returns the statuses of the node and the replica that lead a group. Both are nil if no replica in nodes leads in
 // the highest reported term.
 func GroupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *GroupStatus) {
-	// A deposed leader may still claim to lead, but its term is lower than the highest term among the running voters.
+	// Find the highest term among the running voters first, in order to ignore a deposed leader that still claims to lead in an
+	// older term.
 	var term uint64
 	for _, s := range nodes {
 		if gs := s.Group(group); gs != nil && slices.Contains(gs.Voters, gs.Replica) {
@@ -178,7 +182,8 @@ func leaderOrLongestLog(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
 	return best
 }
 
-// runningVoters returns the server IDs in of.Voters whose node has responded, still has that exact replica, and has Raft open.
+// runningVoters returns the server IDs of the given replica's Voters that are running: the voter's node has responded, still has
+// that exact replica, and has Raft open.
 func runningVoters(of *GroupStatus, nodes []*NodeStatus) (running []string) {
 	for _, s := range nodes {
 		if gs := s.Group(of.ID); gs != nil && len(gs.Voters) > 0 && slices.Contains(of.Voters, gs.Replica) {

@@ -45,8 +45,8 @@ const (
 type Candidate struct {
 	Server   string
 	Last     uint64
-	MemberAt uint64 // see GroupStatus.MemberAt
-	Running  bool   // Raft is running, perhaps as a witness (see raft/damage.go)
+	MemberAt uint64 // the index of the latest committed configuration known to include the replica, or 0
+	Running  bool   // Raft is running, perhaps only as a witness (a damaged replica that still votes).
 	Intact   bool   // the replica is not about to be discarded, for damage or for disk space
 	Current  bool   // the node has reported the leader's term and Roster version
 	Copying  bool   // in some group that the node hosts, its replica is too far behind for a promotion
@@ -78,8 +78,9 @@ func (v GroupView) NextStep() (Step, bool) {
 		return v.nextRemoval()
 	}
 	if leader, moves := v.movingLeader(); moves && step.Kind == AddVoter {
-		// Between the promotion and the removal, one zone may have half of the voters. This leader would have to hand over in
-		// between, so hand over first. The next leader can then take both steps without a pause.
+		// The leader's own replica is moving away, so hand over before promoting its replacement. Otherwise the handover would
+		// fall between the promotion and the removal, and prolong a state in which one zone may have half of the voters. The next
+		// leader can take both steps without a pause.
 		return Step{StepDown, leader.Replica}, true
 	}
 	return step, true
@@ -87,7 +88,8 @@ func (v GroupView) NextStep() (Step, bool) {
 
 func (v GroupView) surplus(m Member) bool { return Surplus(v.Roster, v.Group, m.Node) }
 
-// canRemoveImmediately reports whether a member adds nothing to the quorum, and need not wait for a successor.
+// canRemoveImmediately reports whether m is an unwanted replica that adds nothing to the quorum, and so can be removed before a
+// replacement votes.
 func (v GroupView) canRemoveImmediately(m Member) bool {
 	move, isMoving := v.Roster.startedMove(v.Group)
 	switch {
@@ -96,8 +98,9 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 	case v.replica(m).Running || !Departing(v.Roster, m.Node):
 		return false
 	case isMoving:
-		// Keep the stopped voter during a move, because a copy can take hours and the node may only be restarting. The exception
-		// is a group that shrinks: it gets no new voter, and must remove stopped voters before running voters.
+		// m is a stopped voter on a node that is leaving or removed. Keep m while the group has a started move, because the copy
+		// can take hours and the node may only be restarting. The exception is a move without a destination, which shrinks the
+		// group: no new voter will come, and stopped voters must be removed before running voters.
 		return move.To == ""
 	}
 	return v.surplus(m) && !v.awaitsMoves(m)
@@ -106,10 +109,11 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 // awaitsMoves reports whether a surplus voter must stay until some moves have finished.
 func (v GroupView) awaitsMoves(m Member) bool {
 	if v.Group == RosterGroup {
-		// The node's replicas of other groups depend on its replica of RosterGroup.
+		// A node keeps its replica of RosterGroup until its other replicas have moved away, because they depend on that replica.
 		return v.Roster.hasMovesFrom(m.Node)
 	}
-	// A recovered node has surplus replicas. Each substitutes for hosts that never came back, until these hosts are replaced.
+	// After a recovery, the recovered node also has replicas of groups that the Roster assigns to lost nodes. Such a replica is
+	// surplus, but substitutes for the lost nodes, so it stays until the group's moves have replaced them.
 	move, _ := v.Roster.startedMove(v.Group)
 	isSubstitute := m.Node != move.From && !Departing(v.Roster, m.Node)
 	return isSubstitute && v.Roster.hasMovesOf(v.Group)
@@ -130,8 +134,8 @@ func (v GroupView) movingLeader() (Member, bool) {
 }
 
 // confirmed reports whether a quorum of the voters has the leader's Roster, and had no newer Roster on entering the leader's
-// term. That quorum overlaps the quorum that confirmed the previous step, so no step follows an older Roster than the step
-// before. Otherwise a leader could remove a node that was added again, or add a node that has left.
+// term. Every step requires such a quorum, because a leader with an outdated Roster could remove a node that was added again, or
+// add a node that has left. Any two quorums overlap, so no step is based on an older Roster than the previous step.
 func (v GroupView) confirmed() bool {
 	return v.hasQuorum("", func(c Candidate) bool { return c.Current })
 }
@@ -144,7 +148,7 @@ func (v GroupView) replica(m Member) Candidate {
 	return Candidate{}
 }
 
-// hasQuorum reports whether a quorum of the voters, without the given replica, satisfies ok.
+// hasQuorum reports whether a quorum of the voters would satisfy ok if the replica named by the parameter without were removed.
 func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 	voters, count := 0, 0
 	for _, m := range v.Members {
@@ -162,8 +166,9 @@ func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
-	// A group of two voters stops if either fails. So a sole voter waits until it can promote two replicas in a row, and until
-	// both nodes have copied all groups. A single replica is promoted only if no other live, intact replica is catching up.
+	// A group of two voters stops if either fails. So a leader that is the sole voter waits until it can promote two replicas in
+	// a row, and until both their nodes have copied all groups. It promotes a single replica only if no other live, intact
+	// replica is catching up.
 	sole := len(v.Members) > 0 && !slices.ContainsFunc(v.Members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.Candidates)) {
 		c := v.Candidates[node]
@@ -186,12 +191,13 @@ func (v GroupView) nextAddition() (Step, bool) {
 			// The replica has caught up. An empty log never counts as caught up, even while MinIndex is still 0.
 			ready = append(ready, c.Server)
 		case c.Intact:
-			// The replica can still catch up, so a sole voter waits.
+			// The replica is behind but can still catch up, so a sole voter waits for it before promoting another replica.
 			behind++
 		}
 	}
-	// With placement, do not wait for the second replica. It may be behind for lack of disk space, and the move that would free
-	// space cannot start until the current move has finished.
+	// If the Roster has a Placement, a sole voter does not wait for a second replica, because the wait might never end. That
+	// replica may be behind for lack of disk space, and the move that would free space cannot start until the current move has
+	// finished.
 	awaitsSecondCandidate := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
 	if len(ready) == 0 || awaitsSecondCandidate {
 		return Step{}, false
@@ -199,9 +205,10 @@ func (v GroupView) nextAddition() (Step, bool) {
 	return Step{AddVoter, ready[0]}, true
 }
 
-// nextRemoval returns the next step that removes a surplus voter. Removals wait until every staying node that hosts the group has
-// a voter. If every member stores the group, each live staying node must also vote in all such groups. The leader is removed
-// last.
+// nextRemoval returns the next step that removes a surplus voter. The leader is removed last. Removals wait until:
+//
+//   - every node that should store the group has a voter in it, and
+//   - if every member stores the group, no live member that stays is still Candidate.Joining.
 func (v GroupView) nextRemoval() (change Step, ok bool) {
 	for _, p := range v.Roster.staying() {
 		votes := slices.ContainsFunc(v.Members, func(m Member) bool { return m.Node == p.Name && m.Voter })

@@ -13,7 +13,8 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// ErrNotAdded is public as raft.ErrNotAdded, and documented there.
+// ErrNotAdded means that a peer has refused this node, because this node is not a member of the peer's cluster. It is public as
+// raft.ErrNotAdded.
 var ErrNotAdded = errors.New("the peer does not list this node as a member")
 
 // Set holds the peers that this node polls, and their latest responses. The peers are the other members of the Roster, and the
@@ -33,7 +34,7 @@ type Set struct {
 // exported fields never change.
 type Peer struct {
 	Name, Address string
-	since         uint64          // see membership.Peer.Since
+	since         uint64          // the Roster version that added the node; changes if the node is added again
 	Member        bool            // false for a contact
 	Wake          chan struct{}   // requests an immediate poll
 	Ctx           context.Context // canceled when the peer leaves the set
@@ -49,8 +50,8 @@ type State struct {
 	Last      *membership.NodeStatus // the latest response, or nil
 	Requested time.Time              // when the request for Last was sent
 	Received  time.Time              // when Last arrived; without a response, when the peer was added
-	Since     time.Time              // start of unbroken contact with this incarnation
-	Live      bool                   // Last is recent; set only in copies
+	Since     time.Time              // when uninterrupted contact with the peer's current process began
+	Live      bool                   // Last arrived within liveTimeout; computed when the State is copied
 
 	Err      string // why the last poll has failed, or ""
 	Refused  bool   // Err is a refusal by either side, not a failure to connect
@@ -88,7 +89,7 @@ func (ps *Set) Update(members, contacts []membership.Peer) {
 	ps.peers = next
 }
 
-// Member returns the member with the given name, or nil for any other name.
+// Member returns the member with the given name, or nil if the name is unknown or belongs to a contact.
 func (ps *Set) Member(name string) *Peer {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -98,7 +99,7 @@ func (ps *Set) Member(name string) *Peer {
 	return nil
 }
 
-// Get returns the state of a member, which is empty for any other name.
+// Get returns the state of a member, or the zero State if the name is unknown or belongs to a contact.
 func (ps *Set) Get(name string) State {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -226,7 +227,9 @@ func (ps *Set) Refresh(ctx context.Context) (fresh []*membership.NodeStatus) {
 		for _, p := range ps.Members() {
 			if p.Last != nil && !p.Requested.Before(start) {
 				fresh = append(fresh, p.Last)
-			} else if p.Live || p.failed.Before(start) { // the poll of a live peer may have failed on an old connection
+			} else if p.Live || p.failed.Before(start) {
+				// Keep waiting unless the member is not live and a poll has failed since start. A live member's poll may have
+				// failed only because the connection was old, so its next poll may succeed.
 				complete = false
 			}
 		}

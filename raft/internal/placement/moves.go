@@ -43,7 +43,8 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 			sources = without(sources, from)
 			destinations = without(destinations, to)
 		}
-		// Prefer moves within a zone. Otherwise the group would have two replicas in one zone between two moves.
+		// Pair sources and destinations in the same zone first. Otherwise a replica could arrive in a zone before a later move
+		// takes the old replica out, and the group would have two replicas there meanwhile.
 		for _, to := range destinations {
 			sharesZone := func(from string) bool { return zones[to] != "" && zones[from] == zones[to] }
 			if i := slices.IndexFunc(sources, sharesZone); i >= 0 {
@@ -57,9 +58,9 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 	return moves
 }
 
-// Retarget returns m with another destination, for a replica that cannot wait for m.To. after is the layout with m applied, and
-// target is the final layout. Retarget returns m unchanged unless a usable node spreads the group over the zones as well as m.To
-// does.
+// Retarget returns m with another destination, for a replica that cannot wait until m.To is usable. The parameter after is the
+// layout with m applied, and target is the final layout. Retarget returns m unchanged unless a usable node spreads the group over
+// the zones as well as m.To does.
 func Retarget(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
 	domains := map[string]Node{}
 	for _, n := range nodes {
@@ -81,7 +82,7 @@ func Retarget(m Move, after, target Layout, nodes []Node, usable func(node strin
 	}
 	cost := func(name string) int {
 		if slices.Contains(target[m.Group], name) {
-			return -1 // the node needs a copy anyway
+			return -1 // prefer a node that will store the group in the final layout anyway
 		}
 		return after.replicasOn(name)
 	}

@@ -122,7 +122,8 @@ func newAssignment() *assignment {
 	return a
 }
 
-// offer lets a group choose a node once, through the vertex from. The choice costs changeCost unless preferred is set.
+// offer adds an edge that lets a group choose a node at most once. The edge starts at the given vertex. The choice costs
+// changeCost unless preferred is set.
 func (a *assignment) offer(group uint32, from vertex, node string, preferred bool) {
 	if _, ok := a.nodes[node]; !ok {
 		a.nodes[node] = a.addVertex()

@@ -2,5 +2,6 @@ package raftstore
 
 import "errors"
 
-// ErrInconsistent is public as raft.ErrInconsistent, and documented there.
+// ErrInconsistent means that a replica's data on disk contradicts itself, so the replica must not start. It is public as
+// raft.ErrInconsistent.
 var ErrInconsistent = errors.New("inconsistent data on disk")

@@ -14,14 +14,15 @@ import (
 // Log adapts a group's log to hashicorp/raft. For a missing entry, Log must return exactly hraft.ErrLogNotFound, which Raft
 // compares with ==. With a wrapped error Raft would never send a snapshot, and the follower would never catch up.
 //
-// The log is monotonic, but Log does not implement MonotonicLogStore. Raft would then drop the whole log after installing a
-// snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). ReconcileLog truncates the log instead.
+// The log allows no gaps between indexes, but Log deliberately does not declare that by implementing MonotonicLogStore. If it
+// did, Raft would drop the whole log after installing a snapshot, including later entries, but keep its cached last index
+// (hashicorp/raft#697). ReconcileLog truncates the log instead.
 type Log struct {
 	log    *storage.Log
 	writes *Writes
 	// firstNeeded returns the first index that a truncation after a snapshot must keep. It may be nil.
 	firstNeeded func() uint64
-	// fatal does not return. Every log error is fatal, because Raft would otherwise retry.
+	// fatal ends the process. It is called for a failed write, because Raft would retry the write if it got the error.
 	fatal func(msg string, err error)
 }
 
@@ -39,7 +40,8 @@ func (s *Log) FirstIndex() (uint64, error) { return s.log.First(), nil }
 // LastIndex returns the last index of the log, or 0 if the log is empty.
 func (s *Log) LastIndex() (uint64, error) { return s.log.Last(), nil }
 
-// storageExitDelay gives package storage time to end the process with its own, better error message.
+// storageExitDelay is how long to wait before reporting a storage error. Package storage normally ends the process meanwhile,
+// with a better error message.
 const storageExitDelay = 5 * time.Second
 
 // GetLog implements hraft.LogStore; see ReadEntry.
@@ -84,8 +86,8 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 
 func (s *Log) append(entries []storage.Entry) error {
 	s.writes.begin()
-	// Only the sync of commands is deferred. A new configuration takes effect at once, and may leave this replica as the only
-	// voter.
+	// Only a batch that consists of commands may return before its sync. A configuration entry takes effect at once, and may
+	// leave this replica as the only voter, whose unsynced copy would then be enough to commit.
 	isNoCommand := func(e storage.Entry) bool { return e.Type != uint8(hraft.LogCommand) }
 	if slices.ContainsFunc(entries, isNoCommand) || !s.writes.mayDefer() {
 		defer s.writes.end()
@@ -105,7 +107,8 @@ func (s *Log) check(operation string, err error) {
 	if err == nil || errors.Is(err, storage.ErrClosed) {
 		return
 	}
-	if !errors.Is(err, storage.ErrGap) { // ErrGap is a caller's bug, which storage does not treat as fatal
+	// Do not wait after ErrGap, which is a caller's bug, because package storage will not exit for it.
+	if !errors.Is(err, storage.ErrGap) {
 		time.Sleep(storageExitDelay)
 	}
 	s.fatal(operation, err)
@@ -122,8 +125,8 @@ func (s *Log) DeleteRange(low, high uint64) error {
 		// The range is a prefix, or the whole log. When removing a prefix, keep the entries that a follower is replaying after a
 		// snapshot transfer.
 		end := high + 1
-		// Raft always retains the last entry after a snapshot. A range that includes the last entry therefore conflicts with the
-		// leader's log, and must be removed entirely.
+		// Apply firstNeeded only if the range ends before the last entry. Raft always retains the last entry after a snapshot, so
+		// a range that includes that entry is a conflict with the leader's log, and must be removed entirely.
 		if high < last && s.firstNeeded != nil {
 			end = min(end, s.firstNeeded())
 		}
@@ -143,8 +146,8 @@ func (s *Log) DeleteRange(low, high uint64) error {
 
 // ReconcileLog discards the log unless the log continues the snapshot at (index, term). hashicorp/raft would keep a conflicting
 // suffix forever (hashicorp/raft#697). ReconcileLog runs after a snapshot is installed, and at every open in case the process
-// crashed between the two steps. past reports whether the log extended beyond the snapshot, in which case Raft's cached last
-// index may be wrong.
+// crashed right after an installation. The result past reports whether the log extended beyond the snapshot, in which case Raft's
+// cached last index may be wrong.
 //
 // The snapshot must already be durable, because ReconcileLog may discard acknowledged entries.
 func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
@@ -154,8 +157,8 @@ func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 	case last == 0:
 		return false, nil
 	case first > index:
-		// The log starts after the snapshot, so the entries were appended after this or a newer snapshot. The caller rejects a
-		// gap.
+		// The log starts after the snapshot, so the entries were appended after this or a newer snapshot, and are kept. The
+		// caller checks for a gap between the snapshot and the log.
 		return past, nil
 	case last >= index:
 		// The log contains the snapshot's index. If the terms match there, so do all earlier entries.

@@ -5,9 +5,10 @@ import (
 	"time"
 )
 
-// Operation times a call that must not block for long, such as a log write or an Apply. One goroutine calls Begin and End, and
-// the watchdog reads the elapsed time. Raft cannot detect such a stall, because heartbeats continue while Raft's main loop is
-// blocked (hashicorp/raft#503). Operation takes no lock, so timing a call is cheap. The zero value is idle.
+// Operation times a call that must not block for long, such as a log write or an Apply. One goroutine calls Begin and End. The
+// watchdog of package raft reads the elapsed time, and ends the process if a call reaches the hang limit (raft.Config.HangLimit).
+// Raft cannot detect such a stall, because heartbeats continue while Raft's main loop is blocked (hashicorp/raft#503). Operation
+// takes no lock, so timing a call is cheap. The zero value is idle.
 type Operation struct {
 	start  atomic.Int64 // nanoseconds since processStart, or 0 if idle
 	exempt atomic.Int64 // nanoseconds that do not count towards the hang limit; see Exempt
@@ -43,7 +44,7 @@ func (o *Operation) Running() (total, counted time.Duration) {
 	return total, max(total-time.Duration(o.exempt.Load()), 0)
 }
 
-// Exempt excludes d from the counted time of the current operation.
+// Exempt keeps d of the current call's time, such as a wait for disk space, from counting towards the hang limit.
 func (o *Operation) Exempt(d time.Duration) {
 	if o.start.Load() != 0 {
 		o.exempt.Add(int64(d))

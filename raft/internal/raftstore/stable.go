@@ -50,7 +50,8 @@ func (s *Stable) SetUint64(key []byte, val uint64) error {
 		err := s.log.SetTerm(val)
 		s.writes.end()
 		if err != nil {
-			// The storage has failed or was closed, so the process is normally about to exit with the real cause.
+			// The storage has failed or was closed, so the process is normally about to exit with the real cause. Wait, so that
+			// the message below does not hide that cause.
 			time.Sleep(storageExitDelay)
 			s.fatal("store the current term", err)
 		}

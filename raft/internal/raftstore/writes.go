@@ -57,8 +57,8 @@ func (w *Writes) begin() {
 
 func (w *Writes) end() { w.op.End() }
 
-// endAfter runs sync in the background, for the entries from index first on, and then ends the write. The watchdog therefore
-// times the sync as part of the write.
+// endAfter runs sync in the background, and then ends the write, so that w.op times the sync as part of the write. first is the
+// index of the first entry being synced.
 func (w *Writes) endAfter(first uint64, sync func()) {
 	s := &deferredSync{first: first, done: make(chan struct{})}
 	w.deferred.Store(s)

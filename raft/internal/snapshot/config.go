@@ -26,7 +26,7 @@ type Config struct {
 	DialTimeout time.Duration
 }
 
-// expiry returns how long either side of a transfer may be silent before the other releases its resources.
+// expiry returns how long one side of a transfer waits for a silent other side before releasing the transfer's resources.
 func (c *Config) expiry() time.Duration { return 3 * c.Idle }
 
 // Counters counts the transfers of one group, for metrics.

@@ -46,7 +46,7 @@ const (
 	throttledRate = 1 << 20
 )
 
-// pinUsage returns the bytes by which the log exceeds its usual size, and the most bytes that may be pinned.
+// pinUsage returns the size of the pin, measured as the bytes by which the log exceeds its usual size, and the room for the pin.
 func (o *Sender) pinUsage() (used, room int64) {
 	store := o.cfg.Disk
 	used = max(o.cfg.Log.Bytes()-o.leader.UsualLogBytes(), 0)
@@ -62,21 +62,22 @@ func (o *Sender) pinUsage() (used, room int64) {
 	}
 }
 
-// pinRoom returns how many bytes a group may pin. free is the free disk space without the pin, and warn and full are the free
-// bytes at which these space levels begin.
+// pinRoom returns how many bytes a group may pin. free is the disk space that would be free without the pin. warn and full are
+// the amounts of free space at which the disk reaches storage.SpaceWarn and storage.SpaceFull.
 //
 // The pin may use three quarters of the space above warn, because below warn the largest backlogs stop growing and may drop
 // messages. With 100 GiB free and warn at 20 GiB, the room is 60 GiB. A leader whose disk is already near warn must still be able
-// to send a copy. The group then gets share bytes, but at most half of the space above full.
+// to send a copy. The group then gets share bytes, its equal part of the SpaceWarn range, but at most half of the space above
+// full.
 func pinRoom(free, warn, full, share int64) int64 {
 	ample := (free - warn) / 4 * 3
 	short := min(share, (free-full)/2)
 	return max(ample, short, 0)
 }
 
-// pinAllowance returns how much of room a copy may have pinned after sending sent bytes of an estimated size. The allowance is
-// half of room when half of size is sent, and two thirds at size. It never reaches room, because compressed data makes the
-// estimate too low.
+// pinAllowance returns how large the pin may be before the publishers are throttled, once the copy has sent the given bytes of
+// its estimated size. The allowance is half of room when half of size is sent, and two thirds when all of size is sent. It never
+// reaches room, because the copy can exceed size if the data on disk is compressed.
 func pinAllowance(room, sent, size int64) int64 {
 	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
 }
@@ -101,7 +102,7 @@ func (o *Sender) ShortOfLogSpace() bool {
 }
 
 // CheckTransfers records the followers' progress, and removes the transfers that have finished, expired or run out of room.
-// The owner calls it periodically.
+// Package raft calls it periodically.
 func (o *Sender) CheckTransfers() {
 	free := o.cfg.Disk.Space().Free
 	o.mu.Lock()
@@ -144,8 +145,9 @@ func (o *Sender) CheckTransfers() {
 
 var errReclaiming = errors.New("the disk space of the previous attempt is still being freed")
 
-// reclaimWait delays new transfers after an abandoned transfer, until the free space has stopped rising. Storage deletes no
-// segment during an export, so an immediate retry would keep the abandoned transfer's disk space from being freed.
+// reclaimWait delays new transfers after an abandoned transfer, until the free space has stopped rising. Package storage deletes
+// no segment file while the state is being exported for a transfer, so an immediate retry would keep the abandoned transfer's
+// disk space from being freed.
 type reclaimWait struct {
 	free  int64 // the most free bytes seen
 	until time.Time
@@ -173,8 +175,8 @@ func (o *Sender) reclaiming() bool {
 
 // observe records the progress in a follower's report. leads is whether this replica still leads.
 func (s *transfer) observe(r Progress, leads bool) {
-	// Use the lower index, because neither is reliable alone. The state is ahead of the log after a snapshot, and an old report
-	// may describe a log that the snapshot has discarded.
+	// Use the lower index, because either can overstate the end of the follower's log. Applied is ahead of the log right after a
+	// snapshot, and LastIndex in an old report may describe a log that the snapshot has discarded.
 	replayed := min(r.LastIndex, r.Applied)
 	switch {
 	case !r.Live:
@@ -196,8 +198,8 @@ func (s *transfer) observe(r Progress, leads bool) {
 // reached reports whether the follower has ever responded.
 func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
 
-// NeedsRecord reports whether a transfer depends on the current snapshot record. Raft would start another transfer if the record
-// changed before the follower has appended an entry after the snapshot.
+// NeedsRecord reports whether a transfer needs the leader's snapshot record (the index of its latest snapshot) to stay unchanged.
+// Raft would start another transfer if the record changed before the follower has appended an entry after the snapshot.
 func (o *Sender) NeedsRecord() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -217,7 +219,7 @@ func (o *Sender) FirstNeeded() uint64 {
 	first := uint64(math.MaxUint64)
 	for _, s := range o.transfers {
 		if s.phase == phaseReplaying {
-			first = min(first, s.replayed) // the next append needs this entry's term for PrevLogTerm
+			first = min(first, s.replayed) // Keep the follower's last entry too, because the next append needs its term for PrevLogTerm.
 		}
 	}
 	return first

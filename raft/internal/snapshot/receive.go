@@ -15,7 +15,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// ErrNotStaged means that neither the live nor the staged state covers a snapshot.
+// ErrNotStaged means that the replica cannot install a snapshot, because neither its live state (the state in use) nor a
+// staged state (a copy received from the leader) has reached the snapshot's index.
 var ErrNotStaged = errors.New("no matching snapshot is staged on this replica")
 
 // Follower is the local replica, for which a Receiver receives snapshots.
@@ -24,12 +25,13 @@ type Follower interface {
 	Applied() uint64
 	// AcceptsTerm reports whether the replica is running, and knows of no later term than term.
 	AcceptsTerm(term uint64) bool
-	// MarkBehind is called when the replica turns out to need the offered state.
+	// MarkBehind is called when the replica turns out to need the state that the leader has offered.
 	MarkBehind()
 	// AdmitOffer returns an error that wraps storage.ErrNoSpace if an import of size bytes is not expected to fit.
 	// others is the size of the snapshots that the node's other groups are receiving.
 	AdmitOffer(im *storage.Import, size, others int64) error
-	// RequestDiscard is called when a snapshot of size bytes does not fit beside the live state.
+	// RequestDiscard asks the replica to make room by discarding its live state and log, because a snapshot of size bytes does
+	// not fit beside them.
 	RequestDiscard(size int64)
 }
 
@@ -123,7 +125,9 @@ func (in *Receiver) receive(t *transferStream) error {
 	if errors.Is(err, storage.ErrNoSpace) {
 		_ = t.send(messageRefused, []byte(err.Error()))
 		// The follower may make room by discarding its live state and log, if the group can do without this replica.
-		if others == 0 { // otherwise there may be room once the other groups' transfers have finished
+		// Do not discard while other groups are receiving snapshots, because there may be room once those transfers have
+		// finished.
+		if others == 0 {
 			in.follower.RequestDiscard(o.Size)
 		}
 	}
@@ -131,7 +135,7 @@ func (in *Receiver) receive(t *transferStream) error {
 }
 
 // stage requests the missing chunks and writes them to disk. If the snapshot does not fit, stage deletes the chunks and returns
-// an error that wraps storage.ErrNoSpace. See Follower.AdmitOffer for others.
+// an error that wraps storage.ErrNoSpace. others is the size of the snapshots that other groups are receiving.
 func (in *Receiver) stage(t *transferStream, o offer, others int64) (err error) {
 	in.DropStaged()
 	in.clean = false
@@ -216,7 +220,7 @@ func (in *Receiver) DropStaged() {
 
 // Expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another leader's log,
 // or the sender has been silent for so long that its own transfer has expired (see Sender.CheckTransfers). A staged snapshot
-// prevents local snapshots, so the log would otherwise grow forever. The owner calls Expire periodically.
+// prevents local snapshots, so the log would otherwise grow forever. Package raft calls Expire periodically.
 func (in *Receiver) Expire() {
 	applied := in.follower.Applied()
 	in.mu.Lock()
@@ -293,7 +297,7 @@ func (in *Receiver) CanInstall(index uint64) bool {
 }
 
 // Install durably replaces the live state with the staged state. It must run on the apply goroutine, within
-// Store.WithRecordLocked. If the live state covers the snapshot already, Install only advances the record.
+// Store.WithRecordLocked. If the live state covers the snapshot already, Install only advances the snapshot record (see Store).
 func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 	r := MakeRecord(meta)
 	if im := in.takeStaged(meta.Index); im != nil && !in.hasApplied(meta.Index) {
@@ -305,7 +309,8 @@ func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 			return err
 		}
 		in.cfg.Counters.Installed.Add(1)
-		// Log the index of the copied state, which is newer than meta.Index, to match the message "receiving a snapshot".
+		// Log the index of the copied state instead of meta.Index, which can be lower, so that the number matches the earlier log
+		// message "receiving a snapshot".
 		in.cfg.Logger.Info("installed a snapshot from the leader", "index", in.cfg.State.Applied())
 		in.cfg.Record.SetLast(meta.Index, meta.Term)
 		return nil
@@ -316,7 +321,8 @@ func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 	if !in.hasApplied(meta.Index) {
 		return ErrNotStaged
 	}
-	// The state already covers the snapshot, because only the log was too short or the RPC is a duplicate.
+	// The live state already covers the snapshot: either only the replica's log was behind, or the RPC is a duplicate. So only
+	// the record may need to advance.
 	old, err := in.cfg.State.SnapshotRecord()
 	if err != nil && !errors.Is(err, storage.ErrNotFound) {
 		return err

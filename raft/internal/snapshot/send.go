@@ -21,7 +21,8 @@ type Leader interface {
 	Leads() bool
 	// Members returns the progress of the group's members, by server ID.
 	Members() map[string]Progress
-	// UsualLogBytes returns the size beyond which the log counts as pinned.
+	// UsualLogBytes returns the log's normal size. Bytes beyond that size count as pinned, which means kept from truncation for a
+	// follower that needs them after its snapshot.
 	UsualLogBytes() int64
 	// WithinTrailing reports whether a follower whose log ends at index is within the entries that truncation retains anyway, and
 	// so needs no pin.
@@ -53,7 +54,7 @@ type Request struct {
 type Sender struct {
 	cfg           Config
 	leader        Leader
-	throttleUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
+	throttleUntil atomic.Pointer[time.Time] // the publishers are throttled until this time; see pin.go
 	sourceTerm    atomic.Uint64             // The result of SourceTerm. It is atomic because mu can be held during a wait for the disk.
 
 	mu        sync.Mutex
@@ -66,8 +67,8 @@ func NewSender(cfg Config, leader Leader) *Sender {
 	return &Sender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
 }
 
-// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The export may be
-// closed while a chunk is being read, and the read then fails.
+// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The export, a copy of
+// the state that is read in chunks, may be closed while a chunk is being read, and the read then fails.
 type transfer struct {
 	index   uint64        // the index of the snapshot
 	attempt chan struct{} // A semaphore that serializes attempts, because an attempt from an older term may still be running.
@@ -102,10 +103,12 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 		o.cfg.Counters.Failed.Add(1)
 		switch {
 		case errors.Is(err, storage.ErrExportGone), errors.Is(err, errTransferRefused):
-			// A refused export must not pin the log or the backlog, and the next export may be small enough to fit.
+			// The export is no longer valid, or the follower has refused it. End the transfer, so that it stops pinning the log
+			// and the backlog. If the follower lacked space, the next export may be small enough to fit.
 			o.remove(req.To, s)
 		case errors.Is(err, errStartedOverTwice):
-			// Raft retries at once, which would pin the same entries again before the log is truncated.
+			// End the transfer, and delay the next one until the disk space is freed. Raft retries at once, which would otherwise
+			// pin the same entries again before the log is truncated.
 			o.remove(req.To, s)
 			o.awaitReclaim()
 		}
@@ -137,7 +140,8 @@ func (o *Sender) begin(to string, index uint64) *transfer {
 	defer o.mu.Unlock()
 	s := o.transfers[to]
 	if s == nil || s.index != index {
-		// A retry for the same snapshot keeps its transfer and export, so that the follower can resume.
+		// Start a new transfer. Only a retry for the same snapshot keeps the old transfer and its export, so that the follower
+		// can resume.
 		if s != nil {
 			s.closeExport()
 		}
@@ -211,7 +215,7 @@ func (o *Sender) Close() {
 	}
 }
 
-// closeExport requires Sender.mu.
+// closeExport closes the transfer's export, if any. The caller holds Sender.mu.
 func (s *transfer) closeExport() {
 	if s.export != nil {
 		_ = s.export.Close()
@@ -224,7 +228,7 @@ func (o *Sender) exportOf(ctx context.Context, s *transfer, to string) (*storage
 	o.mu.Lock()
 	e := s.export
 	if !s.reached() {
-		s.lastActive = time.Now() // pins the log before the export starts
+		s.lastActive = time.Now() // Setting lastActive pins the log, which must happen before the export starts.
 	}
 	o.mu.Unlock()
 	if e != nil && e.Err() == nil {
@@ -262,7 +266,8 @@ func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 		return err
 	}
 	t := &transferStream{conn: c, idle: o.cfg.Idle}
-	size, _, err := o.cfg.State.DiskUsage() // an upper bound, because the export's segments are not deleted
+	// This is an upper bound on the export's disk space, because no segment file is deleted while the export is open.
+	size, _, err := o.cfg.State.DiskUsage()
 	if err != nil {
 		return err
 	}
@@ -303,7 +308,8 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 			return stream.ErrNotLeader // the transfer resumes if this replica leads again
 		}
 		if o.cfg.Record.Last().Index > offered.Header.Index {
-			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.
+			// The leader has recorded a snapshot that is newer than the export, having begun it before this transfer pinned the
+			// log. The entries that the follower would need after the export may be truncated, so abandon the export.
 			return storage.ErrExportGone
 		}
 		want, err := parseWant(body)
@@ -344,18 +350,19 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 
 var errStartedOverTwice = errors.New("the follower has started the copy over twice; a newer snapshot follows")
 
-// countChunk records a request for chunk n, and returns the bytes of the export that were sent. A repeated request is not
-// progress, so a follower that keeps failing at one chunk does not keep the log pinned.
+// countChunk records a request for chunk n, and returns the total bytes of the export that were sent. A repeated request does not
+// count as progress, so that the transfer expires, and releases its pin, if the follower keeps failing at one chunk.
 func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if startsOver := n == 0 && s.chunks > 1; startsOver {
 		if s.recounted {
-			// A follower that keeps restarting must not keep the log pinned. The follower has no chunks at this point, so ending
-			// the transfer loses no progress.
+			// The follower has started over a second time. End the transfer, because a follower that keeps restarting must not
+			// keep the log pinned. No progress is lost, because the follower has no chunks at this point.
 			return 0, errStartedOverTwice
 		}
-		// A follower that has restarted needs every chunk again, so the repeated requests count as progress.
+		// A follower that has started over needs every chunk again. Reset the counts once, so that the repeated requests count as
+		// progress.
 		s.recounted = true
 		s.chunks = 0
 		s.sent = 0

@@ -29,7 +29,7 @@ type Store struct {
 	last     atomic.Pointer[Point]
 	recordMu sync.Mutex // serializes recording a local snapshot with installing a snapshot
 	mu       sync.Mutex
-	pending  *hraft.SnapshotMeta // accepted from the leader and not restored yet
+	pending  *hraft.SnapshotMeta // a snapshot that Raft has accepted from the leader, but not yet restored
 }
 
 var _ hraft.SnapshotStore = (*Store)(nil)
@@ -62,7 +62,7 @@ func (s *Store) Last() Point {
 	return Point{}
 }
 
-// SetLast sets the result of Last. The owner calls SetLast after checking or discarding the record on disk. This package calls
+// SetLast sets the result of Last. Package raft calls SetLast after checking or discarding the record on disk. This package calls
 // SetLast after writing a record.
 func (s *Store) SetLast(index, term uint64) { s.last.Store(&Point{index, term}) }
 
@@ -163,7 +163,8 @@ func (k *snapshotSink) persist() error {
 	case exists && old.Index > k.meta.Index:
 		return errSuperseded
 	case exists && old.Index == k.meta.Index:
-		// There is nothing to write. Report success anyway, because Raft truncates the log only after a snapshot.
+		// The record is already at this index. Report success anyway, because Raft truncates the log only after a successful
+		// snapshot.
 	default:
 		if err := k.store.state.PutSnapshotRecord(k.store.ctx, MakeRecord(&k.meta)); err != nil {
 			return fmt.Errorf("write snapshot record: %w", err)

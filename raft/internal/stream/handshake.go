@@ -40,7 +40,7 @@ const (
 	KindRaft     Kind = 1 // hashicorp/raft's RPCs for one group
 	KindControl  Kind = 2 // status exchange between nodes
 	KindTransfer Kind = 3 // snapshot transfer
-	KindCut      Kind = 8 // pauses a leader for a consistent cut, and reads the export
+	KindCut      Kind = 8 // pauses a leader for a consistent cut across groups, and reads a copy of its state
 )
 
 // Preamble is the dialer's first message. It identifies both ends, and the purpose of the connection.
@@ -49,8 +49,8 @@ type Preamble struct {
 	Kind        Kind
 	Group       uint32
 	Cluster     string
-	Formation   string // see membership.Membership
-	From, To    string // server IDs; on control streams "name/directory ID" and the node name
+	Formation   string // the ID of the cluster's current life; a recovery or a restore changes it
+	From, To    string // Server IDs. On a control stream, From is "name/directory ID", and To is a node name.
 	Incarnation membership.Incarnation
 }
 

@@ -76,7 +76,8 @@ func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
 	}
 	p, err := readPreamble(c)
 	if errors.Is(err, errPreamble) {
-		// Respond anyway, so that a dialer that uses TLS can tell that this node is running without TLS.
+		// The bytes may be the start of a TLS handshake. Respond anyway, so that such a dialer can tell that this node is running
+		// without TLS.
 		_, _ = c.Write(Refuse(StatusRefused, err.Error()).append(nil))
 	}
 	if err != nil {

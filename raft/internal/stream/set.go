@@ -13,13 +13,14 @@ import (
 type Set struct {
 	mu        sync.Mutex
 	open      map[*Conn]struct{}
-	refusal   error // why new streams are refused, or nil
-	suspended bool  // the watchdog refuses new streams, independently of refusal
+	refusal   error // the reason passed to Disconnect; nil after Resume
+	suspended bool  // Set by Suspend, for a stalled disk or state machine. New streams are then refused even if refusal is nil.
 
 	served sync.WaitGroup // open streams that have a serving goroutine
 }
 
-// Conn is one connection of a group. The user must always call Close, because Disconnect closes only the underlying connection.
+// Conn is one connection of a group. The caller of Add must always call Close, even after Set.Disconnect, which closes only the
+// underlying connection.
 type Conn struct {
 	net.Conn
 	owner  *Set
@@ -32,8 +33,8 @@ var errStalled = errors.New("the group's disk or state machine has stalled")
 // NewSet returns an empty set that accepts streams.
 func NewSet() *Set { return &Set{open: map[*Conn]struct{}{}} }
 
-// Add registers c. If the Set refuses new streams, Add closes c and returns the reason. If served is set, Wait blocks until the
-// returned Conn is closed.
+// Add registers c. If the Set refuses new streams, Add closes c and returns the reason. served means that a goroutine serves the
+// connection and will close it. Wait blocks until such connections are closed.
 func (s *Set) Add(c net.Conn, served bool) (*Conn, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -96,7 +97,9 @@ func (s *Set) abortAndUnlock() {
 	for st := range s.open {
 		broken = append(broken, st.Conn)
 		if !st.served {
-			delete(s.open, st) // The connection is pooled, so the transport may never use or close it again.
+			// No goroutine serves this connection. It may sit in the transport's idle pool and never be closed, so forget it
+			// here.
+			delete(s.open, st)
 		}
 	}
 	s.mu.Unlock()

@@ -11,9 +11,10 @@ import (
 
 // heartbeatAcks records the last successful heartbeat to each follower, in order to keep the library's backoff short.
 //
-// hashicorp/raft backs off for up to 10 s after a failed append. A follower that comes back would get no entries for that long,
-// and a failover in that time would be slower. Heartbeats back off for at most half a heartbeat timeout, which is 300 ms by
-// default. The transport therefore delays returning an append's error until a heartbeat succeeds.
+// hashicorp/raft backs off for up to 10 s after repeated failed appends. A follower that comes back would get no entries for that
+// long, and a failover in that time would be slower. Heartbeats back off for at most half a heartbeat timeout, which is 300 ms by
+// default. The transport therefore delays returning an append's error until a heartbeat succeeds. Raft then sees few failures,
+// and retries soon after the follower is back.
 type heartbeatAcks struct {
 	mu      sync.Mutex
 	latest  map[hraft.ServerID]HeartbeatAck
@@ -59,16 +60,17 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
 }
 
-// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends the request, after any delay by the pacer. If a
-// request other than a heartbeat fails, AppendEntries releases the entries and blocks in awaitFollower before returning the
-// error.
+// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends the request. An idle leader's request may be
+// delayed first (pacer.go). If a request other than a heartbeat fails, AppendEntries clears args.Entries to free their memory,
+// and blocks in awaitFollower before returning the error.
 func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {
 	if err := t.replica.PrepareAppend(args); err != nil {
 		return err
 	}
 	if t.pacer.wait(t.ctx, id, args) && !t.replica.Leads(id, args.Term) {
-		return stream.ErrNotLeader // The leadership ended during the delay, and the request would postpone the next election.
+		// The leadership ended during the delay. Do not send the request, because it would reset the follower's election timer.
+		return stream.ErrNotLeader
 	}
 	sent := time.Now()
 	r, err := t.replicate(target, args)
@@ -88,8 +90,9 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	return err
 }
 
-// replicate sends an append, and delays a successful response until the leader has synced the entries too. Raft has already
-// counted the leader's copy, so the response can commit the entries; see raftstore/writes.go.
+// replicate sends an append, and delays a successful response until the leader has synced the entries too. Raft counts the
+// leader's copy towards the quorum before that copy is synced, so the response could otherwise commit the entries too early; see
+// raftstore/writes.go.
 func (t *Transport) replicate(target hraft.ServerAddress, args *hraft.AppendEntriesRequest) (rpcResponse, error) {
 	r, err := t.call(target, rpcRequest{Append: args})
 	if err != nil || !r.Append.Success || len(args.Entries) == 0 {
@@ -97,9 +100,9 @@ func (t *Transport) replicate(target hraft.ServerAddress, args *hraft.AppendEntr
 	}
 	received := time.Now()
 	t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)
-	// Raft also takes the response as proof that this replica still leads. A follower elects no other leader for a heartbeat
-	// timeout, so a short delay is harmless. After a long delay, repeat the append to get a fresh response. The follower stores
-	// nothing twice.
+	// Raft also takes the response as proof that this replica still leads, and the wait has aged that proof. A short wait is
+	// harmless, because the follower elects no other leader for a heartbeat timeout. After a long wait, repeat the append to get
+	// a fresh response. The follower does not store the entries twice.
 	if isStale := time.Since(received) > t.cfg.HeartbeatTimeout/10; isStale {
 		return t.call(target, rpcRequest{Append: args})
 	}

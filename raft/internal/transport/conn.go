@@ -47,8 +47,8 @@ type rpcResponse struct {
 	Reach      Reach // only in response to a heartbeat
 }
 
-// Reach describes a node's contact with the other members on the control streams. The transport only carries the value; see
-// raft/reach.go.
+// Reach describes how well a follower's node can reach the other members, judged by its status polls. The leader uses Reach to
+// decide whether a follower would be a better leader (raft/reach.go). The transport only carries the value.
 type Reach struct {
 	// Lost counts the members that have not responded for membership.StallTimeout.
 	Lost int
@@ -70,7 +70,7 @@ var errRPC = errors.New("invalid Raft RPC")
 
 func newRPCConn(c net.Conn) *rpcConn {
 	r, w := bufio.NewReaderSize(c, rpcBufferBytes), bufio.NewWriterSize(c, rpcBufferBytes)
-	// The decoder does not read ahead, because r is an io.ByteReader.
+	// The gob decoder does not read ahead into the entry data that follows a request, because r is an io.ByteReader.
 	return &rpcConn{Conn: c, r: r, w: w, dec: gob.NewDecoder(r), enc: gob.NewEncoder(w)}
 }
 
@@ -93,7 +93,7 @@ func (c *rpcConn) call(req rpcRequest) (resp rpcResponse, err error) {
 		return resp, err
 	}
 	for _, e := range entries {
-		// Flush reports write errors.
+		// Write errors can be ignored here, because Flush reports them below.
 		_, _ = c.w.Write(binary.BigEndian.AppendUint32(c.w.AvailableBuffer(), uint32(len(e.Data))))
 		_, _ = c.w.Write(e.Data)
 	}

@@ -11,10 +11,10 @@ var errStillBehind = errors.New("the follower has not caught up since the last a
 
 // handoverGuard prevents a leadership transfer that would never end.
 //
-// For a transfer, hashicorp/raft asks the follower's replication goroutine to catch up, through a channel with room for one
-// request. If that goroutine is waiting for the follower, the transfer times out and the request stays in the channel. A second
-// transfer then blocks without a timeout, and the leader refuses all commands meanwhile. If the term ends first, the replica also
-// refuses commands whenever it leads again.
+// For a transfer, hashicorp/raft asks the leader's replication goroutine for the follower to bring that follower up to date,
+// through a channel with room for one request. If that goroutine is waiting for the follower, the transfer times out and the
+// request stays in the channel. A second transfer then blocks without a timeout, and the leader refuses all commands meanwhile.
+// If the term ends while that transfer is blocked, the replica also refuses commands whenever it leads again.
 //
 // So after a failed transfer, the guard allows another only when the follower has acknowledged the log as of the failure, which
 // shows that the goroutine is free. For example, if a transfer fails while the log ends at index 100, the follower must first
@@ -64,9 +64,9 @@ func (g *handoverGuard) allows(id hraft.ServerID, term uint64) bool {
 	return p.matched >= p.required
 }
 
-// HandOver calls transfer and returns its error. transfer must ask Raft to move the leadership of term to the follower id. The
-// pacer delays no request meanwhile. HandOver fails at once if an earlier transfer to the follower has failed, and the follower
-// has not caught up since. Calls must not overlap.
+// HandOver calls transfer and returns its error. transfer must ask Raft to move the leadership of term to the follower id.
+// Meanwhile, requests are sent without the delays of an idle leader (pacer.go). HandOver fails at once if an earlier transfer to
+// the follower has failed, and the follower has not caught up since. Calls must not overlap.
 func (t *Transport) HandOver(id hraft.ServerID, term uint64, transfer func() error) error {
 	if !t.handovers.allows(id, term) {
 		return errStillBehind

@@ -51,8 +51,9 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	}
 	for start := time.Now(); ; delayed = true {
 		due, changed := p.due(id, args, start)
-		// An append is delayed only if its commit index is the end of the log, so that no entry has to wait for the delay. No
-		// write can be missed: a write that p.last does not show yet is either in progress, which p.due has seen, or will close
+		// Send the request if it is due. Also send an append at once if the log extends beyond its commit index, because the
+		// later entries would otherwise wait behind the delay. A concurrent write cannot be missed: if p.last does not show the
+		// write yet, then either the write is in progress and p.due has returned no delay, or the write will close the channel
 		// changed.
 		if !due.After(time.Now()) || (!isHeartbeat(args) && args.LeaderCommitIndex != p.last()) {
 			return delayed
@@ -67,8 +68,8 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	}
 }
 
-// due returns when to send a request without entries that Raft made at start, and a channel that is closed when the result may
-// change. The zero time means at once.
+// due returns when to send a request without entries; the zero time means at once. start is when Raft issued the request. The
+// channel is closed when the result may change.
 func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
 	start time.Time) (time.Time, chan struct{}) {
 	p.mu.Lock()
@@ -80,7 +81,7 @@ func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
 	case heartbeat && p.verifying == 0:
 		due = tick.Next(f.heartbeat, p.interval)
 	case !heartbeat && args.Term == f.term && args.LeaderCommitIndex == f.commit:
-		// The follower has already acknowledged this commit index.
+		// The follower has already acknowledged this commit index, so the append can wait.
 		due = tick.Next(start, repeatInterval)
 	}
 	if p.changed == nil {
@@ -103,7 +104,8 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 	case isHeartbeat(args):
 		f.heartbeat = sent
 	case len(args.Entries) == 0:
-		// A follower commits only as far as the request proves that the logs match; see raft/rpc_admit.go.
+		// Record the commit index that the follower has actually adopted. A follower commits no further than PrevLogEntry,
+		// because the request proves only that the logs match up to there; see raft/rpc_admit.go.
 		f.term = args.Term
 		f.commit = min(args.LeaderCommitIndex, args.PrevLogEntry)
 	}
@@ -136,8 +138,8 @@ func (t *Transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
 // PaceLog returns the log that Raft must write through, so that no request is delayed during a write.
 func (t *Transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 
-// pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries. Releasing
-// the append at the start of a write lets its round trip overlap with the write.
+// pacedLog reports log writes to the pacer, which then sends any delayed append at once. That append blocks the goroutine that
+// will replicate the new entries, so sending it at the start of the write lets its round trip overlap with the write.
 type pacedLog struct {
 	hraft.LogStore
 	pacer *idlePacer

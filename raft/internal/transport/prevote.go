@@ -25,9 +25,11 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 	turn := t.cfg.HeartbeatTimeout / turnsPerTimeout
 	rank := t.replica.CampaignRank(t.cfg.ID)
 	ownTurn := time.Duration(rank) * turn
-	// After roundEnds, Raft may have begun another round of pre-votes, and then ignores the response.
+	// roundEnds is the earliest time at which Raft may begin another round of pre-votes, after which Raft ignores the response to
+	// this request.
 	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout + t.cfg.DiskAllowance())
-	// The extra half turn keeps a retry from coinciding with the start of another voter's turn.
+	// pause is the time between retries. The extra half turn keeps a retry from coinciding with the start of another voter's
+	// turn.
 	pause := 2*turn + turn/2
 
 	// Even rank 0 waits a little, because the other voters' last contact with the leader may have been slightly later.
@@ -37,24 +39,26 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 			tick.Sleep(t.ctx, wait+ownTurn) // ownTurn staggers the waiting voters again, in case the earlier candidate fails.
 		}
 		if t.round.Load() != args || !t.replica.Campaigns(args.Term) {
-			return nil // the zero resp is a refusal
+			return nil // The round is obsolete. Raft treats the unmodified resp as a refusal.
 		}
 		sent := time.Now()
 		r, err := t.campaign(to, rpcRequest{PreVote: args})
 		*resp = r.PreVote
 		onSlowDisks := t.cfg.DiskAllowance() > 0
 		if resp.Granted {
-			// On a slow network, this request may have crossed another candidate's request.
+			// On a slow network, this replica may have granted a pre-vote to a candidate of an earlier turn while this request
+			// was in flight. Then delay passing the grant to Raft, so that the two candidates do not split the vote.
 			wait := t.earlierCandidateDelay(rank)
 			if onSlowDisks && time.Since(sent) > pause {
-				// The slow response suggests that the voter was syncing a vote for another candidate. That candidate's vote
-				// request or first heartbeat is then about to arrive.
+				// The slow response suggests that the voter was syncing a vote for another candidate. Wait, because that
+				// candidate's vote request or first heartbeat is then about to arrive.
 				wait = max(wait, pause)
 			}
 			tick.Sleep(t.ctx, min(wait, time.Until(roundEnds)))
 			return err
 		}
-		// On slow disks the next round is far away, so the request is retried until that round, even after an error.
+		// Normally, stop retrying after an error, or when the round is about to end. Slow disks lengthen the time until the next
+		// round, so in that case keep retrying until that round begins, even after an error.
 		isLast := err != nil || time.Until(roundEnds) <= pause
 		if resp.Term > args.Term || (isLast && !onSlowDisks) || !tick.Sleep(t.ctx, pause) {
 			return err

@@ -36,9 +36,10 @@ type Replica interface {
 	Leads(id hraft.ServerID, term uint64) bool
 	// WritesFor reports whether the replica is writing to its log as a follower of leader in term. It must not block.
 	WritesFor(leader hraft.ServerID, term uint64) bool
-	// Reach returns the value for a heartbeat response. It must not block.
+	// Reach returns the node's contact with the other members, which is sent in heartbeat responses. It must not block.
 	Reach() Reach
-	// SendSnapshot stages the state on a follower, and then returns the result of install, which sends the RPC.
+	// SendSnapshot copies the state to a follower's disk, and then returns the result of install, which sends the InstallSnapshot
+	// RPC.
 	SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error
 }
 
@@ -50,7 +51,7 @@ type Config struct {
 	AwaitSynced func(index uint64) // waits until the log is synced up to index
 	Logger      *slog.Logger
 
-	// DiskAllowance returns the time to add to a timeout that spans syncs.
+	// DiskAllowance returns the extra time that slow disks need. It is added to each timeout that includes a sync.
 	DiskAllowance func() time.Duration
 
 	HeartbeatTimeout  time.Duration // Raft's heartbeat timeout
@@ -59,8 +60,8 @@ type Config struct {
 	LiveTimeout       time.Duration // how long a heartbeat response counts as recent
 }
 
-// Transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method Raft disables
-// pre-vote and only logs a warning.
+// Transport carries one group's RPCs on connections of package stream. It must implement RequestPreVote; without that method Raft
+// disables pre-vote and only logs a warning.
 //
 // Raft addresses are server IDs, which Replica.Dial resolves. Raft records a vote by the candidate's address, so votes are also
 // tied to server IDs.
@@ -118,14 +119,15 @@ func (t *Transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte {
 // DecodePeer is the inverse of EncodePeer.
 func (t *Transport) DecodePeer(b []byte) hraft.ServerAddress { return hraft.ServerAddress(b) }
 
-// AppendEntriesPipeline disables pipelining, because a pipeline sends a lagging follower only one append per new entry or commit
-// timeout.
+// AppendEntriesPipeline disables pipelining, because a lagging follower would catch up slowly: the library's pipeline sends only
+// one append for each new entry or commit timeout.
 func (t *Transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (hraft.AppendPipeline, error) {
 	return nil, hraft.ErrPipelineReplicationNotSupported
 }
 
-// SetHeartbeatHandler disables the heartbeat fast path. On that path a heartbeat can change the term while the leader
-// is writing an entry, which then gets the new leader's term and makes the logs diverge (hashicorp/raft#695).
+// SetHeartbeatHandler does nothing, which disables the library's fast path that handles heartbeats outside Raft's main goroutine.
+// On that path a heartbeat can change the term while the leader is writing an entry, which then gets the new leader's term and
+// makes the logs diverge (hashicorp/raft#695).
 func (t *Transport) SetHeartbeatHandler(func(hraft.RPC)) {}
 
 // Consumer returns the RPCs that have passed Replica.Admit.
@@ -167,9 +169,10 @@ func (t *Transport) Serve(accepted net.Conn) {
 // submit passes an RPC to Raft's main goroutine, unless the transport closes first.
 //
 // If that goroutine is writing a leader's entries, submit itself responds to the same leader's heartbeat. A slow sync would
-// otherwise end the leader's lease, which the library cannot extend. Unlike the library's fast path, this response changes no
-// state. The response makes the same promise as Raft's would: the follower has not voted in a later term, and will not campaign
-// for a heartbeat timeout, because the end of the append counts as contact with the leader.
+// otherwise make the leader step down, because the leader needs responses from a quorum within a fixed time (its lease). Unlike
+// the library's fast path, this response changes no state. The response makes the same promise as Raft's would: the follower has
+// not voted in a later term, and will not campaign for a heartbeat timeout, because the end of the append counts as contact with
+// the leader.
 func (t *Transport) submit(rpc hraft.RPC) {
 	req, isAppend := rpc.Command.(*hraft.AppendEntriesRequest)
 	for {
@@ -179,7 +182,8 @@ func (t *Transport) submit(rpc hraft.RPC) {
 				rpc.Respond(&hraft.AppendEntriesResponse{Term: req.Term, Success: true}, nil)
 				return
 			}
-			recheck = time.After(t.cfg.HeartbeatTimeout / 10) // an append may be just ahead of this heartbeat
+			// Check WritesFor again soon, because Raft may be about to write an append that arrived just before this heartbeat.
+			recheck = time.After(t.cfg.HeartbeatTimeout / 10)
 		}
 		select {
 		case t.rpcs <- rpc:
@@ -292,8 +296,8 @@ func (t *Transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *
 	return err
 }
 
-// campaign sends a vote request, and retries once per pooled connection. The library tries only once per election, and
-// the pool may hold connections to a peer that has restarted since. A duplicate request is harmless.
+// campaign sends a vote or pre-vote request, and retries up to once per pooled connection. A pooled connection is dead if the
+// peer has restarted since its last use, and the library itself tries only once per election. A duplicate request is harmless.
 func (t *Transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcResponse, error) {
 	if err := t.replica.CanCampaign(); err != nil {
 		return rpcResponse{}, err
@@ -329,8 +333,8 @@ func (t *Transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, a
 	return err
 }
 
-// Close is called by Raft after its goroutines have ended, or by the owner after a failed start. The group has
-// disconnected its streams by then, which includes the idle connections.
+// Close is called by Raft after its goroutines have ended, or by package raft after a failed start. Close need not close the idle
+// connections, because the group has already disconnected all its streams.
 func (t *Transport) Close() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

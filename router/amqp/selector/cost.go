@@ -13,8 +13,8 @@ const (
 	lookupWork    = 30 * time.Nanosecond  // finding and decoding an application property
 	equalityWork  = 100 * time.Nanosecond // comparing two strings of the message
 	remainderWork = 400 * time.Nanosecond // a % of floating-point numbers whose exponents are as far apart as possible
-	stepWork      = 3 * time.Nanosecond   // running one byte through one stateWord
-	entryWork     = 60 * time.Nanosecond  // indexing an application property
+	stepWork      = 3 * time.Nanosecond   // matching one byte against 64 states of a LIKE automaton (see pattern.go)
+	entryWork     = 60 * time.Nanosecond  // adding an application property to the hash table of a Message
 	scanWork      = 4 * time.Nanosecond   // scanning one byte of a message section
 
 	bytesPerNanosecond = 16 // the speed of hashing or comparing strings
@@ -28,8 +28,8 @@ type Cost struct {
 	// Weight is the worst-case work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
 	// work grows at most in proportion. A comparison with a literal weighs 75, and LIKE '%text%' about 800.
 	//
-	// Weight is at least the length of the selector's text, because a shard hashes the text for each batch, and writes the text
-	// again when the shard trims its messages.
+	// Weight is never less than the length of the selector's text in bytes, because long text is costly in itself: a shard hashes
+	// the text for each batch, and writes the text again when the shard deletes old messages.
 	Weight int
 	// Memory is the size of the parsed selector in bytes.
 	Memory int
@@ -50,7 +50,8 @@ func CostOf(text string) Cost {
 	return s.cost
 }
 
-// measure adds n and its operands to the selector's cost and fixed work.
+// measure adds the cost of the syntax tree n to s.cost. It also adds n's work to s.fixedWork, except for the work of LIKE
+// automata, which depends on the message.
 func (s *Selector) measure(n *node) {
 	work := nodeWork
 	textBytes := len(n.literal.s)
@@ -84,5 +85,5 @@ func (s *Selector) measure(n *node) {
 	}
 }
 
-// work returns the work that the pattern's automaton needs to read the given number of bytes.
+// work returns the work that the automaton of a LIKE pattern needs for the given number of input bytes.
 func (p *pattern) work(read int) time.Duration { return time.Duration(read*len(p.words)) * stepWork }

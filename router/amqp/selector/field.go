@@ -75,7 +75,7 @@ var fieldNames = map[string]field{
 }
 
 // reserved reports whether name is reserved for message fields, and so cannot be an application property. The reserved names
-// begin with "amqp.", or with "JMS" and a capital letter. JMS exempts the prefixes JMSX and JMS_.
+// begin with "amqp.", or with "JMS" and a capital letter. As in JMS, the prefixes JMSX and JMS_ are not reserved.
 func reserved(name string) bool {
 	rest, jms := strings.CutPrefix(name, "JMS")
 	return strings.HasPrefix(name, "amqp.") || (jms && rest != "" && 'A' <= rest[0] && rest[0] <= 'Z' && rest[0] != 'X')
@@ -87,7 +87,7 @@ func (m *Message) decodeField(f field) value {
 	switch f {
 	case durable, deliveryMode, priority, ttl, firstAcquirer, deliveryCount:
 		return m.header(f)
-	case redelivered: // selectors are evaluated once, at publish time
+	case redelivered: // Always false, because selectors are evaluated only when a message is published.
 		return ofBool(false)
 	case jmsMessageID:
 		return jmsID(m.raw(amqp.PropertyMessageID), "ID:AMQP_NO_PREFIX:")

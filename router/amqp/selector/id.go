@@ -19,8 +19,11 @@ func plainID(r amqp.Raw) value {
 	return ofText(fmt.Append(nil, v))
 }
 
-// jmsID formats an ID according to the AMQP JMS mapping (3.2.1.1). An ID that is not a string gets a type prefix, and so does a
-// string that already seems to have a type prefix. A string that does not start with "ID:" gets noPrefix prepended.
+// jmsID formats a message-id or correlation-id according to the AMQP JMS mapping (3.2.1.1):
+//
+//   - An ID that is not a string gets a type prefix, such as "ID:AMQP_UUID:".
+//   - A string that already begins with a type prefix is escaped with "ID:AMQP_STRING:".
+//   - A string that does not begin with "ID:" is prefixed with the parameter noPrefix.
 func jmsID(r amqp.Raw, noPrefix string) value {
 	v := decodeValue(r)
 	if v.kind == null || len(r) > MaxValueLength {

@@ -10,8 +10,8 @@ import (
 // A Message is a message to which any number of selectors can be applied. The selectors share the decoding: each field is
 // decoded, and the application properties are scanned, at most once and on first use. A Message is not safe for concurrent use.
 type Message struct {
-	sections amqp.Sections // a copy, so that the caller's value does not escape
-	names    []string      // Selector.names of the selector being evaluated
+	sections amqp.Sections // a copy, so that the caller's Sections need not move to the heap
+	names    []string      // the application property names in the selector being evaluated
 	work     time.Duration
 
 	decoded [numFields]bool
@@ -19,7 +19,7 @@ type Message struct {
 
 	// The application properties are indexed in a hash table with linear probing. A Go map would allocate for every message, and
 	// would be many times as large as a message that consists of tiny properties.
-	unread amqp.MapReader // the properties that are not in the table yet
+	unread amqp.MapReader // the properties not yet in the table, which lookups fill on demand
 	slots  int            // the size of the table; 0 until the first lookup
 	small  [96]property
 	large  []property // the table, if it does not fit in small
@@ -28,14 +28,14 @@ type Message struct {
 // property locates an application property within the application-properties section. The zero value is a free slot.
 type property struct {
 	keyAt     uint32 // the offset of the encoded key; the value follows the key
-	valueSize uint16 // at most MaxValueLength+1, because all longer values are treated alike
-	kind      kind   // null until the value is decoded
+	valueSize uint16 // capped at MaxValueLength+1, which stands for "too long to compare"
+	kind      kind   // the value's type; null until the value is decoded
 }
 
 // hashSeed is random, so that a publisher cannot choose keys that collide.
 var hashSeed = maphash.MakeSeed()
 
-// NewMessage returns the Message for a scanned message. The body is not examined and may be missing.
+// NewMessage returns a Message for the scanned sections of an AMQP message. The body is not examined and may be missing.
 func NewMessage(sections *amqp.Sections) Message { return Message{sections: *sections} }
 
 // Work returns the estimated processor time that all selectors so far have spent on the message. The estimate is deterministic:
@@ -86,7 +86,7 @@ func (m *Message) table() []property {
 
 // startTable creates an empty hash table, and adds the work of indexing all application properties to m.work.
 func (m *Message) startTable() {
-	const minEntryBytes = 3 // an empty key and a null
+	const minEntryBytes = 3 // the smallest encoded entry: an empty key and a null value
 	m.unread = m.sections.Map(amqp.SectionApplicationProperties)
 	count, size := m.unread.Remaining()
 	m.work += entryWork*time.Duration(min(count, size)) + scanWork*time.Duration(size)
@@ -115,7 +115,7 @@ func (m *Message) readUntil(section []byte, name string) (p *property, valueAt i
 			return p, valueAt
 		}
 	}
-	m.unread = amqp.MapReader{} // Reset the reader, so that a malformed map does not build its error again for each lookup.
+	m.unread = amqp.MapReader{} // Clear the exhausted reader. If the map is malformed, the reader would allocate an error at each lookup.
 	return nil, 0
 }
 

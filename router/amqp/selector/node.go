@@ -21,13 +21,13 @@ func truthOf(is bool) truth {
 type op uint8
 
 const (
-	opLiteral    op = iota // node.literal
-	opProperty             // the application property in node.slot
-	opField                // node.field
-	opArithmetic           // args, combined from left to right by node.join
+	opLiteral    op = iota // the constant in node.literal
+	opProperty             // the application property named Selector.names[node.slot]
+	opField                // the header or properties field in node.field
+	opArithmetic           // node.args, combined from left to right by each operand's join operator
 	opNegate
 
-	opOr // first conditional operator
+	opOr // the first of the operators that yield a truth
 	opAnd
 	opNot
 	opIsNull
@@ -40,7 +40,7 @@ const (
 	opLess
 	opLessOrEqual
 	opGreater
-	opGreaterOrEqual // last conditional operator
+	opGreaterOrEqual // the last of the operators that yield a truth
 
 	opAdd // opAdd and the operators below appear only in node.join
 	opSubtract
@@ -111,14 +111,14 @@ func (n *node) compare(v value, m *Message) truth {
 	}
 	w := n.args[1].value(m)
 	if shorter := min(len(v.s), len(w.s)); shorter > int(equalityWork)*bytesPerNanosecond {
-		// The selector's fixed work does not cover a comparison of such long strings.
+		// Selector.fixedWork includes only equalityWork for this comparison. These strings take longer, so charge by length.
 		m.work += time.Duration(shorter / bytesPerNanosecond)
 	}
 	return compare(n.op, v, w)
 }
 
-// isIn evaluates IN. The result is unknown if no literal in the list has v's type, so that NOT IN ('a') does not select a
-// number. JMS defines IN only for strings, and its TCK requires this result.
+// isIn evaluates IN. The result is unknown if no literal in the list has v's type, so that NOT IN ('a') does not select a number.
+// JMS defines IN only for strings, and the JMS compatibility test suite (TCK) requires this result.
 func isIn(v value, list []node) truth {
 	result := unknown
 	for i := range list {

@@ -61,7 +61,8 @@ func FindNoLocal(filters amqp.FilterSet) (amqp.Filter, bool) {
 	return filters.Find(amqp.FilterNoLocalCode, amqp.FilterNoLocalName)
 }
 
-// MatchFrom is like Selects, but also returns false if the selector excludes client, the publisher of m.
+// MatchFrom reports whether m satisfies the selector, as Selects does, and also applies the no-local exclusion. client is the
+// publisher of m, and the result is false if the selector excludes that client.
 func (s *Selector) MatchFrom(client ClientHash, m *Message) bool {
 	return (client == 0 || client != s.excluded) && s.Selects(m)
 }

@@ -36,7 +36,7 @@ func parseNumber(s string, negative bool) (value, error) {
 		return ofFloat(x), err
 	}
 	s = strings.TrimSuffix(s, "l")
-	if hasBasePrefix { // a hexadecimal or binary literal may use all 64 bits
+	if hasBasePrefix { // parsed as unsigned, because as in Java such a literal may set the sign bit
 		x, err := strconv.ParseUint(s, 0, 64)
 		if negative {
 			x = -x

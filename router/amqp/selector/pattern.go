@@ -20,11 +20,11 @@ import (
 
 // parsePattern represents a pattern as a list of byte values, in which these negative values stand for the wildcards.
 const (
-	anyChar   = -1 // _
-	anyString = -2 // %
+	anyChar   = -1 // the wildcard _
+	anyString = -2 // the wildcard %
 )
 
-// maxWords is the number of stateWords in the largest automaton that MaxWeight allows.
+// maxWords is the size of the largest automaton that MaxWeight allows, in words of 64 states (stateWord).
 const maxWords = MaxWeight / (typicalString * int(stepWork))
 
 // pattern is a parsed LIKE pattern.
@@ -39,12 +39,12 @@ type pattern struct {
 
 // stateWord holds the transitions of 64 states, with one bit per state.
 type stateWord struct {
-	// Byte c can advance the automaton into the states in low[c&15] & high[c>>4]. A single table indexed by the whole byte would
-	// be eight times as large.
+	// low and high are indexed by the low and the high four bits of an input byte. Byte c can advance the automaton into the
+	// states in low[c&15] & high[c>>4]. A single table indexed by the whole byte would be eight times as large.
 	low, high [16]uint64
 
 	loopAlways uint64 // states before a %, which stay active on any byte
-	loopInChar uint64 // states after a _, which stay active on UTF-8 continuation bytes
+	loopInChar uint64 // states after a _, which stay active for the rest of a multi-byte character
 }
 
 // parsePattern parses s. It returns false if s ends with the escape character.

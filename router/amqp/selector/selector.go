@@ -13,7 +13,7 @@ const (
 	MaxLength  = 32 << 10 // bytes of selector text
 	MaxNames   = 16       // distinct application properties
 	MaxNesting = 64       // depth of parentheses, NOT and unary signs
-	MaxWeight  = 100_000  // see Cost.Weight
+	MaxWeight  = 100_000  // estimated nanoseconds per evaluation; see Cost.Weight
 )
 
 // MaxValueLength is the encoded size, in bytes, of the longest string in a message that a selector can compare. The limit bounds
@@ -25,10 +25,10 @@ type Selector struct {
 	text     string
 	root     node
 	names    []string   // application property names, indexed by node.slot
-	excluded ClientHash // the client whose messages are excluded, or 0; see Exclude
+	excluded ClientHash // the client whose messages the no-local filter excludes, or 0
 
 	cost      Cost
-	fixedWork time.Duration // the work per message, not counting LIKE automata
+	fixedWork time.Duration // the estimated processor time per message, without LIKE matching
 }
 
 // Parse parses a selector. An empty selector matches every message. The error is meant for end users and gives the
@@ -61,7 +61,7 @@ func (s *Selector) Match(sections *amqp.Sections) bool {
 	return s.Selects(&m)
 }
 
-// Selects reports whether m satisfies the selector, and adds the work of the evaluation to m.Work.
+// Selects reports whether m satisfies the selector, and adds the estimated processor time of the evaluation to m.Work.
 func (s *Selector) Selects(m *Message) bool {
 	m.names = s.names
 	m.work += s.fixedWork

@@ -12,10 +12,10 @@ type kind uint8
 
 const (
 	null    kind = iota // absent or unknown
-	boolean             // n is 0 or 1
-	exact               // an integer, in n
-	inexact             // a floating-point number, in x
-	text                // a string, in s
+	boolean             // true or false, as 1 or 0 in value.n
+	exact               // an integer, in value.n
+	inexact             // a floating-point number, in value.x
+	text                // a string, in value.s
 	other               // present but not comparable
 )
 
@@ -158,9 +158,9 @@ func calculateInt(o op, a, b int64) value {
 	return ofInt(a / b)
 }
 
-// remainder returns the same result as math.Mod(x, y), which is Java's x % y. math.Mod takes a step for each bit by which x
-// exceeds y, so a publisher could choose operands that take tens of microseconds. remainder takes one step for every 63 bits, and
-// at most 34 steps.
+// remainder returns the same result as math.Mod(x, y), which is Java's x % y, but in bounded time. math.Mod loops up to once for
+// each power of two between y and x, so a publisher could choose operands that take tens of microseconds. remainder covers 63
+// powers of two in each step, and takes at most 34 steps.
 func remainder(x, y float64) float64 {
 	needsDivision := math.Abs(x) >= math.Abs(y) && y != 0 && !math.IsInf(x, 0)
 	if !needsDivision {

@@ -53,7 +53,7 @@ var composites = map[uint64]composite{
 	amqp.CodeSASLOutcome:    {"sasl-outcome", []string{"code", "additional-data"}},
 }
 
-// byName indexes composites by symbolic descriptor.
+// byName indexes the composite types by symbolic descriptor, such as "amqp:open:list".
 var byName = func() map[amqp.Symbol]composite {
 	m := map[amqp.Symbol]composite{}
 	for _, c := range composites {

@@ -14,8 +14,8 @@ type Frame struct {
 	Payload []byte // the bytes after the performative; aliases the frame body
 }
 
-// Decode converts the body of a frame of type amqp.FrameAMQP or amqp.FrameSASL. A malformed body yields a Frame named
-// "unreadable". Only Payload aliases body.
+// Decode prepares a frame's body for display. typ is amqp.FrameAMQP or amqp.FrameSASL. A malformed body yields a Frame named
+// "unreadable". The result shares no memory with body, except for Frame.Payload.
 func Decode(typ uint8, body []byte) Frame {
 	if len(body) == 0 && typ == amqp.FrameAMQP {
 		return Frame{Name: "heartbeat"}

@@ -78,7 +78,7 @@ func Message(payload []byte, maxBody int) Object {
 	return o
 }
 
-// WholeSection converts an encoded section other than the body, without truncating any values.
+// WholeSection converts an encoded section other than the body into an Object, without truncating any values.
 func WholeSection(section amqp.Section, encoded []byte) (Object, error) {
 	decoded, _, err := amqp.DecodeValue(encoded)
 	described, _ := decoded.(amqp.Described)

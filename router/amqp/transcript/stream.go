@@ -37,7 +37,7 @@ func (s *Stream) Write(b []byte) {
 // next passes the protocol header or frame at the start of b to OnFrame, and returns the number of bytes consumed. It returns 0
 // if the header or frame is incomplete.
 func (s *Stream) next(b []byte) int {
-	if b[0] == 'A' { // a protocol header, because such a frame size would exceed 1 GiB
+	if b[0] == 'A' { // "AMQP" begins a protocol header. No frame begins with 'A', because its size would exceed 1 GiB.
 		if len(b) < amqp.ProtocolHeaderSize {
 			return 0
 		}

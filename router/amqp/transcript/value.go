@@ -13,10 +13,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// An Object is an ordered list of composite fields or map entries. The text form is `a=1 b="x"`. The JSON form is an object, with
-// Kind as the member "type".
+// An Object is an ordered list of composite fields or map entries. The text form is `a=1 b="x"`. The JSON form is an object, in
+// which the key "type" holds Kind.
 type Object struct {
-	Kind    string // the composite type, such as "accepted", unless the enclosing field name implies it
+	Kind    string // the composite type, such as "accepted"; empty if the enclosing field has that name
 	Members []Member
 }
 
@@ -37,7 +37,7 @@ const (
 	maxBinaryBytes = 32
 	maxItems       = 32
 	maxDepth       = 8    // limited because each level copies the text of the levels nested in it
-	maxValues      = 1024 // per frame or message; a value's text can be 20 times as long as its encoding
+	maxValues      = 1024 // Values per frame or message. This bounds the output, which can be 20 times as long as the encoding.
 )
 
 // formatter converts decoded AMQP values into displayable values.
@@ -155,7 +155,8 @@ func (p *formatter) value(v any, parent string) any {
 	return word(fmt.Sprintf("(%T)", v))
 }
 
-// isJSONScalar reports whether v is a null, a symbol or a floating-point number that JSON can represent without conversion.
+// isJSONScalar reports whether v is a null, symbol or floating-point number, and package json can encode v as it is. Infinity and
+// NaN cannot be encoded.
 func isJSONScalar(v any) bool {
 	switch v.(type) {
 	case nil, amqp.Symbol, float32, float64:
@@ -215,7 +216,7 @@ func (p *formatter) key(k any) string {
 	case amqp.Symbol:
 		return truncate(string(k))
 	}
-	return truncate(text(p.value(k, ""))) // Truncate, because quoting can double the length of a key at each level of nesting.
+	return truncate(text(p.value(k, ""))) // The key may be a nested map, and each level of quoting can double its length, so truncate it.
 }
 
 func (p *formatter) bytes(b []byte) any {
@@ -233,7 +234,8 @@ func formatBinary(b []byte, size int64, maxBytes int) word {
 
 func truncate(s string) string { return truncateTo(s, maxStringBytes) }
 
-// truncateTo shortens s to at most end bytes, on a character boundary, and appends the original length.
+// truncateTo returns s if it has at most end bytes. Otherwise it cuts s to fit, on a character boundary, and appends the original
+// length.
 func truncateTo(s string, end int) string {
 	if len(s) <= end {
 		return s

@@ -40,9 +40,9 @@ const Unlimited = math.MaxUint64
 // Resource describes something that users share.
 type Resource struct {
 	Name    string // shown in refusals, metrics and `user show`, such as "connections"
-	Cap     string // the policy's user cap, such as "max-connections"; empty if there is none
+	Cap     string // the name of the cap in the policy, such as "max-connections"; empty if there is none
 	Setting string // the setting that determines the bound; empty if the bound is fixed
-	Remedy  string // the advice in a refusal at the bound; default: "release some"
+	Remedy  string // the advice in a refusal that the bound causes; default: "release some"
 	Bytes   bool   // whether amounts are bytes, not counts
 }
 
@@ -74,7 +74,7 @@ const (
 	Granted   Verdict = iota
 	OverCap           // the user would exceed Claim.Cap
 	OverBound         // all users together would exceed Claim.Bound
-	OverShare         // the last tenth of Claim.Bound is reserved for other users
+	OverShare         // the user would hold over half of Claim.Bound, and enter its reserved last tenth
 )
 
 // Verdict decides whether the claim is granted. Unlike Check, Verdict never allocates.
@@ -88,7 +88,8 @@ func (c Claim) Verdict() Verdict {
 	if exceeds(c.Total, c.Amount, c.Bound) {
 		return OverBound
 	}
-	// Count Amount as already held, because otherwise one large claim could take the whole bound.
+	// Apply rule 3 to what the user would hold after the claim. Otherwise a user who holds nothing yet could take the whole bound
+	// with one large claim.
 	holdsMajority := exceeds(c.Held, c.Amount, c.Bound/2)
 	entersReserve := exceeds(c.Total, c.Amount, c.Bound-c.Bound/10)
 	if IsUser(c.User) && holdsMajority && entersReserve {
@@ -105,9 +106,9 @@ func (c Claim) Check() error {
 	return nil
 }
 
-// IsUser reports whether name belongs to a user who has logged in. The empty name and "anonymous" stand for all clients without a
-// login, and names that begin with '$' belong to the system. Such names do not have to leave the last tenth of a bound for other
-// users.
+// IsUser reports whether name belongs to a user who has logged in. It is false for the empty name and "anonymous", which stand
+// for all clients without a login, and for the system's names, which begin with '$'. Only users must leave the last tenth of a
+// bound for others.
 func IsUser(name string) bool {
 	return name != "" && name != "anonymous" && !strings.HasPrefix(name, "$")
 }

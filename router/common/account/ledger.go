@@ -15,8 +15,8 @@ const (
 	Links
 	// ConnectionMemory is the memory, in bytes, that connections, sessions, links and transactions hold for their whole lifetime.
 	ConnectionMemory
-	// Buffers is the memory, in bytes, that a connection borrows as needed. If none is available, the connection waits or does
-	// without.
+	// Buffers is the memory, in bytes, that a connection borrows temporarily for partly received frames and outgoing data. If
+	// none is available, the connection waits, or continues without the extra memory.
 	Buffers
 	numKinds
 )
@@ -41,14 +41,14 @@ type Amounts [numKinds]uint64
 type Ledger struct {
 	bounds Amounts
 	caps   func(user string) Amounts
-	totals [numKinds]atomic.Int64 // the sums over all accounts, including accounts dropped by Forget
+	totals [numKinds]atomic.Int64 // the sums over all accounts, including those that Ledger.Forget has removed
 
-	mu       sync.Mutex // guards accounts, and makes Take's check and charge atomic
+	mu       sync.Mutex // guards accounts, and makes Account.Take atomic
 	accounts map[string]*Account
 }
 
-// NewLedger returns an empty ledger. caps returns a user's caps. The ledger calls caps for every claim of a resource that has a
-// cap, so a new policy applies immediately.
+// NewLedger returns an empty ledger. bounds limits all users together, and the function caps returns the limits of one user. The
+// ledger calls that function at every Account.Take of a capped resource, so a new policy applies immediately.
 func NewLedger(bounds Amounts, caps func(user string) Amounts) *Ledger {
 	return &Ledger{bounds: bounds, caps: caps, accounts: map[string]*Account{}}
 }
@@ -85,14 +85,15 @@ func (l *Ledger) Forget(user string) {
 	delete(l.accounts, user)
 }
 
-// Usage reports how much one user holds of one resource. Cap and Bound are as in Claim.
+// Usage reports how much one user holds of one resource. Cap is the limit for this user, and Bound is the limit for all users
+// together.
 type Usage struct {
 	User     string
 	Resource Resource
 	Held     uint64
 	Cap      uint64
 	Bound    uint64
-	Refusals uint64 // the claims refused since the account was created
+	Refusals uint64 // the requests refused since the account was created
 }
 
 // Accounts returns the users' accounts, ordered by name.
@@ -123,7 +124,7 @@ func (l *Ledger) Usage() []Usage {
 				Refusals: account.refusals[kind].Load(),
 			})
 		}
-		// Publishes are counted only for a user with a rate cap, so that the other users avoid the cost of counting.
+		// A user without a publish rate cap gets no such row, because that user's publishes are not counted, to save time.
 		if limit := account.Publishes.Limit(); limit > 0 {
 			tokens, delays := account.Publishes.recent()
 			rows = append(rows, Usage{User: account.user, Resource: publishRate, Held: tokens, Cap: limit, Refusals: delays})
@@ -150,7 +151,8 @@ func (a *Account) User() string { return a.user }
 // Held returns the amount of a resource that the user holds.
 func (a *Account) Held(kind Kind) uint64 { return uint64(a.held[kind].Load()) }
 
-// Take charges amount to the user, or returns a *Refusal. If Take succeeds, the caller must Release the amount later.
+// Take adds amount to what the user holds, or returns a *Refusal if Claim.Check refuses the amount. If Take succeeds, the caller
+// must Release the amount later.
 func (a *Account) Take(kind Kind, amount uint64) error {
 	if a == nil {
 		return nil

@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// Rate is a token bucket that can go into debt, so that callers proceed in the order of their reservations. The zero value has no
-// limit. A Rate is safe for concurrent use.
+// Rate is a token bucket that can go into debt: a caller may reserve tokens that have not been earned yet, and then waits until
+// they are. Callers therefore proceed in the order of their reservations. The zero value has no limit. A Rate is safe for
+// concurrent use.
 //
 // For example, with a limit of 100 per second and a burst of 1 s, a full bucket grants 100 tokens immediately. If two more
 // callers then reserve 50 tokens each, the first must wait 500 ms, and the second 1 s.
@@ -22,7 +23,7 @@ type Rate struct {
 	paidUntil time.Time // when all reserved tokens will have been earned
 	delays    uint64
 
-	second            int64  // the Unix second that current counts
+	second            int64  // the Unix time, in seconds, that the field current refers to
 	current, previous uint64 // tokens reserved in that second, and in the preceding second
 }
 

@@ -9,8 +9,8 @@ import (
 // Registry shares one record per user among that user's connections, links and messages. The registry holds only weak pointers,
 // so a record is freed when nothing else refers to it, and users that come and go leak no memory.
 //
-// A record must therefore hold only counts that return to zero. A caller that adds to a count must keep a pointer to the record
-// until the caller has subtracted the same amount.
+// A freed record loses its contents, so a record must hold only counts that are zero when the record is unused. A caller that
+// adds to a count must keep a pointer to the record until the caller has subtracted the same amount.
 //
 // Deleting a record when the user is removed was rejected, because messages outlive their user, and would still need the record.
 //
@@ -18,7 +18,7 @@ import (
 type Registry[K comparable, V any] struct {
 	mu      sync.Mutex
 	records map[K]weak.Pointer[V]
-	pruneAt int // Get prunes when records has this many entries
+	pruneAt int // the size of records at which Get deletes the keys of freed records
 }
 
 // Get returns the record of key. If there is no record, Get calls create, which must not use the registry.

@@ -24,7 +24,7 @@ var ErrWaitingListFull = errors.New("the waiting list is full")
 type Slots struct {
 	Count      int // the total number of slots
 	PerName    int // the most slots that one name may hold; 0 means no limit
-	MaxWaiting int // the most callers in all lines together; 0 if the owner of Slots limits the callers
+	MaxWaiting int // the most callers in all lines together; 0 means no limit
 
 	mu       sync.Mutex
 	lines    map[string]*slotLine // the lines of the names that hold or wait for a slot
@@ -36,7 +36,7 @@ type Slots struct {
 type slotLine struct {
 	name    string
 	held    int
-	waiters []chan error // oldest first; each receives one result, on leaving the line
+	waiters []chan error // oldest first; each receives nil (a slot) or an error when it leaves the line
 }
 
 // Acquire waits for a slot. On success, the caller must call release exactly once. The error is either ErrWaitingListFull or
@@ -99,7 +99,8 @@ func (s *Slots) release(line *slotLine) {
 	s.grantLocked()
 }
 
-// grantLocked grants at most one slot. That is enough, because grantLocked runs after each new waiter and each release.
+// grantLocked gives a free slot, if there is one, to the next line that is below PerName. One grant per call is enough, because
+// grantLocked runs after each new waiter and each release.
 func (s *Slots) grantLocked() {
 	if s.held >= s.Count {
 		return

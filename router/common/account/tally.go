@@ -25,15 +25,15 @@ func (t *Tally) Held(user string) int64 { return t.held[user] }
 // Total returns the amount that all users hold together.
 func (t *Tally) Total() int64 { return t.total }
 
-// Allows reports whether a user's Claim for amount would be granted.
+// Allows reports whether a user may take amount more under the rules of Claim.Check, if all users together may hold bound.
 func (t *Tally) Allows(user string, amount, bound int64) bool {
 	claim := Claim{User: user, Amount: uint64(amount), Held: uint64(t.held[user]), Total: uint64(t.total), Bound: uint64(bound)}
 	return claim.Verdict() == Granted
 }
 
-// Excess returns the user who is furthest beyond the share of bound that Claim.Check allows, and the amount by which the user
-// exceeds that share. The amount is 0 if no user does. Excess is for a resource that is reclaimed afterward instead of being
-// refused.
+// Excess tells which user must give back how much, for a resource that is reclaimed afterward instead of being refused. The
+// amount is 0 unless the total has entered the reserved last tenth of bound, and some user holds more than half of bound. That
+// user must give back enough to free the last tenth, or to get down to half, whichever is less.
 //
 // For example, if bound is 1,000, the total is 950, and one user holds 800, that user must give back 50 to free the last tenth.
 func (t *Tally) Excess(bound int64) (user string, amount int64) {

@@ -8,8 +8,9 @@ import (
 	"strings"
 )
 
-// A client certificate is revoked by serial number, because the CA's signature covers the serial number. A hash of the whole
-// certificate would not work: the holder can turn an ECDSA signature into a different valid signature, which changes the hash.
+// A client certificate is revoked by serial number, which the holder cannot alter, because the CA has signed it. Revocation by a
+// hash of the whole certificate could be evaded: the holder can turn the CA's ECDSA signature into a different valid signature,
+// which changes the hash.
 
 // Serial returns a certificate's serial number as OpenSSL prints it: two upper-case hexadecimal digits for each byte.
 func Serial(c *x509.Certificate) string { return formatSerial(c.SerialNumber) }
@@ -19,7 +20,7 @@ func formatSerial(n *big.Int) string {
 	return strings.Repeat("0", len(digits)%2) + digits
 }
 
-var serialDigits = regexp.MustCompile(`^[0-9A-Fa-f]{1,42}$`) // 20 bytes (RFC 5280, 4.1.2.2), and a leading zero byte
+var serialDigits = regexp.MustCompile(`^[0-9A-Fa-f]{1,42}$`) // 42 digits allow 20 bytes (RFC 5280, 4.1.2.2) and a leading zero byte.
 
 // ParseSerial puts a hexadecimal serial number, with or without colons, into the form that Serial returns.
 func ParseSerial(text string) (string, error) {
@@ -54,8 +55,8 @@ func (l *Login) checkCertificate() error {
 	return l.guard.current().checkCertificate(l.serial)
 }
 
-// CRLsChanged notifies the watchers that the certificate revocation lists have changed, so that the watchers close the
-// connections of clients that Config.CheckCRLs no longer accepts.
+// CRLsChanged announces that the certificate revocation lists (CRLs) have changed. It calls the functions registered with
+// Guard.Watch, which close the connections of clients that Config.CheckCRLs no longer accepts.
 func (g *Guard) CRLsChanged() {
 	g.mu.Lock()
 	defer g.mu.Unlock()

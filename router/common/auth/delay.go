@@ -13,27 +13,29 @@ import (
 // Failed logins are throttled to slow down password guessing. There is no lockout, because many clients may share the address of
 // a NAT or a load balancer.
 //
-// Failures are counted per source (see Source) and user name. A name that exceeds its allowance of failures is "failing" at that
-// source. Each login under a failing name must hold one of the source's delaySlots for answerDelay before the client gets the
-// result. Logins under other names are delayed only if more than allowedNames names fail at the source.
+// Failures are counted per source (the client's IPv4 address or IPv6 /64) and user name. A name that exceeds its allowance of
+// failures is "failing" at that source. Each source has a semaphore with delaySlots slots. A login under a failing name must hold
+// a slot for answerDelay before the client gets the result. Logins under other names are delayed only if more than allowedNames
+// names have failed at the source.
 //
 // For example, after 11 wrong passwords for alice within a second, alice is failing at that source for 10 s. The source's 4
 // slots, each held for 250 ms, then allow at most 16 guesses per second. Logins of bob, and logins of alice from other sources,
 // are not delayed.
 //
 //   - Whether and how long a login waits never depends on the result of that login. Otherwise an attacker could infer from a late
-//     answer that the password is wrong, and would not have to wait for the answer. API tokens are the exception: a wrong token
-//     names no user, so wrong tokens do not delay valid tokens. That is safe because tokens are random and too long to guess.
+//     answer that the password is wrong, and would not have to wait for the answer.
+//   - API tokens are the exception. A wrong token identifies no user, so its failure counts against the empty name, and valid
+//     tokens are not delayed. That is safe because tokens are random and too long to guess.
 //   - A slot stays taken for the whole delay, even if the client disconnects.
-//   - The slots serve users round-robin, so the failures of one user delay another user by at most one turn.
+//   - The slots serve user names round-robin, so a name's next login waits behind at most one login of each other name.
 const (
 	// A name may fail allowedFailures times in a burst at a source, and then once per failureInterval. A name that exceeds this
 	// allowance is failing until it has stayed within the allowance for failingPeriod.
 	allowedFailures = 10
 	failureInterval = time.Second
 	failingPeriod   = allowedFailures * failureInterval
-	// allowedNames is how many names may fail at a source within failingPeriod. If more names fail, every name counts as failing
-	// at that source.
+	// allowedNames is how many different names may have a failed login at a source within failingPeriod. Beyond that, every name
+	// counts as failing at that source.
 	allowedNames = 10
 
 	answerDelay = 250 * time.Millisecond
@@ -69,9 +71,9 @@ type sourceFailures struct {
 // nameFailures tracks the failures of one name at one source. Every name that a client claims is tracked, even an unknown name,
 // so that delays do not reveal which users exist.
 type nameFailures struct {
-	name         uint64 // hashed, because the client chooses the name's length
+	name         uint64 // a hash of the name, because a client could send a very long name
 	lastFailure  time.Time
-	debt         time.Duration // the time after lastFailure until the allowance has refilled
+	debt         time.Duration // how long after lastFailure the name regains its full allowance
 	failingUntil time.Time
 }
 
@@ -106,8 +108,9 @@ func (s *sourceFailures) countFailure(name uint64, now time.Time) {
 	}
 }
 
-// observe counts a failure if failed is set. It returns the source's slots if user was already failing at the source before this
-// call, and otherwise nil. The check and the count are atomic, so that an attacker gains nothing by guessing in parallel.
+// observe counts a failed login of user at source, if the parameter failed is true. If user was already failing there before this
+// call, observe returns the source's slots, for which the login must wait. Otherwise it returns nil. The check and the count are
+// atomic, so that an attacker gains nothing by guessing in parallel.
 func (t *failureTable) observe(source netip.Prefix, user string, failed bool) (slots *account.Slots) {
 	name := maphash.String(nameSeed, user)
 	t.mu.Lock()
@@ -143,8 +146,9 @@ func (t *failureTable) addLocked(source netip.Prefix) *sourceFailures {
 	return s
 }
 
-// delay counts a failure if failed is set, and waits if the login's user name is failing at the source. A login waits at most
-// once. delay returns ErrBusy if the login gets no slot, or if l.ctx ends.
+// delay counts a failure if the parameter failed is true. If the login's user name was already failing at the source, delay then
+// takes a slot and waits for answerDelay. A login waits only once, even if delay is called again. delay returns ErrBusy if the
+// login gets no slot, or if l.ctx ends.
 func (l *Login) delay(failed bool) error {
 	slots := l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, failed)
 	if slots == nil || l.delayed {
@@ -157,7 +161,7 @@ func (l *Login) delay(failed bool) error {
 	} else {
 		err = ErrBusy
 	}
-	// ErrBusy is delayed too, to slow down a client that retries immediately.
+	// Wait even if the login got no slot, to slow down a client that retries immediately after ErrBusy.
 	select {
 	case <-time.After(answerDelay):
 		return err
@@ -166,8 +170,8 @@ func (l *Login) delay(failed bool) error {
 	}
 }
 
-// knownName returns the name under which the login waits in an account.Slots. All unknown users share the empty name, because
-// otherwise a client could get any number of turns by inventing names.
+// knownName returns the login's user name, or "" if there is no such user. The login waits for slots under this name. Slots are
+// granted round-robin by name, so unknown users must share one name, or a client could get extra turns by inventing names.
 func (l *Login) knownName() string {
 	if l.user == nil {
 		return ""

@@ -22,19 +22,22 @@ type deletionLimiters struct {
 	users map[string]*rate.Limiter
 }
 
-// AuditDeletion records a request that has, or may have, destroyed stored messages. It then blocks until the user's rate limit
-// allows the record, or until ctx ends. For this to throttle a flood, the caller must limit each user's concurrent calls, and the
-// client must not be able to cancel ctx.
+// AuditDeletion writes the audit record of a request that has, or may have, destroyed stored messages. It then throttles the
+// user, by blocking until the user is within the rate limit or ctx ends. The blocking slows a flood only if the caller limits
+// each user's concurrent calls, and the client cannot cancel ctx.
 func (g *Guard) AuditDeletion(ctx context.Context, a Actor, message string, attrs ...any) {
 	g.Audit(a, message, attrs...)
-	_ = g.DeletionLimiter(a.User).Wait(ctx) // the request has already taken effect, so it must not fail
+	// Ignore the error, because the deletion has already happened and must not be reported as failed.
+	_ = g.DeletionLimiter(a.User).Wait(ctx)
 }
 
 // DeletionLimiter returns the user's rate limiter that AuditDeletion waits on, for callers that must not block. Use the limiter
-// immediately and only once, because the Guard discards limiters that have refilled.
+// immediately, and do not keep it. The Guard discards limiters whose bucket is full, so a kept limiter may no longer be the one
+// that the user's other requests share.
 func (g *Guard) DeletionLimiter(user string) *rate.Limiter {
 	if user == Anonymous && !g.cfg.Required {
-		// All clients share this name, so do not limit it. Any anonymous client could flood the log through the admin API anyway.
+		// Do not limit anonymous clients. They all share one name, so one client would throttle all others. A limit would not
+		// protect the log either, because any anonymous client can flood the log through the admin API.
 		return rate.NewLimiter(rate.Inf, 0)
 	}
 	p := &g.deletions

@@ -24,11 +24,12 @@ type Config struct {
 	Node string
 	// Required makes the node refuse anonymous clients. If Required is false, anonymous clients have every permission.
 	Required bool
-	// Members lists the router names that count as cluster members, and so need no Grant, until they are removed from the
-	// cluster. A final * matches any suffix. SetMembers and LearnMembers add further members. Members is nil if routers do not
-	// prove their names with certificates, in which case all routers are trusted.
+	// Members lists router names that are trusted as cluster members, and so need no Grant. A final * matches any suffix. A
+	// router that is removed from the cluster loses this trust. Guard.SetMembers and Guard.LearnMembers add further members.
+	//
+	// Members is nil if routers do not prove their names with certificates. All routers are then trusted.
 	Members []string
-	// FirstAdmin is the user whom this node makes an administrator if the cluster has no administrator. It may be empty.
+	// FirstAdmin names the user that this node creates as an administrator if the cluster has none. It may be empty.
 	FirstAdmin string
 	// CheckCRLs, if set, returns an error if a CA has revoked the client certificate with these verified chains. CheckCRLs must
 	// not block. Call Guard.CRLsChanged when the revocation lists may have changed.
@@ -48,10 +49,10 @@ type Guard struct {
 	formation        atomic.Pointer[string]
 	mustDiscardCache atomic.Bool
 
-	received atomic.Bool                      // Update has been called
-	startup  atomic.Pointer[startupDeadlines] // nil before Start
+	received atomic.Bool                      // Update has succeeded, so the State is not just the one loaded from disk
+	startup  atomic.Pointer[startupDeadlines] // until when logins wait for a State; nil before Guard.Start
 
-	unknownKey atomic.Pointer[func(issuer string)] // see OnUnknownKey
+	unknownKey atomic.Pointer[func(issuer string)] // asks for an issuer's JWT keys to be fetched again; see OnUnknownKey
 
 	recent    recentUsers
 	failures  failureTable
@@ -61,9 +62,9 @@ type Guard struct {
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
 
-	mu          sync.Mutex // serializes changes of state and members
+	mu          sync.Mutex // serializes changes to the fields state and members
 	watchers    []func()
-	ownsMembers bool // SetMembers has been called
+	ownsMembers bool // the member list comes from this node's own replicas (SetMembers)
 }
 
 // The interfaces through which clients and routers reach a node. These values label the metrics and the audit records.
@@ -103,8 +104,9 @@ func (g *Guard) Required() bool { return g.cfg.Required }
 // State returns the current State, or nil if this node has never received a State.
 func (g *Guard) State() *State { return g.state.Load() }
 
-// Update installs an encoded State and notifies the watchers. Unless force is set, Update ignores a State of the same cluster
-// (see State.Key) that is not newer than the current State, because a partitioned node must not bring a revoked user back.
+// Update installs an encoded State, and calls the functions registered with Watch. Unless force is set, Update ignores a State
+// that is from the same cluster (has the same State.Key) and is not newer than the current State. Otherwise a stale State from a
+// partitioned node could bring a removed user back.
 func (g *Guard) Update(encoded []byte, force bool) error {
 	err := g.install(encoded, force)
 	if err == nil {
@@ -146,18 +148,18 @@ var noState = NewState()
 
 func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
-// Admit returns an error unless a router may connect to this node, as an interior router if interior is set, and otherwise as an
-// edge.
+// Admit returns an error unless a router may connect to this node. The router connects as an interior router if the parameter
+// interior is true, and otherwise as an edge.
 //
-// Until a non-member node has a State, the node admits any router, because the node's only path to the cluster may lead through
-// that router. Such a router still has an empty Grant. As an exception, a node that requires logins admits no edge until the node
-// has a State.
+// A node that is not a member, and has no State yet, cannot check grants. It admits any router except a removed member, because
+// its only path to the cluster, and so to a State, may lead through that router. The admitted router has an empty Grant, which
+// allows nothing. As an exception, a node that requires logins admits no edge until the node has a State.
 func (g *Guard) Admit(router string, interior bool) error {
 	switch grant := g.current().GrantOf(router); {
 	case g.Removed(router):
 		return g.CheckRemoved(router)
 	case !interior && g.cfg.Required && g.State() == nil:
-		return ErrNoState // The edge's users would have no permissions on this node, so their links would be detached.
+		return ErrNoState // Without a State, this node would deny the edge's users everything, and detach their links.
 	case g.Trusts(router), g.State() == nil && !g.Trusts(g.cfg.Node):
 		return nil
 	case g.State() == nil:
@@ -204,8 +206,9 @@ func (g *Guard) Router(name string) *Permissions {
 	return g.through(unrestricted(""), name, g.cfg.Node)
 }
 
-// UserAt returns the permissions of a user who is connected to another router. The caller must also verify the user with
-// Permissions.CheckUser. The other router decides whether anonymous clients may connect.
+// UserAt returns the permissions of a user who is connected to another router. UserAt does not check that the router's grant
+// allows this user, so the caller must also call Permissions.CheckUser. Anonymous is limited only by the grants, because the
+// other router decides whether anonymous clients may connect.
 func (g *Guard) UserAt(name, router string) *Permissions {
 	if name == Anonymous {
 		return g.through(unrestricted(name), router, g.cfg.Node)
@@ -213,7 +216,8 @@ func (g *Guard) UserAt(name, router string) *Permissions {
 	return g.through(g.current().permissions(name), router, g.cfg.Node)
 }
 
-// through limits p by the grants of the given routers, and returns p.
+// through restricts p to what the grants of the given routers allow, and returns p. The routers are those that the request passes
+// through.
 func (g *Guard) through(p *Permissions, routers ...string) *Permissions {
 	for _, router := range routers {
 		if grant := g.Grant(router); grant != nil {
@@ -249,14 +253,14 @@ func (g *Guard) auditFor(a Actor) *slog.Logger {
 	return g.cfg.Audit.With(attrs...)
 }
 
-// Audit records an event in the audit log, bypassing the log's rate limit. Something else must therefore limit the rate of such
-// events, such as a Raft commit for each event. attrs must not contain secrets.
+// Audit records an event in the audit log, bypassing the log's rate limit. Use it only for events that cannot flood the log, for
+// example because each event needs a Raft commit. attrs must not contain secrets.
 func (g *Guard) Audit(a Actor, message string, attrs ...any) {
 	g.auditFor(a).InfoContext(loglimit.Keep(), message, attrs...)
 }
 
-// Note records an event that destroys nothing, and that any user can cause. Unlike with Audit, the log's rate limit may drop the
-// record.
+// Note is like Audit, but the log's rate limit may drop the record. Use it for events that destroy nothing, and that any user can
+// cause at will.
 func (g *Guard) Note(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
 
 // Denied counts a denial in the metrics, and records the denial in the audit log.

@@ -26,19 +26,20 @@ const DefaultMinSession = time.Hour
 type Issuer struct {
 	URL      string `json:"url"`          // must equal a token's iss claim
 	Audience string `json:"audience"`     // must be in a token's aud claim
-	CA       string `json:"ca,omitempty"` // PEM, for HTTPS requests to the issuer; empty: the system's roots
+	CA       string `json:"ca,omitempty"` // CA certificates (PEM) for HTTPS to the issuer; empty: the system's roots
 
-	// Keys are fetched from the issuer, unless StaticKeys is set. Fetched keys are empty until the first fetch.
+	// Keys verify the issuer's tokens. If StaticKeys is set, an administrator has supplied the keys. Otherwise the cluster
+	// fetches them from the issuer, and Keys is empty until the first fetch.
 	Keys       KeySet `json:"keys,omitempty"`
 	StaticKeys bool   `json:"staticKeys,omitempty"`
 
-	// MinSession is how long a connection may stay open even if the connection's token expires earlier. With zero, the connection
-	// is closed when the token expires.
+	// MinSession is the minimum time after a login for which a connection may stay open, even if its token expires earlier. With
+	// zero, the connection is closed when the token expires.
 	MinSession time.Duration `json:"minSession,omitempty"`
 
 	// Console is nil if people do not sign in to the console through this issuer. Only cluster members receive this field.
 	Console *ConsoleClient `json:"console,omitempty"`
-	// The endpoints come from the issuer's discovery document.
+	// The console's sign-in uses these two URLs, which come from the issuer's OpenID Connect discovery document.
 	AuthorizationEndpoint string `json:"authorizationEndpoint,omitempty"`
 	TokenEndpoint         string `json:"tokenEndpoint,omitempty"`
 }
@@ -49,13 +50,14 @@ const ConsoleCallbackPath = "/console/callback"
 // ConsoleClient is the console's registration as an OAuth client of an issuer.
 type ConsoleClient struct {
 	ID          string   `json:"id"`
-	Secret      string   `json:"secret,omitempty"` // empty for a public client
+	Secret      string   `json:"secret,omitempty"` // empty if the console is registered without a secret (a public client)
 	CallbackURL string   `json:"callbackUrl"`
-	Scopes      []string `json:"scopes,omitempty"` // in addition to openid
+	Scopes      []string `json:"scopes,omitempty"` // the OAuth scopes to request in addition to "openid"
 }
 
-// ConsoleIssuer returns the issuer that has a console client, or nil. s may be nil. At most one issuer has a console client,
-// because a second issuer could trick the console into sending it the first issuer's authorization code (RFC 9700, section 4.4).
+// ConsoleIssuer returns the issuer through which people sign in to the console, or nil. s may be nil. Only one issuer may have a
+// ConsoleClient. With two, a malicious issuer could trick the console into sending it an authorization code from the other issuer
+// (the mix-up attack of RFC 9700, section 4.4).
 func (s *State) ConsoleIssuer() (name string, _ *Issuer) {
 	for name, issuer := range cmp.Or(s, noState).Issuers {
 		if issuer.Console != nil {
@@ -220,8 +222,8 @@ func (b Binding) matches(claims map[string]any) bool {
 	return false
 }
 
-// emailIsVerified reports whether the issuer asserts that the email claim is verified. That is required because some issuers let
-// anyone enter any address. Some issuers send email_verified as a string instead of a boolean.
+// emailIsVerified reports whether the issuer asserts that the email claim is verified. A binding on "email" requires this,
+// because some issuers let anyone enter any address. Some issuers send email_verified as a string instead of a boolean.
 func emailIsVerified(claims map[string]any) bool {
 	verified := claims["email_verified"]
 	return verified == true || verified == "true"

@@ -17,9 +17,10 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 )
 
-// A JWT is an additional credential for an existing user. The token proves a set of claims, and the user's bindings (User.Logins)
-// say which claims suffice to log in. Roles never come from the token, because an interior router would then have to trust an
-// edge's report of a user's roles.
+// A JWT is an additional credential for an existing user. The token proves a set of claims, and the user's bindings (the claim
+// values in User.Logins) say which claims suffice to log in. Roles always come from the user, and never from the token. An
+// interior router does not see the tokens of an edge's clients, so it would otherwise have to trust the edge's report of their
+// roles.
 //
 // Each node verifies tokens with the keys in the node's own State, so no login waits for the issuer or for a quorum. Keys that a
 // token carries or points to (jwk, jku, x5u) are ignored.
@@ -27,21 +28,24 @@ import (
 // Anyone can send a token, and decoding a token can take fifty times the token's size in memory. So a login proceeds in steps:
 //
 //  1. peekJWT reads only the three strings that select a key: alg, kid and iss.
-//  2. The login waits for a slot of Guard.hashing. Only then does the JOSE library parse the token and verify the signature.
+//  2. The login waits for a slot of Guard.hashing, the semaphore that limits concurrent credential checks. Only then does the
+//     JOSE library (go-jose) parse the token and verify the signature.
 //  3. The claims are decoded only if the signature is valid.
 
 // MaxJWTBytes is the maximum size of an encoded token.
 const MaxJWTBytes = 16 << 10
 
 // maxHeaderBrackets limits the number of JSON objects and arrays in a token's header. The JOSE library decodes nested values
-// recursively, and the goroutine's stack stays large after the login has released its slot of Guard.hashing. A header with a key
-// and certificate chains has five opening brackets.
+// recursively, so deep nesting grows the goroutine's stack. Guard.hashing does not bound that memory, because the stack stays
+// large after the slot is released. The limit is generous: a header with a key and certificate chains has only five opening
+// brackets.
 const maxHeaderBrackets = 32
 
 // clockSkew is how far the clocks of an issuer and a node may differ.
 const clockSkew = time.Minute
 
-// signatureAlgorithms are all asymmetric. With HMAC, anyone who knows the public key could sign.
+// signatureAlgorithms are the accepted algorithms, which are all asymmetric. If HMAC were accepted, an attacker could forge a
+// token by using the issuer's public key as the HMAC secret.
 var signatureAlgorithms = []jose.SignatureAlgorithm{
 	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
 }
@@ -66,16 +70,15 @@ type signedToken struct {
 	header     jose.Header
 	standard   jwt.Claims
 	claims     map[string]any
-	// requestDeadline ends a long-running admin API request, such as a trace. The deadline is zero for connections and sessions,
-	// which use Login.Lifetime instead.
+	// requestDeadline is when an admin API request that has logged in with this token must end, which matters for long requests
+	// such as a trace. It is zero for AMQP connections and console sessions, which Login.Lifetime limits.
 	requestDeadline time.Time
-	// consoleClient is the client ID for which the console has received this ID token, or empty if the token is not the console's
-	// ID token.
+	// consoleClient is the console's OAuth client ID if this token is the ID token of a console sign-in, and otherwise empty.
 	consoleClient string
 }
 
-// OnUnknownKey sets the function that is called with an issuer's name when no known key verifies a token, so that fetching the
-// issuer's keys again might help. Anyone can cause such calls, so f must do its own rate limiting. f must not block.
+// OnUnknownKey registers f, which should have the named issuer's keys fetched again. The Guard calls f when none of the issuer's
+// known keys verifies a token. Anyone can cause such calls, so f must do its own rate limiting. f must not block.
 func (g *Guard) OnUnknownKey(f func(issuer string)) { g.unknownKey.Store(&f) }
 
 // verifySignature returns a signedToken for each issuer whose URL matches the token's iss claim and whose key verifies the
@@ -104,8 +107,8 @@ func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*
 		return signed, err
 	}
 
-	// Refresh the keys even if the key ID was known. A signature that does not match may be from a new key, because some issuers
-	// reuse key IDs or send no key ID.
+	// No key has verified the token, so ask for the keys to be fetched again. Do so even if the key ID was known, because some
+	// issuers sign with a new key under an old key ID, or send no key ID.
 	for _, name := range names {
 		if refresh := l.guard.unknownKey.Load(); refresh != nil && !issuers[name].StaticKeys {
 			(*refresh)(name)
@@ -167,8 +170,8 @@ func (t *signedToken) checkClaims(audience string) error {
 	reportsEvent := strings.HasSuffix(strings.ToLower(kind), "logout+jwt") || t.claims["events"] != nil
 	switch {
 	case reportsEvent:
-		// The issuer signs event tokens with the same key as login tokens, and sends them to other applications (RFC 8417,
-		// section 4).
+		// An event token (RFC 8417, section 4) has the issuer's valid signature too. The issuer sends such tokens to other
+		// applications, which must not be able to log in with them.
 		return errors.New("the token reports a logout or another event; use an access token or an ID token")
 	case t.standard.Subject == "":
 		// Without a subject, the audit log could not name the token's holder.

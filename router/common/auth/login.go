@@ -21,8 +21,9 @@ var (
 // ErrPasswordChanged is the result of Login.Revoked if the user can still log in, but only with another password.
 var ErrPasswordChanged = errors.New("the user's password has changed; log in with the new one")
 
-// Login is one attempt to authenticate. Call one of Verifiers, Password, Token, JWT, IDToken and Certificate, and then Finish.
-// Each of these methods may block for several seconds. A Login is not safe for concurrent use until Finish has returned.
+// Login is one attempt to authenticate. First check one credential, with one of the methods Password, Verifiers (for SCRAM),
+// Token, JWT, IDToken and Certificate. Then pass the result to Finish. Each of these methods may block for several seconds. A
+// Login is not safe for concurrent use until Finish has returned.
 type Login struct {
 	guard    *Guard
 	ctx      context.Context // cancels the login's waits
@@ -33,7 +34,7 @@ type Login struct {
 	token    string    // the ID of the API token that the client has presented
 	delayed  bool      // the login has been delayed because of earlier failures
 
-	chains        [][]*x509.Certificate // see Presented
+	chains        [][]*x509.Certificate // the verified chains of the client's TLS certificate, if any
 	triedPassword bool
 	jwt           *signedToken // set once the signature is verified, even if the login then fails
 }
@@ -55,14 +56,14 @@ type Progress uint8
 // The values of Progress.
 const (
 	Named     Progress = iota // the client has named a user
-	Hashing                   // a password or JWT is being verified, or is queued for that; Named follows
+	Hashing                   // A password or JWT is being verified, or is queued for that. The stage then reverts to Named.
 	Succeeded                 // the client has logged in
 )
 
 type progressKey struct{}
 
-// WithProgress returns a context for LoginContext that makes the login call report at each stage. The user argument of report is
-// empty if the client has named a user that does not exist.
+// WithProgress returns a context for LoginContext. A login with that context calls the function report at each stage, with the
+// user's name, or with "" if the named user does not exist.
 func WithProgress(ctx context.Context, report func(user string, progress Progress)) context.Context {
 	return context.WithValue(ctx, progressKey{}, report)
 }
@@ -112,8 +113,11 @@ func (l *Login) begin(user string) error {
 }
 
 // Verifiers returns the verifiers against which the caller checks a user's SCRAM proof. The caller must pass the matching
-// verifier to Proved. There are always two verifiers, with the same salt, so that a failure takes the same work for every name.
-// If the user is unknown or has no password, both verifiers are decoys.
+// verifier to Login.Proved.
+//
+// A user has up to two passwords, the current and the old one. The result always has two verifiers, with the same salt, so that
+// the time a failure takes reveals nothing about the user. If the user is unknown or has no password, both are decoys, which
+// match no password.
 func (l *Login) Verifiers(user string) ([]*Verifier, error) {
 	if err := l.begin(user); err != nil {
 		return nil, err
@@ -135,13 +139,15 @@ func (l *Login) Password(user, password string) error {
 	if err != nil {
 		return err
 	}
-	// Delay before hashing, so that the delay also limits the CPU time that a failing source can use.
+	// If many logins under this name have failed from the client's address, the login is delayed (see delay.go). Delay before
+	// hashing, so that the delay also limits the CPU time that a password guesser can use.
 	if err := l.delay(false); err != nil {
 		return err
 	}
 	name := l.knownName()
 	if l.delayed {
-		// Wait in a separate line of Guard.hashing, so that guesses from a failing source do not queue ahead of the real user.
+		// The semaphore Guard.hashing serves names round-robin. Queue a delayed login under a separate name, so that a guesser's
+		// attempts do not queue ahead of the real user's logins.
 		name += " (failing)"
 	}
 	l.reportProgress(Hashing)
@@ -193,17 +199,19 @@ func (l *Login) Certificate(user, serial string) error {
 	return l.checkCertificate()
 }
 
-// Finish completes the login. err is the result of the credential check, and Finish returns the final result for the client.
-// Finish delays the answer if the user name is failing at the client's source (see delay.go), and counts and logs a failure.
+// Finish completes the login. err is the result of the credential check, and Finish returns the final result for the client. It
+// counts and logs a failure. It also delays the answer if too many logins under this user name have failed from the client's
+// source (IP address or IPv6 /64); see delay.go.
 func (l *Login) Finish(err error) error {
 	anonymous := err == nil && l.user == nil
 	unchecked := errors.Is(err, ErrNoState) || errors.Is(err, ErrBusy)
-	// Stale JWTs and new signing keys are common, and must not slow down other clients at the same source. So a JWT with a valid
-	// signature or an unknown key is neither delayed nor counted toward throttling.
+	// A JWT that has a valid signature (l.jwt is set) or names an unknown key is neither delayed nor counted toward throttling.
+	// Such logins commonly fail because a token has expired or the issuer has a new key, and that must not slow down other
+	// clients at the same source.
 	exemptFromDelay := l.jwt != nil || errors.Is(err, ErrUnknownKey)
 	if !anonymous && !unchecked && !exemptFromDelay {
 		if busy := l.delay(err != nil); busy != nil {
-			err = busy // A login that has not served its delay must not reveal whether the credentials were right.
+			err = busy // Hide the real result, or a guesser could learn it without waiting for the delay.
 		}
 	}
 	if err == nil {
@@ -213,12 +221,12 @@ func (l *Login) Finish(err error) error {
 		l.guard.LoginFailed(l.actor, l.withTokenHint(err))
 		return err
 	}
-	// The admin API logs in for each request, and audits the requests instead.
+	// Log only AMQP logins. The admin API has a login for every request, and audits the requests themselves.
 	if !anonymous && l.actor.Via == ViaAMQP {
 		record := l.guard.Note
 		if l.guard.recent.add(l.actor.User) {
-			// Always log the first login of each user in an hour. Many clients that reconnect at once would exceed the log's rate
-			// limit, and Note would then drop the record.
+			// This is the user's first login in the current hour, so bypass the log's rate limit. Otherwise the record could be
+			// dropped when many clients reconnect at once.
 			record = l.guard.Audit
 		}
 		record(l.actor, "logged in", "credential", l.Credential())
@@ -248,8 +256,8 @@ func (r *recentUsers) add(user string) bool {
 	return isNew
 }
 
-// LoginFailed counts and logs a failed login. The failure does not count toward throttling the source, so call LoginFailed
-// directly only for a failure that cannot be a password guess, such as a request without credentials.
+// LoginFailed records a failed login in the metrics and the audit log, but does not delay later logins from the source. So use it
+// without Finish only for a failure that cannot be a password guess, such as a request without credentials.
 func (g *Guard) LoginFailed(a Actor, reason error) {
 	if errors.Is(reason, ErrNoState) {
 		return // not the client's fault

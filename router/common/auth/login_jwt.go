@@ -13,7 +13,8 @@ import (
 // ErrJWTNeedsTLS is the error for a JWT that was sent without TLS.
 var ErrJWTNeedsTLS = errors.New("an issuer's token is accepted only over TLS")
 
-// AmbiguousUserError means that a valid token is bound to several users, and that the client has not named a user.
+// AmbiguousUserError means that a valid token may log in as several users, because it matches the User.Logins of each, and that
+// the client has not named a user.
 type AmbiguousUserError struct {
 	Users []string // sorted
 }
@@ -22,9 +23,9 @@ func (e *AmbiguousUserError) Error() string {
 	return fmt.Sprintf("the token matches several users (%.1000s); name one", strings.Join(e.Users, ", "))
 }
 
-// JWT checks an issuer's token. If user is empty, the client logs in as the only user to whom the token is bound. If there are
-// several such users, JWT returns an *AmbiguousUserError. Errors give the precise reason, and never contain the token. The caller
-// must require TLS.
+// JWT checks an issuer's token. If user is empty, the client logs in as the only user whose User.Logins match the token. If there
+// are several such users, JWT returns an *AmbiguousUserError. Errors give the precise reason, and never contain the token. The
+// caller must require TLS.
 func (l *Login) JWT(user, token string) error {
 	if err := l.begin(user); err != nil {
 		return err
@@ -34,8 +35,8 @@ func (l *Login) JWT(user, token string) error {
 	if err != nil {
 		return err
 	}
-	// Issuers with the same URL and keys differ in their audience. If no audience matches, use the first issuer, so that
-	// checkClaims explains the refusal.
+	// Several issuers may have verified the token, if they share a URL and keys. Choose the one whose audience the token names.
+	// If there is none, choose the first, so that checkClaims reports the wrong audience.
 	fitting := slices.IndexFunc(signed, func(t *signedToken) bool { return t.standard.Audience.Contains(t.issuer.Audience) })
 	l.identify(signed[max(fitting, 0)])
 	if err := l.jwt.checkClaims(l.jwt.issuer.Audience); err != nil {
@@ -71,15 +72,17 @@ func (l *Login) IDToken(user, token, nonce string) error {
 	return l.chooseUser(s, user)
 }
 
-// keepVerified returns the candidates whose key has signed the token, with the claims filled in. Verification needs a slot of
-// Guard.hashing, as password hashing does, so that forged tokens cannot occupy every core.
+// keepVerified returns the candidates whose key has signed the token, with the claims filled in. Each candidate is one key of one
+// issuer. Like password hashing, verification needs a slot of the semaphore Guard.hashing, so that forged tokens cannot occupy
+// every core.
 func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed []*signedToken, _ error) {
 	if len(candidates) == 0 {
-		return nil, nil // An unknown key does not count as a failure and is not throttled, so the login must not queue for a slot.
+		return nil, nil // The token names an unknown key. Such logins are not throttled, so a flood of them must not queue for slots.
 	}
 	line := l.knownName() + " (token)"
 	if l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, false) != nil {
-		// Wait in a separate line of Guard.hashing, so that forgeries from a failing source do not queue ahead of valid tokens.
+		// Many logins under this name have failed from the client's address. Guard.hashing serves names round-robin, so queue
+		// under a separate name, where forged tokens do not hold up valid ones from elsewhere.
 		line += " (failing)"
 	}
 	l.reportProgress(Hashing)
@@ -98,7 +101,8 @@ func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed 
 		if !allowsAlgorithm || token.Claims(t.key.Key) != nil {
 			continue
 		}
-		// Claims was called without a destination, so it verified the signature but decoded nothing.
+		// This is safe, because token.Claims above has verified the signature. That call had no destination, so it decoded
+		// nothing.
 		if token.UnsafeClaimsWithoutVerification(&t.standard, &t.claims) != nil {
 			return nil, errMalformedJWT
 		}
@@ -145,9 +149,9 @@ func (l *Login) chooseUser(s *State, user string) error {
 	return nil
 }
 
-// withTokenHint adds the likely cause to err if a client has tried a password for a user who can log in only with JWTs. That
-// happens with clients that prefer SCRAM, such as Qpid JMS. The result is only for the log, because the hint reveals that the
-// user exists.
+// withTokenHint adds the likely cause to err if a client has tried a password for a user who can log in only with JWTs. For
+// example, Qpid JMS prefers SCRAM to PLAIN, and so uses the JWT as a SCRAM password. The result is only for the log, because the
+// hint reveals that the user exists.
 func (l *Login) withTokenHint(err error) error {
 	onlyTokens := l.user != nil && l.user.Password == nil && len(l.user.Logins) > 0
 	if l.triedPassword && onlyTokens {
@@ -162,7 +166,7 @@ func (l *Login) Lifetime() (time.Duration, bool) {
 	if l.jwt == nil {
 		return 0, false
 	}
-	const longest = 10 * 365 * 24 * time.Hour // callers may add to the result without overflow
+	const longest = 10 * 365 * 24 * time.Hour // caps the result, so that callers can add to it without overflow
 	untilExpiry := time.Until(l.jwt.standard.Expiry.Time())
 	return min(max(untilExpiry, l.jwt.issuer.MinSession), longest), true
 }

@@ -11,16 +11,18 @@ type Members struct {
 	Names   []string `json:"names"`
 	Removed []string `json:"removed,omitempty"`
 
-	// Formation is the ID of the raft.Formation that the list belongs to. Source is the member that read the list from its own
-	// replicas. Routers forward both fields unchanged.
+	// Formation identifies the cluster that the list belongs to. A cluster gets a new ID at its first start, and at each recovery
+	// or restore (see raft.Formation). Source is the member that read the list from its own replicas. Routers forward both fields
+	// unchanged.
 	Formation string `json:"formation,omitempty"`
 	Source    string `json:"source,omitempty"`
 }
 
-// hasRemovedSourceOf reports whether the list other comes from a member that m has removed, and that has since formed a separate
-// cluster. Versions cannot decide between such lists, because a recovery gives the removed member's list a higher version than
-// any list of the real cluster. If both lists have the same Formation, the result is false, because the member may have been
-// added again.
+// hasRemovedSourceOf reports whether m lists other.Source as removed, and the two lists belong to different clusters.
+//
+// That happens when a removed member is recovered as a cluster of its own, and sends out its member list. Versions cannot
+// identify the real cluster's list then, because the recovery gives the removed member's list the higher version. If both lists
+// have the same Formation, the result is false, because the member may simply have been added again.
 func (m *Members) hasRemovedSourceOf(other *Members) bool {
 	return m.Formation != other.Formation && slices.Contains(m.Removed, other.Source)
 }
@@ -28,8 +30,8 @@ func (m *Members) hasRemovedSourceOf(other *Members) bool {
 // Members returns the newest member list that this node knows. The Version is 0 if the node knows no list.
 func (g *Guard) Members() *Members { return g.members.Load() }
 
-// SetMembers installs the member list that comes from this node's own replicas, and notifies the watchers if the names have
-// changed. The Guard ignores LearnMembers from then on.
+// SetMembers installs the member list that comes from this node's own replicas. If the names have changed, it calls the functions
+// registered with Watch. The Guard ignores LearnMembers from then on.
 func (g *Guard) SetMembers(m Members) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -39,11 +41,11 @@ func (g *Guard) SetMembers(m Members) {
 
 // LearnMembers is like SetMembers, but for a node without replicas, which gets m from a trusted router or from disk.
 //
-// An older version is ignored, because a partitioned member must not bring a removed member back. However, a list that has
-// removed a member takes precedence over the lists of any cluster that the removed member has formed, regardless of the versions;
-// see MustDiscardCache.
+// Normally the list with the higher version wins, so that a partitioned member's stale list cannot bring a removed member back.
+// The exception is a list from a removed member that has formed its own cluster. That list loses to a list that has removed the
+// member, regardless of the versions; see MustDiscardCache.
 //
-// If routers do not prove their names, LearnMembers keeps only m.Formation.
+// If routers do not prove their names with certificates, all routers are trusted, so LearnMembers keeps only m.Formation.
 func (g *Guard) LearnMembers(m Members) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -63,9 +65,9 @@ func (g *Guard) LearnMembers(m Members) {
 // cluster. The result is empty until the node has learned the ID.
 func (g *Guard) Formation() string { return *g.formation.Load() }
 
-// MustDiscardCache reports whether this node has followed a removed member's cluster, and LearnMembers has since returned to the
-// real cluster's older member list. The node may also have cached the removed member's users, addresses and terms. The node must
-// discard that cache, because the cached data would take precedence over the real cluster's data.
+// MustDiscardCache reports whether LearnMembers has replaced the list of a removed member's own cluster with the real cluster's
+// list, despite a lower version. The node may also have cached users, addresses and Raft terms from the wrong cluster. The node
+// must discard them, because they would look newer than the real cluster's data, and take precedence.
 func (g *Guard) MustDiscardCache() bool { return g.mustDiscardCache.Load() }
 
 func (g *Guard) storeMembersLocked(m *Members) {
@@ -77,7 +79,8 @@ func (g *Guard) storeMembersLocked(m *Members) {
 	}
 }
 
-// TrustsAll reports whether routers do not prove their names, so that no grant applies.
+// TrustsAll reports whether every router is trusted, and so needs no grant. That is the case if routers do not prove their names
+// with certificates.
 func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
 
 // Trusts reports whether a router is exempt from grants. The result changes with the member list.
@@ -92,7 +95,8 @@ func (g *Guard) Trusts(router string) bool {
 	return slices.Contains(g.Members().Names, router) || slices.ContainsFunc(g.cfg.Members, matches)
 }
 
-// Removed reports whether another router has the name of a former member. No grant applies to such a router.
+// Removed reports whether router is the name of a former member, other than this node. Such a router may do nothing, even if a
+// grant matches its name.
 func (g *Guard) Removed(router string) bool {
 	return router != g.cfg.Node && slices.Contains(g.Members().Removed, router)
 }

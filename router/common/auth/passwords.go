@@ -22,8 +22,8 @@ func (u *User) Accepts(v *Verifier) bool {
 // PasswordCredential returns a name for the user's password with verifier v, such as "password 5f0c91ab". The name is safe to
 // log.
 func (u *User) PasswordCredential(v *Verifier) string {
-	// The hash includes the user's secret ID, because SCRAM reveals the salt to anyone. Without the ID, a reader of the log could
-	// test password guesses offline, by computing the name for each guess.
+	// Include the user's ID, which is secret. Without the ID, a reader of the log could test password guesses offline, by
+	// computing this name for each guess. The salt does not prevent that, because SCRAM reveals the salt to anyone.
 	sum := sha256.Sum256(slices.Concat([]byte(u.ID), v.data[:]))
 	return "password " + hex.EncodeToString(sum[:4])
 }

@@ -19,11 +19,11 @@ const (
 	Receive                   // consume from a topic, a queue or an existing durable subscription
 	Create                    // create a durable subscription
 	CreateQueue               // auto-create a queue
-	Forward                   // forward messages from another cluster, with their user-ids and gaps
+	Forward                   // bring in another cluster's messages, with their user-ids and gap reports
 	numActions
 )
 
-// String returns the name of the Role's field, as in the CLI and the API.
+// String returns the action's name in the CLI and the API.
 func (a Action) String() string {
 	return [...]string{"send", "receive", "create", "create-queue", "forward"}[a]
 }
@@ -40,7 +40,7 @@ type Permissions struct {
 
 	patterns [numActions][]string // by Action, with UserVariable replaced by the user's name
 	anyUser  bool                 // may send messages in the name of any user that the grants allow
-	via      []hop                // the routers between the principal and the cluster that a Grant limits
+	via      []hop                // the routers between the principal and the cluster, except the trusted ones
 }
 
 // hop is a router that is limited by a grant.
@@ -102,11 +102,13 @@ func (s *State) CheckReceive(user, address string) error {
 	return s.permissions(user).Check(Receive, address)
 }
 
-// appliesTo reports whether a user's name can safely replace UserVariable in a role's pattern.
+// appliesTo reports whether a role's pattern applies to the named user. It does not if replacing UserVariable with the name would
+// give access to another user's addresses.
 func appliesTo(pattern, name string) bool {
-	// With "${user}.#", the addresses of user "a.b" would be a subset of the addresses of user "a".
+	// For user "a.b", "${user}.#" would expand to "a.b.#", whose addresses belong to user "a" through "a.#".
 	nests := strings.Contains(name, ".") && strings.Contains(pattern, UserVariable+".")
-	// For user "a,b", "${user}/#" would expand to "a,b/#", which lists the address "a" and all addresses of user "b".
+	// A comma separates the addresses of a list. So for user "a,b", "${user}/#" would expand to "a,b/#", which means the address
+	// "a" and all addresses of user "b".
 	splits := model.IsList(name) && strings.Contains(pattern, UserVariable)
 	return !nests && !splits
 }
@@ -116,8 +118,8 @@ func (p *Permissions) MayBackUp() bool {
 	return p.Level >= Administrator || slices.Contains(p.Roles, BackupRole)
 }
 
-// Check returns an error, which explains the remedy, unless the action on a canonical address is permitted. If address is a list,
-// the action must be permitted on every element.
+// Check returns an error unless the action is permitted on address, which must be in canonical form. The error explains the
+// remedy. If address is a comma-separated list, the action must be permitted on every element.
 func (p *Permissions) Check(action Action, address string) error {
 	for element := range model.Elements(address) {
 		if err := p.checkElement(action, element); err != nil {
@@ -127,8 +129,9 @@ func (p *Permissions) Check(action Action, address string) error {
 	return nil
 }
 
-// CheckBacklog returns an error unless the principal may receive the messages that a subscription stored before its addresses
-// were edited. addresses lists the addresses that such messages may have, and is empty if there are no such messages.
+// CheckBacklog returns an error unless the principal may receive a subscription's older messages. When an edit removes an address
+// from a subscription, the backlog keeps the messages from that address, so consumers still need permission for it. addresses
+// lists the addresses that such messages may have, and is empty if there are no such messages.
 func (p *Permissions) CheckBacklog(addresses string) error {
 	if addresses == "" {
 		return nil
@@ -143,7 +146,8 @@ func (p *Permissions) CheckBacklog(addresses string) error {
 
 func (p *Permissions) checkElement(action Action, address string) error {
 	if action == Receive && model.IsUnbound(address) {
-		// No client can send to this placeholder address, and a queue's consumers must survive the removal of the last binding.
+		// A bound queue that has lost its last binding has this placeholder as its address. Allow it, so that the queue's
+		// consumers stay attached. That exposes nothing, because no client can send to the placeholder.
 		return nil
 	}
 	if !matchAny(p.patterns[action], address) {
@@ -164,7 +168,8 @@ func (p *Permissions) checkElement(action Action, address string) error {
 	}
 	creates := action == Create || action == CreateQueue
 	if creates && p.User != "" {
-		return p.CheckUser(p.User) // This check matters for anonymous clients, whom the router's Grant may not allow.
+		// The grants must also allow the creating user. That matters for anonymous clients, which connect without being granted.
+		return p.CheckUser(p.User)
 	}
 	return nil
 }
@@ -203,8 +208,9 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 }
 
 // CheckForwarded returns an error unless the principal may forward a scanned message from another cluster to an address.
-// Forwarding needs both the Send and the Forward permission, regardless of the message's user-id, because a forwarded message can
-// report drops, and takes long-lived memory in the store.
+// Forwarding needs the Forward permission in addition to Send, even if the user-id is the sender's own. That is because a
+// forwarded message can do more than an ordinary one: it can report gaps, and the store keeps a long-lived record in memory to
+// detect its duplicates.
 func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil
@@ -220,17 +226,17 @@ func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	return forwarder.CheckUserID(s)
 }
 
-// CheckMessage is like CheckUserID, but takes an encoded message, or only the head of the message. It checks as many sections as
-// can be decoded.
+// CheckMessage is like CheckUserID, but takes an encoded message, whose body may be incomplete or missing. It checks as many
+// sections as can be decoded.
 func (p *Permissions) CheckMessage(payload []byte) error {
 	var s amqp.Sections
 	if complete, err := s.ScanHead(payload); err == nil && !complete {
-		_ = s.Scan(payload) // the message has no body
+		_ = s.Scan(payload) // ScanHead found no body, so scan the payload as a whole message
 	}
 	return p.CheckUserID(&s)
 }
 
-// Unlimited reports whether every check passes.
+// Unlimited reports whether the principal may do everything, so that permission checks can be skipped.
 func (p *Permissions) Unlimited() bool { return p.anyUser && len(p.via) == 0 }
 
 // UsesMessaging reports whether the principal may send to or receive from any address at all.

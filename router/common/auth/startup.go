@@ -12,14 +12,14 @@ import (
 // These constants limit how long after Guard.Start a login waits for a State.
 const (
 	persistedStateWait = 2 * time.Second  // if the node has only a persisted State
-	unknownUsersWait   = 10 * time.Second // if the node cannot check the user's credentials at all
+	unknownUsersWait   = 10 * time.Second // if the node has no State, or the first administrator is still missing
 )
 
 // startupDeadlines holds the times at which persistedStateWait and unknownUsersWait end.
 type startupDeadlines struct{ persistedState, unknownUsers time.Time }
 
 // Start tells the Guard that the node is beginning to serve. For a short time afterward, logins wait for the cluster's users to
-// arrive. Tests set timeScale to divide that time; zero means 1.
+// arrive. The waits are divided by timeScale, which tests use to shorten them; zero means 1.
 func (g *Guard) Start(timeScale int) {
 	now := time.Now()
 	scale := time.Duration(max(timeScale, 1))
@@ -62,10 +62,11 @@ func (g *Guard) canCheckCredentials(s *State, user string) bool {
 	case s == nil:
 		return false
 	case g.cfg.FirstAdmin != "" && user == g.cfg.FirstAdmin:
-		// If s has neither this user nor any administrator, this node is about to create the user.
+		// If s has neither this user nor any administrator, this node is about to create the user, so it is too early to tell.
 		return s.Users[user] != nil || s.HasAdministrator()
 	case g.cfg.Required:
-		// If s is still empty, the cluster is new, and another node is about to create the first administrator.
+		// An empty s means that the cluster is new, and another node is about to create the first administrator. It is then too
+		// early to tell.
 		return s.Version > 0 || len(s.Users) > 0
 	}
 	return true

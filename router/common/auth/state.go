@@ -18,7 +18,7 @@ import (
 // Anonymous is the user name of clients that have not logged in.
 const Anonymous = "anonymous"
 
-// QueueOwner owns all queues. It is not a user.
+// QueueOwner is the reserved name that is recorded as the owner of every queue. It is not a user.
 const QueueOwner = model.QueueOwner
 
 // MaxStateBytes is the maximum size of an encoded State, which must fit into one packet between nodes. The limit allows for about
@@ -29,8 +29,9 @@ const MaxStateBytes = 3 << 20
 type State struct {
 	// Version increases with every change.
 	Version uint64 `json:"version"`
-	// Key is random, and is set by the first change. The key distinguishes the States of different clusters, whose versions are
-	// not comparable. The salts of the decoy verifiers for unknown users are also derived from the key.
+	// Key is a random value that the cluster's first change to the State sets. The key tells apart the States of different
+	// clusters, whose versions are not comparable. It also seeds the fake SCRAM salts that are announced for unknown users (see
+	// decoyVerifier).
 	Key     []byte            `json:"key,omitempty"`
 	Users   map[string]*User  `json:"users"`
 	Roles   map[string]*Role  `json:"roles"` // without the built-in roles
@@ -38,21 +39,23 @@ type State struct {
 	// RevokedCertificates maps the Serial of each revoked client certificate to a description. Revocations are not part of a
 	// User, because a revocation must remain after the user is removed.
 	RevokedCertificates map[string]string `json:"revokedCertificates,omitempty"`
-	// Brokers are part of the State because they hold credentials, which only members may know. The map may be nil.
+	// Brokers are the external brokers. They are kept in the State because they hold credentials, and are never sent to
+	// non-members. The map may be nil.
 	Brokers map[string]*model.Broker `json:"brokers,omitempty"`
-	// Issuers sign the tokens that User.Logins accept. The map may be nil.
+	// Issuers are the identity providers whose JWTs users can log in with (see User.Logins). The map may be nil.
 	Issuers map[string]*Issuer `json:"issuers,omitempty"`
 }
 
 // User holds the roles and credentials of one user.
 type User struct {
-	// ID is random and never changes. The ID distinguishes the user from an earlier user of the same name. A router receives the
-	// ID only if the router is granted the user, so other routers cannot derive the user's deduplication keys.
+	// ID is random and never changes, so it distinguishes the user from an earlier user of the same name. The ID is also a secret
+	// from which the user's deduplication keys are derived. Only routers that may serve the user receive it.
 	ID       string    `json:"id"`
 	Roles    []string  `json:"roles,omitempty"`
 	Password *Verifier `json:"password,omitempty"` // nil: only a certificate or a token authenticates the user
-	// OldPassword remains valid while clients move to Password, and is nil if Password is nil. The two verifiers share the salt
-	// and the iteration count, because SCRAM announces both before the client proves a password.
+	// OldPassword is the previous password, which remains valid while clients switch to the new one. It is nil if Password is
+	// nil. The two verifiers must share the salt and the iteration count, because in SCRAM the server announces these values
+	// before it knows which password the client has.
 	OldPassword *Verifier `json:"oldPassword,omitempty"`
 	Tokens      []Token   `json:"tokens,omitempty"`
 	Logins      []Binding `json:"logins,omitempty"`
@@ -93,7 +96,8 @@ func (l Level) String() string {
 	return [...]string{"invalid", "any", "monitor", "operator", "administrator"}[l]
 }
 
-// BackupRole is the built-in role that may create backups. It is not a Level, because it includes no other role.
+// BackupRole is the built-in role that may create backups. It is not a Level, because a Level includes the lower levels, whereas
+// this role includes no other role.
 const BackupRole = "backup"
 
 // BuiltInRole returns the level of a built-in role, or false if name is not a built-in role.
@@ -118,14 +122,14 @@ type Grant struct {
 	Addresses []string `json:"addresses,omitempty"` // patterns; see model.Match
 }
 
-// AllowsUser reports whether the router may act for a user. Names that begin with $ belong to the system.
+// AllowsUser reports whether the router may act for a user. Only a nil Grant allows the system's names, which begin with $.
 func (g *Grant) AllowsUser(user string) bool {
 	return g == nil || (!strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) }))
 }
 
-// Payer returns the user to charge for a request that the router makes in the name of user. If user is empty or the grant does
-// not allow user, Anonymous is charged instead. A router can therefore neither use up the caps of a user outside the grant, nor
-// avoid all caps.
+// Payer returns the user whose resource caps are charged for a request that the router makes in the name of user. That is user,
+// unless the name is empty or the grant does not allow it, in which case it is Anonymous. So a router can neither use up the caps
+// of a user outside its grant, nor evade the caps by naming no user.
 func (g *Grant) Payer(user string) string {
 	if user == "" || !g.AllowsUser(user) {
 		return Anonymous
@@ -133,8 +137,8 @@ func (g *Grant) Payer(user string) string {
 	return user
 }
 
-// NarrowingLoss describes what clients lose if next replaces g, the grant called name. The result is empty if next allows
-// everything that g allows. Neither grant may be nil.
+// NarrowingLoss describes what clients lose if g is replaced by the grant in the parameter next. name is g's name, for use in the
+// text. The result is empty if the new grant allows everything that g allows. Neither grant may be nil.
 func (g *Grant) NarrowingLoss(name string, next *Grant) string {
 	losesUser := slices.ContainsFunc(g.Users, func(user string) bool { return !next.AllowsUser(user) })
 	losesAddress := slices.ContainsFunc(g.Addresses, func(pattern string) bool { return !next.AllowsAddress(pattern) })
@@ -191,7 +195,7 @@ func hasNil[T any](m map[string]*T) bool {
 func (s *State) Encode() []byte {
 	b, err := json.Marshal(s)
 	if err != nil {
-		panic("auth: encode the state: " + err.Error()) // unreachable: every time.Time in a State is in range
+		panic("auth: encode the state: " + err.Error()) // unreachable: only an out-of-range time.Time could fail, and a State has none
 	}
 	return b
 }
@@ -220,7 +224,8 @@ func (s *State) Restrict(router string) *State {
 	return &part
 }
 
-// GrantOf returns the grant with the longest name that matches a router, or nil if there is none.
+// GrantOf returns the grant that applies to a router, or nil. A grant with the router's exact name wins. Otherwise the matching
+// wildcard name, such as "edge-*", with the longest prefix wins.
 func (s *State) GrantOf(router string) *Grant {
 	if g := s.Routers[router]; g != nil {
 		return g

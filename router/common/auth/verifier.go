@@ -31,8 +31,8 @@ const (
 	VerifierPrefix = "SCRAM$"
 
 	saltSize = 16
-	// iterations is the minimum that RFC 7677 allows, because the node computes all iterations for every PLAIN login and for
-	// every API request with a password.
+	// iterations is the PBKDF2 iteration count. It is kept at the minimum that RFC 7677 allows, because the node must hash the
+	// password for every PLAIN login, and for every API request with a password.
 	iterations = 4096
 
 	minPasswordLength = 8
@@ -58,8 +58,8 @@ var errPasswordCharacter = errors.New("the password contains a character that SA
 // NewVerifier returns a verifier of password with a random salt. It returns the same errors as CheckPassword.
 func NewVerifier(password string) (*Verifier, error) { return NewVerifierWithSaltOf(nil, password) }
 
-// NewVerifierWithSaltOf is like NewVerifier, but reuses the salt and the iteration count of other, the user's existing verifier.
-// If other is nil, the salt is random.
+// NewVerifierWithSaltOf is like NewVerifier, but reuses the salt and the iteration count of the user's existing verifier, so that
+// both passwords can be valid at once. If the parameter other is nil, the salt is random.
 func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) {
 	if err := CheckPassword(password); err != nil {
 		return nil, err
@@ -67,7 +67,7 @@ func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) 
 	v := &Verifier{iterations: iterations}
 	rand.Read(v.data[:saltSize])
 	if other != nil {
-		*v = *other // the copied keys are overwritten below
+		*v = *other // keeps the salt and the iteration count; the keys are overwritten below
 	}
 	keys := v.data[saltSize:saltSize]
 	for _, hash := range []scram.HashGeneratorFcn{scram.SHA256, scram.SHA512} {
@@ -81,15 +81,16 @@ func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) 
 }
 
 func (v *Verifier) derive(hash scram.HashGeneratorFcn, password string) (scram.StoredCredentials, error) {
-	client, err := hash.NewClient("user", password, "") // the keys do not depend on the name
+	client, err := hash.NewClient("user", password, "") // any user name will do, because the keys do not depend on it
 	if err != nil {
 		return scram.StoredCredentials{}, err
 	}
 	return client.GetStoredCredentialsWithError(scram.KeyFactors{Salt: string(v.data[:saltSize]), Iters: v.iterations})
 }
 
-// decoyVerifier returns a verifier that matches no password. The salt is derived from State.Key and the user name, so that every
-// node announces the same salt, as for a real user.
+// decoyVerifier returns a verifier that matches no password. It stands in for a missing verifier, so that a login does not reveal
+// which users exist. The salt is derived from State.Key and the user name, so that every node announces the same salt, as for a
+// real user.
 func decoyVerifier(key []byte, user string) *Verifier {
 	v := &Verifier{iterations: iterations}
 	rand.Read(v.data[:])
@@ -182,8 +183,8 @@ var tokenPattern = regexp.MustCompile(tokenPrefix + `([a-z2-7]+)_[a-z2-7]+`)
 // jwtPattern matches a JWT, even if the JWT has been truncated.
 var jwtPattern = regexp.MustCompile(`(eyJ|eyA|ewo)[\w-]{16,}[\w.-]*`)
 
-// RedactToken replaces each API token in text with the token's ID, and removes JWTs. Use it on input that may contain a token by
-// mistake.
+// RedactToken removes the secret part of each API token in text, leaving the token's ID, and removes JWTs. Use it on input that
+// may contain a token by mistake.
 func RedactToken(text string) string {
 	text = jwtPattern.ReplaceAllString(text, "${1}...")
 	return tokenPattern.ReplaceAllString(text, tokenPrefix+"${1}_...")

@@ -1,9 +1,10 @@
 // Package loglimit keeps clients from flooding a log (guarantee G15).
 //
-// A [Handler] wraps the slog.Handler that formats the log, so code that logs needs no rate limiting of its own. The Handler
-// shortens long values, and writes a line only if two rate limits allow it:
+// A [Handler] wraps the slog.Handler that formats the log, so code that logs needs no rate limiting of its own. In this package,
+// a "message" is the constant text of a log line, such as "access denied". The Handler shortens long values, and writes a line
+// only if two rate limits allow it:
 //
-//   - Each log message has a burst of 300 lines, and then 3 lines per second.
+//   - Each message has a burst of 300 lines, and then 3 lines per second.
 //   - Each combination of message and user has a burst of 100 lines, and then 1 line per second.
 //
 // So one user cannot crowd out the lines about another user, and one message cannot crowd out a different message. The Handler
@@ -32,8 +33,8 @@ const (
 	messageBurst     = 300
 	messagePerSecond = 3
 
-	// At most maxMessages distinct messages are tracked, because libraries format values into their messages. Further messages
-	// share the allowance of otherMessages.
+	// maxMessages bounds the number of distinct messages that are tracked. Libraries format values into their messages, so the
+	// number could otherwise grow forever. Further messages share one rate limit, under the name otherMessages.
 	maxMessages   = 1024
 	otherMessages = "(other messages)"
 
@@ -93,7 +94,7 @@ func (h *Handler) Handle(ctx context.Context, r slog.Record) error {
 	for a := range r.Attrs {
 		user = userIn(a, user)
 	}
-	// An operator who turns on debugging wants every line.
+	// Debug lines are not rate limited, because an operator who turns on debugging wants every line.
 	if r.Level > slog.LevelDebug && !h.repeats.allow(message, user) {
 		return nil
 	}
@@ -155,7 +156,8 @@ type repeats struct {
 // allowance holds the rate limiters and the dropped-line count of one log message.
 type allowance struct {
 	all *rate.Limiter
-	// An entry is added only for a line that is written, so the limiter all bounds the size of this map.
+	// users holds each user's limiter for this message. The map stays small, because an entry is added only for a line that
+	// allowance.all lets through, and idle entries are deleted.
 	users        map[string]*rate.Limiter
 	dropped      int
 	droppedUsers []string // the users that the dropped lines named, up to maxReportedUsers

@@ -1,14 +1,16 @@
-// Package memory divides a node's `memory` setting into budgets (G7). No other package derives a fraction of the setting.
+// Package memory divides a node's `memory` setting into budgets, so that memory use is bounded (G7). No other package derives a
+// fraction of the setting.
 //
 // The budgets of an edge, or of a router without replicas, add up to at most the setting. The budgets of a member are
-// deliberately overcommitted: with a setting of 1 GiB, the sum is 1.45 GiB. Program, Messages, Connections, Subscriptions and
-// Dispatch alone take 1,000 of the 1,024 MiB. Making the sum fit would cut the capacity of every member by a third, for the sake
-// of the rare member that fills all budgets at once. test/e2e/isolation checks that a member stays within the setting under
-// attack.
+// deliberately overcommitted: with a setting of 1 GiB, the sum is 1.45 GiB. The five budgets Program, Messages, Connections,
+// Subscriptions and Dispatch alone take 1,000 of the 1,024 MiB. Making the sum fit would cut the capacity of every member by a
+// third, for the sake of the rare member that fills all budgets at once. test/e2e/isolation checks that a member stays within the
+// setting under attack.
 //
-// A single pool for everything was rejected, for two reasons. Consumers free the memory that publishers wait for, so consumers
-// need memory that publishers cannot take. And even a full node must hold the subscriptions and addresses that other nodes have
-// admitted.
+// A single pool for everything was rejected, for two reasons:
+//
+//   - Publishers could fill the pool. Consumers would then have no memory to receive messages, which is what frees the pool.
+//   - Even a node whose pool is full must hold the subscriptions and addresses that other nodes have admitted.
 //
 // A test generates deploy/docs/reference/memory.md, including the sums, from [Budgets] and [Divide].
 package memory
@@ -23,7 +25,8 @@ const Standard = 1 << 30
 
 // Budgets holds the memory bounds of one node in bytes. Each budget covers all shards together.
 //
-// The tag `from` names the smallest kind of node that has the budget: edge, router or member.
+// The struct tag `from` says which nodes have the budget: "edge" means all nodes, "router" means interior routers including
+// members, and "member" means only members.
 type Budgets struct {
 	Program     int64 `from:"edge" doc:"the program itself, without any load"`
 	Messages    int64 `from:"edge" doc:"messages that are arriving, waiting to be stored, or waiting for a receiver"`
@@ -48,9 +51,8 @@ type Budgets struct {
 	Blocks        int64 `from:"member" doc:"a cache of the embedded database's files"`
 }
 
-// Divide returns the budgets of a node with total bytes of memory, which must be at least 192 MiB. The budgets allow for the node
-// to lead all shardCount shards of the cluster. Where a budget has an upper limit, the limit is the size beyond which more memory
-// does not help.
+// Divide returns the budgets of a node that has total bytes of memory, at least 192 MiB. The budgets suffice even if the node
+// leads all shardCount shards of the cluster. Some budgets stop growing at a size beyond which more memory does not help.
 func Divide(total int64, shardCount int) Budgets {
 	// scale returns a budget in bytes, given the budget's size in MiB on a node with 256 MiB and on a node with 1 GiB. Other
 	// totals are interpolated or extrapolated linearly. For example, scale(66, 354) is 162 MiB on a node with 512 MiB.
@@ -61,9 +63,9 @@ func Divide(total int64, shardCount int) Budgets {
 	b := Budgets{
 		Program:     program,
 		Messages:    scale(66, 354),
-		Connections: max(scale(41, 346), 30*mib), // With 1 GiB, this fits the default maximum of connections, or of links.
+		Connections: max(scale(41, 346), 30*mib), // With 1 GiB, this fits either 10,000 connections or 50,000 links, the defaults.
 		Buffers:     scale(10, 48),
-		Addresses:   max(scale(22, 96), 16*mib), // With 1 GiB, this fits an address for each link of three nodes.
+		Addresses:   max(scale(22, 96), 16*mib), // With 1 GiB, this fits three nodes whose links each use a different address.
 
 		Deliveries: scale(6, 42),
 		Windows:    min(scale(5.5, 29), shards*8*mib),
@@ -72,14 +74,16 @@ func Divide(total int64, shardCount int) Budgets {
 
 		Subscriptions: scale(26, 102),
 		Dispatch:      scale(22, 118),
-		Publishes:     scale(55, 85), // This includes 48 MiB for transactions that were sent before a leader throttled their publishers.
+		// 48 MiB of this is for transactions that are already in transit when a leader throttles their publishers.
+		Publishes:     scale(55, 85),
 		Deduplication: scale(3, 15),
-		// Limited per shard, because a single command may have to delete all of a shard's records.
+		// Sites is capped at 32 MiB per shard, because a single Raft command may have to delete all of a shard's records of
+		// forwarded messages.
 		Sites:  min(scale(11, 59), shards*32*mib),
 		Recent: min(scale(5.5, 29), shards*16*mib),
 		Reads:  min(scale(5.5, 29), shards*16*mib),
-		// The meta group has a log too. If a follower's cache holds fewer than three commands, the follower has to read commands
-		// back from disk to apply them.
+		// There is one cache for each shard, and one for the meta group. A cache should hold at least three commands, because a
+		// follower otherwise has to read commands back from disk to apply them.
 		Log:       (shards + 1) * clamp(scale(1, 4), 1*mib, 4*mib),
 		Memtables: 16 * mib, // larger memtables use more memory without making writes faster
 		Blocks:    clamp(scale(1, 4), 2*mib, 16*mib),
@@ -89,8 +93,9 @@ func Divide(total int64, shardCount int) Budgets {
 	forFleets := max(total-Standard, 0) / 32
 	b.Subscriptions += forFleets
 	b.Dispatch -= forFleets
-	// After a user's credit is withdrawn, the user may still get a full delivery window and one more message from each shard.
-	// Deliveries must hold that much, and still leave room for the other users.
+	// Deliveries must have room for stored messages that are already in transit when this node withdraws a user's credit. That
+	// can be the whole Windows budget, plus one more message (counted as 1 MiB) from each shard. Add half as much again, to leave
+	// room for the other users.
 	inTransit := b.Windows + shards*mib
 	b.Deliveries = max(b.Deliveries, min(inTransit*3/2, scale(22, 118)))
 	return b
@@ -115,9 +120,10 @@ func Garbage(total int64) int64 {
 // MaxClients returns the default bounds on client connections and on links. With a total of 1 GiB or more, the bounds are 10,000
 // connections and 50,000 links for each GiB.
 //
-// A smaller node gets as many as fit in the memory that the program leaves, at 96 KiB per connection and 18 KiB per link, but no
-// more than a node with 1 GiB. For example, 256 MiB allows 1,877 connections and 10,012 links. An idle connection uses a fifth of
-// the 96 KiB, or more with TLS. A link to a queue or a durable subscription uses a third of the 18 KiB.
+// A smaller node gets as many as fit in total minus the Program budget, at 96 KiB per connection and 18 KiB per link, but no more
+// than a node with 1 GiB. For example, 256 MiB allows 1,877 connections and 10,012 links. These sizes leave a margin: an idle
+// connection uses a fifth of the 96 KiB (more with TLS), and a link to a queue or a durable subscription uses a third of the 18
+// KiB.
 func MaxClients(total int64) (connections, links int) {
 	bound := func(perGiB, bytesEach int64) int {
 		return int(min(max(total, Standard)/mib*perGiB/1024, (total-program)/bytesEach))

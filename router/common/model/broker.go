@@ -17,10 +17,11 @@ import (
 // Broker describes an external AMQP 1.0 broker. A Broker contains secrets, so it must never be sent to a node outside the
 // cluster.
 type Broker struct {
-	// ID is random and never changes. Bridges use the ID to mark the messages that have crossed a bridge to this broker.
+	// ID is random and never changes. A bridge (one direction of a broker rule) derives a mark from the ID and adds the mark to
+	// each message, to detect messages that come back from this broker.
 	ID string `json:"id"`
-	// Site is this cluster's name at a hub. A cluster that is reinstalled under the same name resumes the same backlogs at the
-	// hub.
+	// Site is this cluster's name at the broker, if the broker is a Posthouse hub. The subscriptions that hold this cluster's
+	// messages at the hub are named after Site by default, so a cluster that is reinstalled with the same Site resumes them.
 	Site string `json:"site,omitempty"`
 	// URLs are the amqp:// or amqps:// URLs of the broker's nodes. A bridge connects to one URL at a time.
 	URLs []string `json:"urls"`
@@ -119,8 +120,8 @@ func (b *Broker) TLS() (*tls.Config, error) {
 }
 
 // BridgeUser is the user who publishes the messages that a broker rule takes from a broker. The rule also connects to the local
-// router as BridgeUser, unless the rule acts as the owner of a subscription. The name cannot collide, because no user name begins
-// with $.
+// router as BridgeUser, unless the rule acts as the owner of a subscription. No real user can have this name, because user names
+// cannot begin with $.
 const BridgeUser = "$bridge"
 
 // BrokerMode is the direction in which a BrokerRule moves messages.
@@ -230,13 +231,15 @@ func (r *BrokerRule) conflict(earlier *BrokerRule) error {
 	case r.Subscription != "" && r.Subscription == earlier.Subscription && r.Owner == earlier.Owner && !r.Shared:
 		return fmt.Errorf("subscription %q already feeds the rule %q; only a shared subscription can feed several", r.Subscription, earlier.Name)
 	case r.Subscription != "" && r.Subscription == earlier.Subscription && (r.Forward || earlier.Forward):
-		// Origin.ReverseBacklogs names subscriptions without their owners. If two subscriptions had the same name, a message
-		// could be kept out of the wrong backlog.
+		// The two rules have different subscriptions with the same name. A forwarded message lists the subscriptions that must
+		// skip it (Origin.ReverseBacklogs) by name only, without their owners, so the wrong subscription could skip the message.
 		return fmt.Errorf("subscription: another one named %q feeds the rule %q; choose a different name", r.Subscription, earlier.Name)
 	case r.Forward && earlier.Forward:
 		return r.forwardConflict(earlier)
 	case r.Subscription != "" || earlier.Subscription != "":
-		return nil // No loop can form, because a bridge never sends a topic's message back to its source.
+		// A rule that a subscription feeds cannot form a loop with another rule, because bridges mark a topic's messages, and
+		// never send a message back to where it came from.
+		return nil
 	case sameEnds && r.Mode == earlier.Mode:
 		return fmt.Errorf("the rule %q already does the same", earlier.Name)
 	case sameEnds:
@@ -274,7 +277,8 @@ func (p *Policy) checkBrokerRules() error {
 	return nil
 }
 
-// applyBrokerRules overrides the type and distribution of the addresses that have a direct broker rule.
+// applyBrokerRules makes each address with a direct broker rule a balanced address, unless the address is already balanced or
+// closest. It also builds the indexes for Brokered and ReverseBacklogs.
 func (p *Policy) applyBrokerRules() {
 	p.brokered = map[string]BrokerMode{}
 	p.findReverseBacklogs()
@@ -319,7 +323,8 @@ type Bridge struct {
 	Rule      BrokerRule
 	Direction BrokerMode // BrokerOut or BrokerIn
 	Broker    *Broker    // nil if the rule's broker does not exist
-	// ReverseBacklogs is set only for a forwarding rule, and becomes the Origin.ReverseBacklogs of the forwarded messages.
+	// ReverseBacklogs is set only for a forwarding rule. It names the subscriptions that forward in the opposite direction, which
+	// must skip this bridge's messages; see Origin.ReverseBacklogs.
 	ReverseBacklogs []string
 }
 

@@ -17,8 +17,8 @@ import (
 // cannot be forwarded to.
 func IsForwardable(address string) bool { return !strings.HasPrefix(address, "$") }
 
-// DefaultBacklog returns the default value of BrokerSubscription. The name includes Broker.Site, because each site needs a
-// separate backlog even if several sites share a login and a manifest.
+// DefaultBacklog returns the default name of the rule's backlog at the hub (BrokerSubscription). The name includes the site's
+// name, Broker.Site, because each site needs a separate backlog even if several sites share a login and a manifest.
 func (r *BrokerRule) DefaultBacklog(broker *Broker) string { return r.Name + "-" + broker.Site }
 
 // SetDefaults fills in the rule's unset fields. r.Address must already have its final value.
@@ -107,7 +107,7 @@ func (r *BrokerRule) checkForward() error {
 	return nil
 }
 
-// forwardConflict implements conflict for the case that both rules are forwarding rules.
+// forwardConflict returns an error if r and an earlier rule, both forwarding rules, cannot both be in force.
 func (r *BrokerRule) forwardConflict(earlier *BrokerRule) error {
 	if r.Broker != earlier.Broker || r.Mode != earlier.Mode {
 		return nil

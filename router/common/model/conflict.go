@@ -22,9 +22,10 @@ func (c Conflict) String() string {
 
 // Conflicts returns up to limit conflicts between the policy's patterns.
 //
-// Comparing all pairs of patterns would take quadratic time. Instead, Conflicts groups the patterns by shape, and compares the
-// few shapes. Two shapes can conflict only if each is narrower than the other in some respect. Two patterns of such shapes
-// conflict exactly when the segments that are literal in both shapes are equal, so a hash join on these segments finds the pairs.
+// Comparing all pairs of patterns would take quadratic time. Instead, Conflicts groups the patterns by shape (the pattern without
+// its literal text), and compares the few shapes. Two shapes can conflict only if each is narrower than the other somewhere, for
+// example by having a literal where the other has '*'. Two patterns of such shapes overlap exactly when the segments that are
+// literal in both shapes are equal, so a hash join on these segments finds the pairs.
 //
 // For example, the shapes of "orders.*.paid" and "*.eu.paid" are both literal only in the third segment. The join key is "paid",
 // so "orders.*.paid" is never compared with "*.eu.sent".
@@ -58,10 +59,12 @@ func (p *Policy) Conflicts(limit int) []Conflict {
 
 // shape is the structure of a pattern: the wildcards and separators, without the text of the literal segments.
 type shape struct {
-	key      string
-	star     []bool // which segments are '*'
-	seps     string // The separator after each segment. The last segment has a separator only if open is set.
-	open     bool   // the pattern ends with '#'
+	key  string
+	star []bool // which segments are '*'
+	// seps holds the separator after each segment. A final '#' is not counted as a segment, so the last segment has a separator
+	// only if the pattern ends with '#'.
+	seps     string
+	open     bool // the pattern ends with '#'
 	patterns [][]string
 }
 
@@ -119,7 +122,7 @@ func (f *conflictFinder) compare(a, b *shape) {
 	if !ok {
 		return
 	}
-	var common []int // segments that are literal in both
+	var common []int // the indexes of the segments that are literal in both shapes
 	for i := range a.star {
 		switch {
 		case a.star[i] == b.star[i]:
@@ -133,7 +136,7 @@ func (f *conflictFinder) compare(a, b *shape) {
 		}
 	}
 	if !narrowerA || !narrowerB {
-		return // one shape contains the other
+		return // One shape is at least as specific as the other everywhere, so their patterns cannot conflict.
 	}
 	key := func(words []string) string {
 		var k []byte
@@ -177,8 +180,8 @@ func overlapElements(a, b string) bool {
 			return false
 		}
 		if sepA == 0 || sepA != sepB {
-			// The patterns diverge here, so only an address that ends at this segment can match both. Note that "a/#" also
-			// matches "a".
+			// One pattern ends here, or the separators differ, so only an address that ends at this segment can match both. Each
+			// pattern must therefore end here too, or continue with only '#' ("a/#" also matches "a").
 			return (sepA == 0 || tailA == "#") && (sepB == 0 || tailB == "#")
 		}
 		a, b = tailA, tailB
@@ -200,7 +203,7 @@ func Intersect(a, b string) (string, bool) {
 	return both.format(fillStars(wordsB, wordsA)), true
 }
 
-// fillStars returns a copy of longer in which each '*' is replaced by the segment of shorter at the same index, if there is any.
+// fillStars returns a copy of the slice longer, in which each '*' is replaced by shorter[i], if that index exists.
 func fillStars(longer, shorter []string) []string {
 	words := slices.Clone(longer)
 	for i := range shorter {
@@ -225,7 +228,7 @@ func overlapShapes(a, b *shape) (both *shape, narrowerA, narrowerB, ok bool) {
 	switch {
 	case n < len(b.star):
 		return b, false, true, a.open && (n == 0 || a.seps[inner] == b.seps[inner])
-	case a.open && b.open && a.seps != b.seps: // a/# and a.#
+	case a.open && b.open && a.seps != b.seps: // For example, "a/#" and "a.#" overlap only in the address "a".
 		return &shape{seps: a.seps[:inner]}, true, true, true
 	case a.open:
 		return b, false, !b.open, true

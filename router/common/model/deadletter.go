@@ -9,13 +9,13 @@ import (
 // UserVariable stands for a user's name in the patterns of a role, and at the end of a dead-letter address.
 const UserVariable = "${user}"
 
-// ownerEscaper escapes the characters that would make an owner's name look like a list, a wildcard, or the "queue:" form that
-// DeadLetterQueue uses for queues. The comma is the only such character that a user name can contain. Dots are not escaped, so
-// that UserVariable in a role's pattern matches the result.
+// ownerEscaper escapes the name of a subscription's owner for use in a dead-letter address. It escapes the characters that would
+// make the name look like a list, a wildcard, or the "queue:" form of DeadLetterQueue. Of these characters, a user name can
+// contain only the comma. Dots are not escaped, so that a role's pattern such as "failed.${user}" still matches the user's queue.
 var ownerEscaper = strings.NewReplacer(listSeparator, escapedComma, "*", "$2A", "#", "$23", ":", "$3A", "$", "$24")
 
-// DeadLetterQueue returns the queue for the dead letters of owner's subscription on address. The argument to is the rule's
-// dead-letter address, in which DeadLetterQueue expands UserVariable. Each user and each queue then gets a different result:
+// DeadLetterQueue returns the queue for the dead letters of owner's subscription on address. The parameter "to" is the policy
+// rule's dead-letter address. If that address ends with UserVariable, each user and each queue gets a different result:
 // "failed.${user}" becomes "failed.bob" for the user bob, and "failed.queue:jobs" for the queue jobs.
 func DeadLetterQueue(to, owner, address string) string {
 	prefix, perOwner := strings.CutSuffix(to, UserVariable)
@@ -23,8 +23,8 @@ func DeadLetterQueue(to, owner, address string) string {
 	case !perOwner:
 		return to
 	case owner == QueueOwner:
-		// The user who is charged for a queue must not get the queue's dead letters, because that user may only have permission
-		// to send.
+		// Name the dead-letter queue after the source queue, and not after the user who created the source queue. That user may
+		// only have permission to send, and so must not get the dead letters.
 		return prefix + "queue:" + address
 	}
 	return prefix + ownerEscaper.Replace(owner)
@@ -42,7 +42,9 @@ func (p *Policy) DeadLetterAddressOfQueue(address string) string {
 	}
 	to, _ := p.deadLetterQueues.First(address)
 	if !strings.HasPrefix(address, strings.TrimSuffix(to, UserVariable)) {
-		return "" // "failed.#" also matches "failed", which is no owner's queue
+		// The lookup uses the pattern "failed.#" for "failed.${user}". That pattern also matches plain "failed", which is no
+		// owner's queue.
+		return ""
 	}
 	return to
 }
@@ -120,8 +122,8 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 	if !p.For(pattern).IsQueue() {
 		return fmt.Errorf("dead-letter-address: %q is not a queue; add a rule with pattern: %q and type: queue", to, pattern)
 	}
-	// Refuse an address that lies inside another per-user address. Otherwise "failed.${user}" for the user eu.bob and
-	// "failed.eu.${user}" for the user bob would be the same queue.
+	// Refuse a dead-letter address that another address with UserVariable could expand to. Otherwise "failed.${user}" for the
+	// user eu.bob and "failed.eu.${user}" for the user bob would be the same queue.
 	for end := range to {
 		outer := to[:end] + UserVariable
 		if outer != to && p.DeadLetterAddressOfQueue(outer) == outer {
@@ -131,12 +133,15 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 	return nil
 }
 
-// CheckDeadLetterChains returns an error if a rule gives a dead-letter queue its own dead-letter address, because that address
-// would be ignored. A dead-letter queue may inherit an address from a wider pattern or from the default rule, unless two rules
-// send dead letters to each other's addresses. Such a loop implements retries in RabbitMQ, but would drop the messages in
-// Posthouse.
+// CheckDeadLetterChains returns an error if a rule tries to chain dead-letter queues. A dead letter is never dead-lettered again,
+// so two kinds of rules are refused:
+//   - A rule for a dead-letter queue that sets a dead-letter address, which would be ignored. The queue may still inherit an
+//     address from a wider pattern or from the default rule.
+//   - Rules that send dead letters to each other's addresses. Such a loop implements retries in RabbitMQ, but would drop the
+//     messages in Posthouse.
 //
-// Check does not include this check, because a cluster that has already stored such a rule must still start and work.
+// Policy.Check does not call CheckDeadLetterChains, because a cluster that has already stored such a rule must still start and
+// work.
 func (p *Policy) CheckDeadLetterChains() error {
 	prepared := *p
 	prepared.Prepare()
@@ -157,14 +162,14 @@ func (p *Policy) CheckDeadLetterChains() error {
 	return nil
 }
 
-// formsLoop reports whether the dead-letter addresses lead from start, through other rules, back to start. A rule whose pattern
+// formsLoop reports whether following dead-letter addresses from rule to rule leads back to the rule start. A rule whose pattern
 // covers its own dead-letter queue, such as "orders.#" with "orders.failed", is not a loop. The policy must be prepared.
 func (p *Policy) formsLoop(start *Rule) bool {
 	r := start
 	for hops := range len(p.Rules) {
 		to := r.deadLetterAddress(false)
-		// A rule returned by For may have inherited the default rule's address. An inherited address is not part of a loop that
-		// the operator has written.
+		// Stop at the default rule's dead-letter address too. r may only have inherited that address, and an inherited address is
+		// not part of a loop that the operator has written.
 		if to == "" || to == p.Default.DeadLetterAddress {
 			return false
 		}

@@ -38,8 +38,8 @@ func Diff(from, to *Policy) (list []RuleDiff) {
 	return list
 }
 
-// pairUp calls visit for each key that occurs in from or to, in sorted order, and passes the rule with that key from each list. A
-// missing rule is passed as the zero value.
+// pairUp pairs the rules of two lists by key, and calls visit for each key that occurs in either list, in sorted order. A rule
+// that is missing from one list is passed as the zero value.
 func pairUp[R any](from, to []R, key func(R) string, visit func(key string, before, after R, added, removed bool)) {
 	before, after := map[string]R{}, map[string]R{}
 	for _, r := range from {

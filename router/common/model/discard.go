@@ -14,8 +14,8 @@ func Discard(annotations map[amqp.Symbol]any) amqp.Rejected {
 	return amqp.Rejected{Error: &amqp.Error{Condition: condDiscarded, Description: "the consumer discarded the message", Info: annotations}}
 }
 
-// DiscardAnnotations returns the annotations in an error created by Discard, or nil for any other error. Reserved annotations are
-// removed, because any client can forge such an error.
+// DiscardAnnotations returns the annotations in an error created by Discard, or nil for any other error. Annotations whose names
+// are reserved for Posthouse are removed, because any client can forge such an error.
 func DiscardAnnotations(err *amqp.Error) map[amqp.Symbol]any {
 	if err.Condition != condDiscarded {
 		return nil

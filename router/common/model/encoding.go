@@ -9,9 +9,9 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Limits and Policy are stored and sent in protobuf wire format. The field numbers come from the field tables, so a new limit or
-// policy field needs no change to a .proto file. Equal values have equal encodings, because unset fields are omitted and the
-// field order is fixed. Decoders skip unknown fields.
+// Limits and Policy are stored and sent in protobuf wire format. The field numbers come from the tables limitFields, fields and
+// userFields, so a new limit or policy field needs no change to a .proto file. Equal values have equal encodings, because unset
+// fields are omitted and the field order is fixed. Decoders skip unknown fields.
 
 // Field numbers in an encoded Policy.
 const (
@@ -80,8 +80,8 @@ func (p *Policy) Encode() []byte {
 	return b
 }
 
-// DecodePolicy is the inverse of Policy.Encode. It calls Validate and Prepare, but not Check, because a policy that is already in
-// force must always load.
+// DecodePolicy is the inverse of Policy.Encode, and returns a prepared policy. It validates each rule (Policy.Validate), but does
+// not check the rules against each other (Policy.Check), because a policy that is already in force must always load.
 func DecodePolicy(b []byte) (*Policy, error) {
 	if len(b) == 0 {
 		return nil, errors.New("policy: empty encoding")
@@ -97,7 +97,8 @@ func DecodePolicy(b []byte) (*Policy, error) {
 			if err := p.Rules[len(p.Rules)-1].decode(data); err != nil || p.Rules[len(p.Rules)-1].Pattern != "" {
 				return err
 			}
-			// Fail early, so that a short input cannot allocate many rules.
+			// Policy.Validate would refuse this rule too, but only after all rules are decoded. An empty rule takes two bytes of
+			// input, so a short input could allocate many large Rule structs until then.
 			return fmt.Errorf("rule %d has no pattern", len(p.Rules))
 		case policyDefaultUser:
 			err := user.decode(data)

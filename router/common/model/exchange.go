@@ -11,8 +11,8 @@ import (
 // queue's address list (see list.go). The exchange's type therefore matters only when a queue is bound, and messages to an
 // exchange are routed like any other message.
 
-// ExchangePrefix begins the addresses of all exchanges. The common prefix puts all exchanges in one namespace, so that a queue
-// can be bound to several exchanges.
+// ExchangePrefix begins the addresses of all exchanges. All addresses of one queue must be in one namespace, so the common prefix
+// is what allows a queue to be bound to several exchanges.
 const ExchangePrefix = "exchanges/"
 
 // ExchangeType says how a binding's key selects messages.
@@ -66,8 +66,8 @@ func (b Binding) Elements() ([]string, error) {
 	exact := ExchangeAddress(b.Exchange, b.Key)
 	switch {
 	case b.Type == FanoutExchange:
-		// The pattern selects the messages. The exact address only records the key, so that RemoveFrom can keep the pattern until
-		// every key is unbound.
+		// The pattern selects all messages of the exchange. The exact address only records that this key is bound, because a
+		// queue can be bound with several keys, and RemoveFrom must keep the pattern until the last key is unbound.
 		return []string{exact, ExchangePattern(b.Exchange)}, nil
 	case b.Type == DirectExchange || b.Key == "":
 		return []string{exact}, nil
@@ -139,7 +139,8 @@ func WithoutExchange(list, exchange string) string {
 // withoutElements removes from list the elements for which isRemoved returns true. If no element remains, the result is the
 // exchange's placeholder; see unboundKey.
 func withoutElements(list, exchange string, isRemoved func(element string) bool) string {
-	elements := slices.DeleteFunc(slices.Collect(Elements(list)), isRemoved) // An empty list has one empty element, which is kept.
+	// If list is "", Elements yields one empty element. That element is kept, so the result is "" and not the placeholder.
+	elements := slices.DeleteFunc(slices.Collect(Elements(list)), isRemoved)
 	if len(elements) == 0 {
 		return ExchangeAddress(exchange, "") + unboundKey
 	}

@@ -44,8 +44,9 @@ var fields = slices.Concat(
 // Field describes one member of Rule.
 type Field struct {
 	Name string // in configuration, manifests and the admin API
-	// RuleOnly marks a field that the default rule cannot set, and that is never inherited. All boolean fields are RuleOnly,
-	// because false cannot be distinguished from unset.
+	// RuleOnly marks a field that only a rule with a pattern can set. The default rule cannot set the field, so the field is
+	// never inherited. All boolean fields are RuleOnly, because false looks like unset, and so could not override an inherited
+	// true.
 	RuleOnly bool
 	// Values lists the valid values of an enumeration, and is nil for other fields.
 	Values []string
@@ -96,7 +97,7 @@ func LookupField(name string) *Field {
 	return nil
 }
 
-// inherit copies the field from parent to r, unless r sets the field or the field is RuleOnly.
+// inherit copies the field from parent to r, unless r already has a value for the field, or the field is RuleOnly.
 func (f *Field) inherit(r, parent *Rule) {
 	switch {
 	case f.RuleOnly:
@@ -113,7 +114,8 @@ func ruleOnly(f Field) Field {
 }
 
 // limitRows returns a Field for each numeric limit. The field's name is prefix plus the limit's name, and the field's number is
-// base plus the limit's number. An empty prefix selects the caps, and omits the limits that have no cap.
+// base plus the limit's number. An empty prefix means that the rows describe Rule.Caps, so limits that cannot be capped are
+// omitted.
 func limitRows(prefix string, base protowire.Number, limits func(*Rule) *Limits) (rows []Field) {
 	for _, l := range limitFields {
 		if isCap := prefix == ""; isCap && !l.HasCap() {

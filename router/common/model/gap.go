@@ -11,7 +11,7 @@ const (
 	CauseMaxMessages Cause = iota + 1
 	CauseMaxBytes
 	CauseMaxAge
-	CauseInFlight    // A limit dropped the message while in flight, so a consumer may have processed the message.
+	CauseInFlight    // A limit dropped a message that was in flight, so a consumer may have processed the message.
 	CauseRejected    // the subscriber rejected the message
 	CauseExpired     // the message's time to live ended
 	CausePartitioned // published at a partitioned router that did not know the subscription
@@ -19,11 +19,14 @@ const (
 	CauseSuspended // published while OverflowSuspend had suspended the subscription
 	CauseOperator  // an operator discarded the message
 	CauseRequeued  // a dead letter was sent back to its original address
-	CauseElsewhere // meant only for other subscriptions of the feed; no statistic counts this cause
-	CauseSeek      // a seek moved the subscription past the message
-	CauseRecovered // the cluster was recovered from one node, which may have lacked messages; never counted
-	CauseRestored  // the cluster was restored from a backup, which may predate messages; never counted
-	CauseDisk      // disk space was low, and the backlog was among the largest
+	// CauseElsewhere marks a message that was meant only for other subscriptions of the same feed (the stored messages that
+	// subscriptions with one address and selector share). No statistic counts this cause.
+	CauseElsewhere
+	CauseSeek // a seek moved the subscription past the message
+	// CauseRecovered means that the cluster was recovered from one node, which may have lacked an unknown number of messages.
+	CauseRecovered
+	CauseRestored // CauseRestored means that the cluster was restored from a backup, which may lack an unknown number of later messages.
+	CauseDisk     // disk space was low, and the backlog was among the largest
 	// CauseUpstream is a drop at a cluster that forwards to this cluster. CauseFarUpstream is a drop one hop further upstream.
 	// Both counts are upper bounds, and appear only in gaps.
 	CauseUpstream
@@ -68,9 +71,9 @@ func (c Cause) IsLimit() bool {
 	return false
 }
 
-// IsRecoverable reports whether messages dropped for this cause are kept for redelivery (G17). Messages that are too old are not
-// kept, because they must not be read again. Messages dropped for CauseDisk are not kept, because the drop would then free no
-// space.
+// IsRecoverable reports whether messages dropped for this cause are kept for redelivery (G17). Messages that have expired or
+// exceeded max-age are not kept, because they must not be read again. Messages dropped for CauseDisk are not kept, because the
+// drop would then free no space.
 func (c Cause) IsRecoverable() bool {
 	switch c {
 	case CauseMaxMessages, CauseMaxBytes, CauseInFlight, CauseSuspended, CauseRejected, CauseMaxDeliveries, CauseOperator, CauseSeek:
@@ -83,14 +86,14 @@ func (c Cause) IsRecoverable() bool {
 func (c Cause) IsUpperBound() bool {
 	switch c {
 	case CauseInFlight, CauseOperator, CauseSeek:
-		// These causes can drop messages in flight, whose outcomes are then ignored.
+		// These causes can drop a message in flight. The message counts as dropped even if the consumer goes on to accept it.
 		return true
 	case CausePartitioned, CauseUpstream, CauseFarUpstream:
-		// The node that counted the messages did not know which subscriptions missed them.
+		// Another node counted the messages, without knowing whether this subscription would have selected them.
 		return true
 	case CauseReplaced:
-		// The old and the new subscription both store new messages for a moment, and a link of the old subscription may still be
-		// acknowledging messages.
+		// The count is what the old subscription left behind. Some of these messages may still reach the subscriber, because both
+		// subscriptions store new messages for a moment, and a link of the old subscription may still be acknowledging messages.
 		return true
 	}
 	return false
@@ -99,13 +102,13 @@ func (c Cause) IsUpperBound() bool {
 // MaxGapRanges is the maximum length of Gap.Ranges. Neighboring ranges are merged to stay within this length.
 const MaxGapRanges = 16
 
-// Gap summarizes dropped messages: either all drops that a subscriber has not acknowledged, or the drops that one delivery
-// reports. When the subscriber acknowledges that delivery, the report is acknowledged too.
+// Gap summarizes dropped messages. A delivery carries a Gap to report drops to the subscriber, and acknowledging the delivery
+// acknowledges the report too. A Gap can also hold all drops whose reports are not yet acknowledged.
 //
-// Ranges can be merged, so a range cannot identify what was reported. Instead, a subscription numbers its drops 1, 2, 3 and so
-// on. These numbers are called versions, and a span of versions says exactly which drops were reported or acknowledged. For
-// example, a Gap with After 10 and Version 13 covers the drops 11, 12 and 13. Versions never decrease, and a recovery skips some
-// versions.
+// Gap.Ranges locates the dropped messages, but ranges can be merged, so a range cannot identify what was reported. Instead, a
+// subscription numbers its drops 1, 2, 3 and so on. These numbers are called versions, and a span of versions says exactly which
+// drops were reported or acknowledged. For example, a Gap with After 10 and Version 13 covers the drops 11, 12 and 13. Versions
+// never decrease, and a recovery skips some versions.
 type Gap struct {
 	// The gap covers the versions in (After, Version]. Both fields are 0 if there is no gap.
 	After, Version uint64
@@ -121,7 +124,8 @@ type Gap struct {
 	UnknownVersion uint64
 }
 
-// Keep returns the part of the gap that count selects. count must return how many of the versions in (after, through] to keep.
+// Keep returns a part of the gap. The function count selects the part: count must return how many of the versions in (after,
+// through] to keep.
 //
 // The result's Messages is exact. Causes is an estimate if only part of a range with several causes is kept.
 func (g Gap) Keep(count func(after, through uint64) uint64) Gap {
@@ -143,8 +147,8 @@ func (g Gap) Keep(count func(after, through uint64) uint64) Gap {
 	return g
 }
 
-// SubtractCauses subtracts n messages from causes. It subtracts as many as possible from the likely cause, and the rest from the
-// other causes.
+// SubtractCauses subtracts n messages from the counts in causes. It subtracts as many as possible from causes[likely], and the
+// rest from the other counts.
 func SubtractCauses(causes *[NumCauses]uint64, n uint64, likely Cause) {
 	for i := 0; i < len(causes) && n > 0; i++ {
 		count := &causes[(int(likely)+i)%len(causes)]

@@ -95,8 +95,8 @@ func CountJSONItems(text []byte) int {
 }
 
 // CountJSONElements is like CountJSONItems, but does not count object members. For a valid JSON text, the result is an upper
-// bound on the number of array elements. Elements matter because each element of a list decodes into a whole struct, even if the
-// element is just "0".
+// bound on the number of array elements. Array elements are the costly items, because each can decode into a whole struct, even
+// if its text is just "0".
 func CountJSONElements(text []byte) int {
 	items, members := countJSON(text)
 	return items - members

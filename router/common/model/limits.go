@@ -15,8 +15,8 @@ import (
 // Unlimited is the value of a limit that has been turned off explicitly. The text form is "none".
 const Unlimited uint64 = math.MaxUint64
 
-// Off is the value of keep-dropped or keep-dropped-bytes that keeps nothing, and of a Switch that is turned off. Off is 1 because
-// 0 means unset.
+// Off is the value of keep-dropped or keep-dropped-bytes that keeps nothing, and of an on/off limit (a Switch) that is turned
+// off. Off is 1 because 0 means unset.
 const Off uint64 = 1
 
 // On is the value of a Switch that is turned on. The opposite is Off.
@@ -56,8 +56,8 @@ type Limits struct {
 
 const dayMS = 24 * 60 * 60 * 1000
 
-// The built-in redelivery delays. A subscription with max-deliveries gets the longer "limited" delays, because otherwise a short
-// outage would use up all delivery attempts.
+// The built-in redelivery delays. Retries normally start at fastRetryDelayMS. A subscription with max-deliveries backs off from
+// limitedDelayMS to maxLimitedDelayMS instead, because fast retries would use up all delivery attempts during a short outage.
 const (
 	fastRetryDelayMS  = 10
 	limitedDelayMS    = 1000
@@ -66,8 +66,9 @@ const (
 
 // limitFields describes every numeric field of Limits.
 //
-// Every backlog is bounded by default. Delivery failures, ack timeouts and idleness drop nothing by default, for two reasons: the
-// backlog limits already bound the cost, and a message that failed ten times during a database outage is not a poison message.
+// The size and age of a backlog are limited by default. In contrast, max-deliveries, ack-timeout and expires-after are Unlimited
+// by default, for two reasons: the backlog limits already bound the cost, and a message that failed ten times during a database
+// outage is not a poison message.
 var limitFields = []LimitField{
 	{
 		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
@@ -149,7 +150,7 @@ const (
 
 // LimitField describes one numeric member of Limits.
 type LimitField struct {
-	Name    string // in configuration, manifests and flags, and in link properties after "posthouse:"
+	Name    string // Name is used in configuration, manifests and flags. The link property is "posthouse:" followed by Name.
 	Usage   string // one line of help text
 	Unit    Unit
 	Default uint64 // applies if no policy sets a default
@@ -168,7 +169,7 @@ func LimitFields() []LimitField { return limitFields }
 // for turning the switch on.
 func (f *LimitField) HasCap() bool { return f.Unit != Switch }
 
-// Keyword returns the word that the limit accepts in place of a quantity: "none" or "off".
+// Keyword returns the word that the limit accepts in place of a quantity: "off" if HasOff is set, and otherwise "none".
 func (f *LimitField) Keyword() string {
 	if f.HasOff {
 		return "off"
@@ -240,7 +241,8 @@ func VolumeWarning(name string, limit, volume uint64) string {
 		name, Bytes.FormatLimit(limit), volume>>20)
 }
 
-// maxDuration is the longest time limit, about 137 years. Adding maxDuration to a timestamp cannot overflow.
+// maxDuration is the longest time limit, about 137 years. That is short enough that adding a limit to a timestamp cannot
+// overflow.
 const maxDuration = 100_000 * 24 * time.Hour / 2
 
 // duration converts a time limit from milliseconds to a time.Duration of at most maxDuration. It returns 0 if there is no bound.
@@ -321,11 +323,11 @@ func (l Limits) Enforced() Limits {
 	return l.Bounds()
 }
 
-// LoweredBy describes each limit that is lower in next than in l, as in "max-age from 7d to 1h, max-deliveries from none to 5".
-// It returns "" if no limit is lower.
+// LoweredBy describes each limit that would be lowered if the parameter next replaced l, as in "max-age from 7d to 1h,
+// max-deliveries from none to 5". It returns "" if no limit would be lowered.
 //
-// A change from OverflowReject to another mode also counts, because only OverflowReject drops nothing. An unset field means no
-// bound, as in effective limits. Limits that only affect the timing of deliveries are omitted.
+// A change from OverflowReject to another mode also counts, because only OverflowReject drops nothing. An unset field is treated
+// as Unlimited. Limits that only affect the timing of deliveries are omitted.
 func (l Limits) LoweredBy(next Limits) string {
 	var lowered []string
 	for _, f := range limitFields {
@@ -341,7 +343,7 @@ func (l Limits) LoweredBy(next Limits) string {
 	return strings.Join(lowered, ", ")
 }
 
-// StartsLastValue reports whether next turns last-value on, which discards the older values in a backlog.
+// StartsLastValue reports whether a change from l to next turns last-value on, which discards the older values in a backlog.
 func (l Limits) StartsLastValue(next Limits) bool { return l.LastValue != On && next.LastValue == On }
 
 // Overflow selects what happens when a backlog reaches a limit.

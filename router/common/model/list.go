@@ -25,10 +25,11 @@ const (
 	escapedComma  = "$2C"
 )
 
-// QueueAddress converts a queue's canonical name to the queue's address, by escaping commas. An address is returned unchanged.
+// QueueAddress converts a queue's canonical name to the queue's address, by escaping commas. Calling QueueAddress on the result
+// changes nothing.
 func QueueAddress(name string) string { return strings.ReplaceAll(name, listSeparator, escapedComma) }
 
-// QueueName is the inverse of QueueAddress. A name is returned unchanged.
+// QueueName is the inverse of QueueAddress. Calling QueueName on the result changes nothing.
 func QueueName(address string) string {
 	return strings.ReplaceAll(address, escapedComma, listSeparator)
 }
@@ -78,7 +79,7 @@ func EveryElement(address string, test func(element string) bool) bool {
 	return !AnyElement(address, func(element string) bool { return !test(element) })
 }
 
-// Includes reports whether address equals list or an element of list. Wildcards are not expanded.
+// Includes reports whether address equals the whole list, or one of the list's elements. Wildcards are compared as plain text.
 func Includes(list, address string) bool {
 	return list == address || AnyElement(list, func(element string) bool { return element == address })
 }

@@ -37,9 +37,10 @@ func namespaceDepthField(name string, number protowire.Number) Field {
 // at depth 2, and "" at depth 0. An address with fewer segments than the depth is its own namespace. Namespace does not allocate
 // once the policy is prepared.
 //
-// The depth depends only on the address's first segment and the following separator, even if a more specific rule supplies the
-// address's other settings. So if Namespace(pattern) has no wildcard, all addresses that match the pattern share one namespace. A
-// list has the namespace of its first element; see CheckStoredPattern.
+// The depth of "orders.eu.paid" comes from the rule "orders.#" or from the default rule, even if a more specific rule supplies
+// the address's other settings. All addresses with the same first segment and separator thus have the same depth. So if
+// Namespace(pattern) has no wildcard, all addresses that match the pattern share one namespace. An address list has the namespace
+// of its first element, and CheckStoredPattern requires the other elements to agree.
 func (p *Policy) Namespace(address string) string {
 	address = firstElement(address)
 	depth := p.namespaceDepth(address)
@@ -118,7 +119,8 @@ func (p *Policy) checkSingleNamespace() error {
 	return nil
 }
 
-// validateNamespaceDepth allows namespace-depth only in the default rule and in the rules that namespaceDepth consults.
+// validateNamespaceDepth allows namespace-depth only where the setting takes effect: in the default rule, and in rules whose
+// pattern is one literal segment followed by '#', such as "orders.#".
 func (r *Rule) validateNamespaceDepth() error {
 	if r.NamespaceDepth == 0 || r.Pattern == "" {
 		return nil

@@ -5,21 +5,24 @@ import (
 	"errors"
 )
 
-// Stamp is the metadata that a subscription attaches to each message for a forwarding rule. The receiving cluster uses the stamp
-// to store the message once and in order, and to report the subscription's drops. router/internal/bridge/DESIGN.md describes the
-// protocol.
+// Stamp is the metadata that accompanies each message that a forwarding rule sends to another cluster. The rule's bridge reads
+// the messages from a subscription at the source cluster, and that subscription creates the stamps. The receiving cluster uses
+// the stamp to store the message once and in order, and to report the subscription's drops. router/internal/bridge/DESIGN.md
+// describes the protocol.
 type Stamp struct {
 	Subscription uint64 // the ID of the source subscription
 	// Generation increases with each seek and recovery. Values of Number are comparable only within one generation.
 	Generation uint64
-	// Number numbers the subscription's messages consecutively, from 1. Number is 0 in a notice; see IsNotice.
+	// Number counts the subscription's messages consecutively, from 1. Number is 0 in a notice, which is a stamp without a
+	// message.
 	Number uint64
 	// After is the Checksum of an earlier message to the same address that must be published first, or 0. The bridge sets After.
 	After uint64
-	// Link increases whenever a bridge attaches to the subscription.
+	// Link increases whenever a bridge attaches to the subscription, so that the receiving cluster can refuse a late message from
+	// an earlier link.
 	Link uint64
-	// Takeover is the value of Link at the most recent change of installation, when a different installation of the site attached
-	// than before. Takeover is 0 if the installation has never changed.
+	// Takeover is the value of Link when the subscription was last taken over by another installation of the site: a reinstalled
+	// site, or a second site with the same name. Takeover is 0 if that has never happened.
 	Takeover uint64
 	// Floor is the Number up to which all messages have permanently left the backlog.
 	Floor uint64
@@ -28,7 +31,7 @@ type Stamp struct {
 	// Checksum identifies the message. Number cannot serve that purpose, because a rolled-back or cloned source reuses numbers.
 	Checksum uint64
 	// Unsettled is the number of messages that have been sent and have no committed outcome. These messages are resent after a
-	// crash.
+	// crash, so Unsettled tells the receiving cluster how many checksums to remember.
 	Unsettled uint64
 
 	Drops Drops
@@ -40,7 +43,7 @@ func (s *Stamp) IsNotice() bool { return s.Number == 0 }
 // Drops are the running totals of the messages that a subscription will never forward.
 type Drops struct {
 	Own      uint64 // dropped by the subscription itself
-	Upstream uint64 // reported to the subscription with CauseUpstream
+	Upstream uint64 // dropped by clusters that forward to the source cluster (CauseUpstream)
 	Unknown  uint64 // Unknown increases when an unknown number of messages may be missing. The value has no other meaning.
 }
 
@@ -49,7 +52,8 @@ func (d Drops) Exceeds(known Drops) bool {
 	return d.Own > known.Own || d.Upstream > known.Upstream || d.Unknown > known.Unknown
 }
 
-// Origin describes the source of a forwarded message. The router that receives the message adds the other fields to the Stamp.
+// Origin describes the source of a forwarded message. The Stamp arrives with the message, and the receiving router fills in the
+// other fields.
 type Origin struct {
 	Stamp
 	// Source identifies the combination of the source subscription, the source cluster and the forwarding user.
@@ -79,7 +83,7 @@ func (o *Origin) Bytes() int {
 	return n
 }
 
-// MaxStampValue bounds each field of a Stamp except Subscription, so that no sum overflows.
+// MaxStampValue bounds each field of a Stamp except Subscription, so that arithmetic on the fields cannot overflow.
 const MaxStampValue = 1 << 62
 
 var errInvalidStamp = errors.New("the stamp of a forwarded message is invalid")

@@ -66,8 +66,8 @@ func IsPattern(address string) bool {
 	return false
 }
 
-// needsLiteral reports whether address is a system address, whose first segment no wildcard in a subscription's pattern may
-// match.
+// needsLiteral reports whether address is a system address, which begins with '$'. A subscription's pattern selects such an
+// address only if the pattern spells out the first segment, instead of using a wildcard.
 func needsLiteral(address string) bool { return strings.HasPrefix(address, "$") }
 
 // Subscribes reports whether a subscription to pattern, which may be a plain address, selects address. Subscribes differs from
@@ -80,7 +80,7 @@ func Subscribes(pattern, address string) bool {
 	})
 }
 
-// AreNested reports whether a selects every address that b selects, or the reverse.
+// AreNested reports whether one of the two patterns selects every address that the other selects.
 func AreNested(a, b string) bool { return Subscribes(a, b) || Subscribes(b, a) }
 
 // Match reports whether address matches pattern. See Rule.Pattern for the syntax. If address is itself a pattern, Match reports
@@ -115,7 +115,7 @@ func matchElement(pattern, address string) bool {
 
 // cutSegment splits s at the first separator. sep is 0 if s has only one segment.
 func cutSegment(s string) (segment string, sep byte, tail string) {
-	// A loop is fastest for the usual short segments.
+	// Scan the first bytes in a plain loop, which is faster than strings.IndexByte for the usual short segments.
 	const short = 16
 	for i := range min(len(s), short) {
 		if s[i] == '/' || s[i] == '.' {
@@ -125,7 +125,7 @@ func cutSegment(s string) (segment string, sep byte, tail string) {
 	if len(s) <= short {
 		return s, 0, ""
 	}
-	// IndexByte compares many bytes at a time, so a long segment makes a lookup only slightly slower than a short segment.
+	// The segment is long. IndexByte compares many bytes at a time, so even a long segment costs little more than a short one.
 	end := len(s)
 	for i := range len(separators) {
 		if at := strings.IndexByte(s[:end], separators[i]); at >= 0 {
@@ -138,8 +138,8 @@ func cutSegment(s string) (segment string, sep byte, tail string) {
 	return s[:end], s[end], s[end+1:]
 }
 
-// matchesSegment reports whether the pattern segment want matches the address segment word. The address may itself be a pattern,
-// so word may be a wildcard.
+// matchesSegment reports whether want, a segment of a pattern, matches word, a segment of an address. The address may itself be a
+// pattern, so word may be a wildcard. '*' does not match '#', which can stand for several segments.
 func matchesSegment(want, word string) bool {
 	return want == word || (want == "*" && word != "#")
 }
@@ -158,8 +158,8 @@ type PatternShape struct {
 	open     bool   // the last segment is '#'
 }
 
-// MaxShapeSegments bounds the total number of segments in one user's distinct pattern shapes. All possible shapes of up to six
-// segments add up to 963 segments, or about half of the bound.
+// MaxShapeSegments bounds the total number of segments in one user's distinct pattern shapes, and so the time that the user's
+// patterns add to a lookup. The bound is generous: all possible shapes of up to six segments add up to only 963 segments.
 const MaxShapeSegments = 2048
 
 // ShapeOf returns the shape of a pattern.
@@ -178,7 +178,7 @@ func ShapeOf(pattern string) (s PatternShape) {
 // ShapeSet counts the shapes of one user's patterns. The zero value is empty and ready for use.
 type ShapeSet struct {
 	patterns map[PatternShape]int
-	segments int // the sum of Segments over the keys of patterns
+	segments int // the total number of segments in the distinct shapes
 }
 
 // Segments returns the total number of segments in the distinct shapes.

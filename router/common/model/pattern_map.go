@@ -8,29 +8,29 @@ import (
 // PatternMap maps patterns to values, and finds the patterns that match an address. The zero value is an empty map. Concurrent
 // lookups are safe only while the map is not being modified.
 //
-// The map is a path-compressed trie of segments. For example, "orders.eu.paid" and "orders.eu.*" are stored as a node "orders.eu"
-// with the children "paid" and "*". Every node has a value or at least two children, so a new pattern costs at most two nodes
-// plus the pattern's bytes, regardless of the number of segments. A lookup follows at most one path for each PatternShape in the
-// map.
+// The map is a path-compressed trie of segments. For example, "orders.eu.paid" and "orders.eu.*" are stored as a node with the
+// label "orders.eu" and the children "paid" and "*". Every node has a value or at least two children, so a new pattern costs at
+// most two nodes plus the pattern's bytes, regardless of the number of segments. A lookup follows at most one path for each
+// arrangement of wildcards (PatternShape) in the map.
 type PatternMap[V any] struct {
 	root branch[V]
 	len  int
 }
 
-// branch holds the nodes that can come at the start of a pattern or after a separator, indexed by the first segment of each
-// node's label.
+// branch holds sibling nodes: either the top-level nodes, or the children that follow one separator of a node. The siblings are
+// indexed by the first segment of their labels, which is a literal word, '*' or '#'.
 type branch[V any] struct {
 	words   map[string]*patternNode[V]
 	star    *patternNode[V]
 	hash    *patternNode[V]
-	deleted int // words removed since the map was allocated
+	deleted int // the number of deletions from the Go map words since its allocation
 }
 
 // patternNode is a sequence of segments that one or more patterns share.
 type patternNode[V any] struct {
 	label string       // label consists of whole segments. The string is a copy, so that a deleted pattern does not stay in memory.
 	value *V           // the value of the pattern that ends here, or nil
-	next  [2]branch[V] // the children after each separator, in the order of separators
+	next  [2]branch[V] // next[0] holds the children after '/', and next[1] those after '.'
 }
 
 // Len returns the number of patterns.
@@ -84,7 +84,7 @@ func (m *PatternMap[V]) First(address string) (first V, ok bool) {
 	return first, ok
 }
 
-// getSubtree is Get for the pattern that consists of a literal segment, sep and '#'. It does not allocate.
+// getSubtree is like Get(word + sep + "#"), as in "orders.#", but does not allocate. word must be a literal segment.
 func (m *PatternMap[V]) getSubtree(word string, sep byte) (v V, ok bool) {
 	n := m.root.words[word]
 	if n == nil {
@@ -241,7 +241,8 @@ func (n *patternNode[V]) after(sep byte) *branch[V] {
 	return &n.next[1]
 }
 
-// each visits the patterns that match the remainder of an address. It returns false as soon as yield returns false.
+// branch.each calls yield for the patterns under b that match address, which is the part of the address that is still unmatched.
+// It returns false as soon as yield returns false.
 func (b *branch[V]) each(address string, yield func(V) bool, compared *int) bool {
 	if len(b.words) > 0 {
 		word, _, _ := cutSegment(address)
@@ -252,7 +253,7 @@ func (b *branch[V]) each(address string, yield func(V) bool, compared *int) bool
 	return b.star.each(address, yield, compared) && b.hash.each(address, yield, compared)
 }
 
-// each is like branch.each for a single child. n may be nil.
+// patternNode.each is like branch.each for the single node n, which may be nil.
 func (n *patternNode[V]) each(address string, yield func(V) bool, compared *int) bool {
 	if n == nil {
 		return true
@@ -267,7 +268,8 @@ func (n *patternNode[V]) each(address string, yield func(V) bool, compared *int)
 		case labelSep == 0 && sep != 0:
 			return n.after(sep).each(tail, yield, compared)
 		case labelSep == 0:
-			// Here and in the next case the address has ended, and "a/#" also matches "a".
+			// The address ends with this node's label. Besides the node itself, its '#' children match, because "a/#" also
+			// matches "a". The next case applies the same rule to a '#' within the label.
 			return n.visit(yield) && n.next[0].hash.each("", yield, compared) && n.next[1].hash.each("", yield, compared)
 		case sep == 0 && labelTail == "#":
 			return n.visit(yield)

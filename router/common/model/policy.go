@@ -19,7 +19,8 @@ type Policy struct {
 
 	UserPolicy
 
-	// BrokerRules are ordered from the oldest to the newest. A manifest lists broker rules in a separate section.
+	// BrokerRules are ordered from the oldest to the newest. In a manifest, they are not part of the policy, but have their own
+	// section.
 	BrokerRules []BrokerRule
 
 	// Prepare sets the fields below.
@@ -56,15 +57,15 @@ type Rule struct {
 	DedupWindowMS uint64
 	DedupMessages uint64
 
-	// RetainAgeMS and RetainBytes bound the history that is kept for replay. Like NamespaceDepth, both also apply to addresses
-	// that match a more specific rule. See Retention.
+	// RetainAgeMS and RetainBytes bound the history that is kept for replay. The history covers all addresses that match Pattern,
+	// even those that have a more specific rule. See Rule.Retention.
 	RetainAgeMS, RetainBytes uint64
 
 	// AutoCreateQueues is "false" if a client's first use of a queue must not create the queue. See MayAutoCreate.
 	AutoCreateQueues string
 	// DeadLetterAddress is the queue for messages that were rejected or reached max-deliveries. If DeadLetterExpired is set,
-	// expired messages go there too. The value NoDeadLetterAddress overrides the default rule's address. The last segment may be
-	// UserVariable; see DeadLetterQueue.
+	// expired messages go there too. The value NoDeadLetterAddress turns dead-lettering off, even if the default rule has an
+	// address. The last segment may be UserVariable, which gives each owner a separate queue; see DeadLetterQueue.
 	DeadLetterAddress string
 	DeadLetterExpired bool
 }
@@ -112,7 +113,7 @@ const (
 type Isolated string
 
 const (
-	IsolatedDirect Isolated = "direct" // deliver to live subscribers, and report a gap later; the default
+	IsolatedDirect Isolated = "direct" // deliver to non-durable subscribers, and report a gap later; the default
 	IsolatedRefuse Isolated = "refuse" // reject the publish
 )
 
@@ -158,12 +159,12 @@ func (p Priority) Number() (n uint8, ok bool) {
 type Distribution string
 
 const (
-	Multicast Distribution = "multicast" // every live subscriber and durable subscription; the default
+	Multicast Distribution = "multicast" // every non-durable subscriber and durable subscription; the default
 	Closest   Distribution = "closest"   // one consumer, preferably on the publisher's node
 	Balanced  Distribution = "balanced"  // the consumer with the fewest unsettled deliveries
 )
 
-// Anycast reports whether each message goes to a single live consumer and is never stored.
+// Anycast reports whether each message goes to a single connected consumer and is never stored.
 func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
 
 // Prepare resolves inheritance and builds the indexes that make lookups fast. Call Prepare before sharing the policy.
@@ -194,7 +195,7 @@ func (p *Policy) Prepare() {
 	p.UserPolicy.prepare()
 }
 
-// systemRule applies to addresses that begin with '$', which no pattern matches.
+// systemRule applies to addresses that begin with '$', because the policy's rules never apply to such addresses.
 var systemRule Rule
 
 // For returns the rule for an address, with inherited fields filled in. The caller must not modify the rule. For does not
@@ -232,9 +233,9 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 	return prepared.tree
 }
 
-// DeadLetterAddressFor returns the address that receives the dead letters of address, or "" if such messages are dropped. Set
-// expired to get the destination of expired messages. A dead letter is never dead-lettered again. The result may contain
-// UserVariable, which DeadLetterQueue expands.
+// DeadLetterAddressFor returns the address that receives the dead letters of address, or "" if such messages are dropped. Pass
+// true for the parameter expired to get the destination of expired messages. The result is "" for a dead-letter queue, because a
+// dead letter is never dead-lettered again. The result may contain UserVariable, which DeadLetterQueue expands.
 //
 // If address is a pattern, the result only says whether some matching messages may have a dead-letter address. The actual
 // destination depends on the address of each message.
@@ -248,8 +249,9 @@ func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 	to := p.For(address).deadLetterAddress(expired)
 	if to == "" && IsPattern(address) {
 		for _, rule := range p.deadLetterRules {
-			// Consider only rules that cover part of the pattern. Of the rules that cover the whole pattern, only the most
-			// specific applies, and For has already found that rule.
+			// A rule that covers only part of the pattern may still give some of the messages a dead-letter address. Skip the
+			// rules that cover the whole pattern: only the most specific of those applies, and Policy.For has already found that
+			// rule.
 			coversPart := Overlap(rule.Pattern, address) && !Match(rule.Pattern, address)
 			if to == "" && coversPart {
 				to = rule.deadLetterAddress(expired)
@@ -308,7 +310,8 @@ func (r *Rule) name() string {
 		return "default policy"
 	}
 	if IsList(r.Pattern) {
-		return fmt.Sprintf("strictest policy of %.200q", r.Pattern) // see limitsRule
+		// Only limitsRule creates a rule for an address list, by combining the rules of the list's elements.
+		return fmt.Sprintf("strictest policy of %.200q", r.Pattern)
 	}
 	return fmt.Sprintf("policy of %q", r.Pattern)
 }

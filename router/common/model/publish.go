@@ -9,8 +9,8 @@ type Digest [16]byte
 // stores only one message for each key.
 type DedupKey struct {
 	Producer Digest // the digest of the user and the producer's name
-	// ID is either the digest of the message-id and its type, or eight zero bytes followed by a sequence number. A producer that
-	// uses sequence numbers publishes in sequence order. So if a message was not stored but a later message was, a retry of the
+	// ID is either the digest of the message-id and its type, or eight zero bytes followed by a sequence number. Messages with
+	// sequence numbers must be stored in sequence order. So if a message was not stored but a later message was, a retry of the
 	// earlier message is refused with ReasonOutOfOrder.
 	ID     Digest
 	Window DedupWindow
@@ -44,15 +44,16 @@ const (
 	ReasonRemoved      Reason = 10 // the target queue or subscription was deleted while the message was in transit
 	ReasonOutOfOrder   Reason = 11 // a retry arrived after the producer's later message was stored; see DedupKey
 
-	ReasonDeliveryLost       Reason = 12 // a transaction settles a delivery that no longer belongs to its link
-	ReasonTransactionTimeout Reason = 13 // a shard aborted the transaction because the decision took too long
+	ReasonDeliveryLost       Reason = 12 // a transaction settles a delivery that its consumer's link no longer holds
+	ReasonTransactionTimeout Reason = 13 // a shard aborted the transaction after waiting too long for the commit decision
 	// The transaction by itself exceeds a limit of a subscription with OverflowReject, or is too much work for one commit.
 	ReasonTransactionSize Reason = 14
-	// The max-age of the queue, or of every subscription, would drop the delayed message before it is due.
+	// The message has a delivery delay, and would exceed the max-age of the queue, or of every subscription, before it is due.
 	ReasonDelay    Reason = 15
 	ReasonDeferred Reason = 16 // the router must resend the message later; never reported to publishers
 	ReasonUnwanted Reason = 17 // nobody would consume a message from a broker; reported only to broker rules
-	// The Stamp of a forwarded message is older than the source's known state, but the message is not a known duplicate.
+	// A forwarded message is not a known duplicate, but its Stamp is older than what the shard has already seen from the source
+	// cluster. Either the message is late, from a lost connection, or the source's disk was rolled back or cloned.
 	ReasonStale       Reason = 18
 	ReasonOriginsFull Reason = 19 // the shard has no memory left to deduplicate a forwarded message
 )

@@ -11,16 +11,16 @@ import (
 )
 
 // RetentionOwner owns the hidden subscriptions that retain messages for replay. Each rule with retain-age or retain-bytes has
-// such a subscription, which is named after the rule's pattern. The subscription has no consumer, so its backlog is the history.
-// The owner's name cannot collide, because no user name begins with $.
+// such a subscription, which is named after the rule's pattern. The subscription has no consumer, so messages stay in its
+// backlog, which serves as the history. No real user can have this name, because user names cannot begin with $.
 const RetentionOwner = "$retention"
 
 // ReaderPrefix begins the name of a reader's subscription. A reader is a non-durable link with a start position, and gets a
 // subscription for the lifetime of the link. No other subscription may have such a name.
 const ReaderPrefix = "$replay-"
 
-// IsReaderName reports whether name belongs to a reader's subscription; see ReaderPrefix. A name with a slash is not a reader's
-// name, but was built from a container-id and a link name.
+// IsReaderName reports whether name belongs to a reader's subscription. A name with a slash never does. Such a name has the form
+// "container-id/link name", where the container-id may happen to begin with ReaderPrefix.
 func IsReaderName(name string) bool {
 	return strings.HasPrefix(name, ReaderPrefix) && !strings.Contains(name, "/")
 }
@@ -34,7 +34,7 @@ func retentionField(name string, number protowire.Number, unit Unit, at func(*Ru
 	return f
 }
 
-// Retention returns the limits of the rule's history, or false if the rule retains nothing. Every field is set.
+// Retention returns the limits of the rule's history, or false if the rule retains nothing. No limit in the result is unset.
 func (r *Rule) Retention() (Limits, bool) {
 	l := Limits{
 		MaxAgeMS: cmp.Or(r.RetainAgeMS, Unlimited), MaxBytes: cmp.Or(r.RetainBytes, DefaultRetainBytes), Overflow: OverflowDropOldest,

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// maxInFlight caps max-in-flight regardless of the policy, because a router must report all in-flight deliveries of a link to
-// each new leader.
+// maxInFlight caps max-in-flight regardless of the policy. After a failover, a router must report all in-flight deliveries of a
+// link to the shard's new leader, so their number must be bounded.
 const maxInFlight = 1_000_000
 
 // BuiltinRule returns the values that apply where neither a rule nor the policy's default sets a field.
@@ -26,8 +26,8 @@ func BuiltinRule() Rule {
 
 var builtin = BuiltinRule()
 
-// WithoutBuiltinLimits returns r with every default and cap cleared that equals the built-in value. Use it to compare two
-// policies.
+// WithoutBuiltinLimits returns r after unsetting each default and cap that equals the built-in value. Use it to compare two
+// policies, so that a spelled-out built-in value equals an unset field.
 func (r Rule) WithoutBuiltinLimits() Rule {
 	for _, f := range limitFields {
 		if v := f.At(&r.Defaults); *v == f.Default {
@@ -69,8 +69,9 @@ func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limit
 // ResolveBoundQueue is like ResolveQueue for a queue that is bound to exchanges. bindings is the queue's list of addresses and
 // patterns.
 //
-// The overflow mode is resolved as for a subscription on bindings. If the queue got the default for queues, which is reject, then
-// any user who may read an exchange could block the exchange for all other users by letting a queue fill up (G15).
+// The overflow mode is the exception, and is resolved as for a subscription to those addresses. The default for queues is reject,
+// so a full queue would reject all publishes that its bindings select. Any user who may read an exchange could then block the
+// exchange for all other users by letting a queue fill up (G15).
 func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (effective Limits, adjusted []Adjustment) {
 	asSubscription, refusedMode := p.Resolve(bindings, Limits{Overflow: requested.Overflow})
 	requested.Overflow = OverflowUnset
@@ -83,7 +84,8 @@ func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (
 func (p *Policy) BuiltinQueueRule(address string) Rule {
 	r := builtin
 	r.Defaults.MaxAgeMS = Unlimited
-	// A dead-letter queue keeps drop-oldest, so that a dead-letter queue without consumers does not block its sources.
+	// A full queue rejects publishers. A dead-letter queue drops its oldest messages instead, so that a dead-letter queue without
+	// consumers does not block the subscriptions that send to it.
 	if !p.IsDeadLetterAddress(address) {
 		r.Defaults.Overflow = OverflowReject
 	}
@@ -121,8 +123,8 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	return effective, adjusted
 }
 
-// rulesToChange describes the rules in which an operator can allow reject for an address, pattern or list. The policy's default
-// has no field allow-reject, and a rule's pattern cannot be a list.
+// rulesToChange tells an operator, in words, which rules need allow-reject for an address, pattern or list. The advice never
+// names the default rule, which cannot have allow-reject, nor a list, which cannot be a rule's pattern.
 func rulesToChange(address string) string {
 	switch {
 	case strings.HasPrefix(address, ExchangePrefix):
@@ -133,7 +135,7 @@ func rulesToChange(address string) string {
 	return fmt.Sprintf("a rule for %.200q", address)
 }
 
-// capRemedy returns advice for an operator on how to raise the cap that has lowered the named limit to granted.
+// capRemedy returns advice for an operator on how to raise the cap on the named limit. granted is the cap's current value.
 func capRemedy(name string, granted uint64) string {
 	if name == "max-in-flight" && granted == maxInFlight {
 		return "no policy can raise this cap"
@@ -176,8 +178,8 @@ func (p *Policy) capsOf(rule *Rule, fallback Limits) Limits {
 	return caps
 }
 
-// RaisedTo returns the built-in caps l, with each cap raised to at least the operator's default, so that a built-in cap never
-// lowers a value that the operator has set (G18).
+// RaisedTo returns l, which holds the built-in caps, with each cap raised to at least the operator's default for that limit. A
+// built-in cap thus never lowers a value that the operator has set (G18).
 func (l Limits) RaisedTo(defaults Limits) Limits {
 	for _, f := range limitFields {
 		if f.HasCap() {
@@ -187,7 +189,7 @@ func (l Limits) RaisedTo(defaults Limits) Limits {
 	return l
 }
 
-// checkDefaults refuses a default above a cap of the same rule.
+// checkDefaults returns an error if one of the rule's defaults exceeds the rule's own cap on that limit.
 func (r *Rule) checkDefaults() error {
 	for _, f := range limitFields {
 		if limit := *f.At(&r.Caps); limit != 0 && *f.At(&r.Defaults) > limit {
@@ -198,8 +200,9 @@ func (r *Rule) checkDefaults() error {
 	return nil
 }
 
-// LoweredDefaults describes each default that the operator has set and that a cap lowers. checkDefaults refuses such a pair
-// within one rule, so either the default or the cap is inherited, or the cap is the fixed maxInFlight.
+// LoweredDefaults describes each default that the operator has set and that a cap lowers. This can happen only if the default or
+// the cap is inherited, or if the cap is the fixed maxInFlight, because checkDefaults refuses a rule that sets both values
+// itself.
 func (p *Policy) LoweredDefaults() (lowered []string) {
 	for _, rule := range append([]Rule{p.Default}, p.Rules...) {
 		chosen := rule.Defaults.Or(p.Default.Defaults)
@@ -251,8 +254,9 @@ func (p *Policy) limitsRule(address string) *Rule {
 func (r *Rule) relaxDefaults(defaults Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
-		// A limit that only affects timing drops nothing. For such a limit, an explicit value such as max-active-consumers: 1
-		// wins over another element's built-in default.
+		// An element that sets no default normally contributes the built-in default. A limit that only affects timing is exempt,
+		// because a strict value drops no messages. So one element's max-active-consumers: 1 wins over another element's built-in
+		// Unlimited.
 		if !f.onlyAffectsTiming {
 			value = cmp.Or(value, f.Default)
 		}
@@ -261,7 +265,8 @@ func (r *Rule) relaxDefaults(defaults Limits) {
 		case f.onlyAffectsTiming:
 			*combined = max(*combined, value)
 		case *combined == 0 || f.IsStricter(*combined, value):
-			// A switch that drops messages, such as last-value, stays on only if every element turns the switch on.
+			// Keep the looser value. For a switch such as last-value, Off is looser, so the switch stays on only if every element
+			// turns it on.
 			*combined = value
 		}
 	}
@@ -274,8 +279,8 @@ func (r *Rule) lowerCaps(caps Limits) {
 	}
 }
 
-// applyDefaultBackoff gives l the built-in redelivery delays for a subscription with max-deliveries. A delay that is set in
-// chosen, by the request or by the policy, takes precedence.
+// applyDefaultBackoff gives l the built-in redelivery delays for a subscription with max-deliveries. The parameter chosen holds
+// the limits that the request or the policy has set explicitly, and a delay in chosen takes precedence.
 func (l *Limits) applyDefaultBackoff(chosen, caps Limits) {
 	l.MaxRedeliveryDelayMS = cmp.Or(chosen.MaxRedeliveryDelayMS, maxLimitedDelayMS)
 	if chosen.RedeliveryDelayMS == 0 {

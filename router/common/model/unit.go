@@ -12,7 +12,8 @@ import (
 
 // Counts, sizes and durations have the same syntax everywhere: in configuration, flags, the admin API and link properties.
 
-// grouped matches a number with commas as thousands separators, but not a number with a decimal comma, such as 1,5 or 0,500.
+// The regexp grouped matches a number with commas as thousands separators, but not a number with a decimal comma, such as 1,5 or
+// 0,500.
 var grouped = regexp.MustCompile(`^[1-9]\d{0,2}(,\d{3})+(\.\d+)?$`)
 
 // ungroup removes the separators from a number such as 50,000 or 50_000.
@@ -124,7 +125,8 @@ const (
 	Switch // On or Off
 )
 
-// parseLimit parses a positive value into *to, or "none" as Unlimited if allowNone is set.
+// parseLimit parses a positive value, and stores the value in *to. If allowNone is set, "none" is accepted too, and means
+// Unlimited.
 func (u Unit) parseLimit(to *uint64, text string, allowNone bool) error {
 	if text == "none" && allowNone {
 		*to = Unlimited

@@ -24,8 +24,8 @@ func (q *FIFO[T]) Front() T { return q.items[q.head] }
 // Push appends v.
 func (q *FIFO[T]) Push(v T) {
 	if q.head > len(q.items)/2 && len(q.items) == cap(q.items) {
-		// Compact instead of growing. Compacting only when most of the array is unused keeps the amortized cost per element
-		// constant.
+		// The array is full, but Pop has freed more than half of it at the front, so move the elements there instead of growing
+		// the array. Waiting until that much is free keeps the amortized cost per element constant.
 		q.items = slices.Delete(q.items, 0, q.head)
 		q.head = 0
 	}

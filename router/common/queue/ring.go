@@ -37,7 +37,8 @@ func (q *Ring[T]) Pop() T {
 	*q.At(0) = zero
 	q.start = (q.start + 1) & (len(q.buf) - 1)
 	q.n--
-	// Shrink when the buffer is a quarter full. At half full, alternating pushes and pops would resize the buffer every time.
+	// Halve the buffer only when it is a quarter full. Halving a half-full buffer would leave it full, so alternating pushes and
+	// pops would resize the buffer every time.
 	if len(q.buf) > minRingSize && q.n <= len(q.buf)/4 {
 		q.resize(len(q.buf) / 2)
 	}

@@ -6,15 +6,16 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// annotationAbandoned marks the outcome that Abandoned returns. The mark is an annotation, so that it also crosses an edge's
-// uplink.
+// annotationAbandoned marks the outcome that Abandoned returns. The mark is an annotation within the AMQP outcome, so that the
+// mark survives when an edge passes the outcome to its interior router.
 const annotationAbandoned amqp.Symbol = amqp.ReservedPrefix + "abandoned"
 
 // Abandoned returns the outcome for the delivery that a client was presumably processing when the client's link ended or was
-// lost.
+// lost. The outcome is modified with delivery-failed, because the message may have crashed the client.
 //
-// With max-deliveries, the store counts this outcome as a failure only if the link has no other unsettled delivery. The router
-// must therefore report this outcome before the outcomes of the link's other deliveries.
+// If the subscription has max-deliveries, the store counts this outcome as a failure only if the link has no other unsettled
+// delivery. The router must therefore report this outcome first, while the store still sees the link's other deliveries as
+// unsettled.
 func Abandoned(defaultOutcome amqp.DeliveryState) amqp.Modified {
 	byDefault, _ := defaultOutcome.(amqp.Modified)
 	annotations := map[amqp.Symbol]any{annotationAbandoned: true}

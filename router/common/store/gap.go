@@ -15,7 +15,7 @@ type GapReport struct {
 	// Gap.Total includes the partition loss, which is the number of publishes that bypassed the subscription at partitioned
 	// routers.
 	model.Gap
-	// Mark identifies the report.
+	// Mark says which drops the report covers, so that ReportedGaps can avoid repeating them.
 	Mark    GapMark
 	Address string
 	Shard   uint32
@@ -65,11 +65,12 @@ type GapMark struct {
 	Partitioned uint64 // the total partition loss up to this report; 0 if the report has no partition loss
 }
 
-// GapSpan is the gap versions in (After, Through]; see model.Gap.
+// GapSpan is a range of a subscription's drops. The drops are numbered 1, 2, 3 and so on, and these numbers are called versions.
+// The span covers the versions in (After, Through].
 type GapSpan struct{ After, Through uint64 }
 
-// maxGapSpans is the maximum length of ReportedGaps.Spans. Adjacent spans are merged, so only a link on a shared subscription has
-// many spans.
+// maxGapSpans is the maximum length of ReportedGaps.Spans. Adjacent spans are merged, so a link has many spans only on a shared
+// subscription, where the drops in between are reported to other links.
 const maxGapSpans = 256
 
 // ReportedGaps remembers which drops have been reported on a link, so that each drop is reported once (G6). Beyond maxGapSpans,
@@ -80,7 +81,8 @@ type ReportedGaps struct {
 	Partitioned  uint64
 }
 
-// Add records a report. A report for a different subscription replaces all earlier reports.
+// Add records a report. If the report is for another subscription than the earlier reports, Add first forgets the earlier
+// reports.
 func (r *ReportedGaps) Add(m GapMark) {
 	if m.Subscription != r.Subscription {
 		*r = ReportedGaps{Subscription: m.Subscription}

@@ -13,7 +13,8 @@ type PolicyView struct{ *model.Policy }
 // Unrouted implements Store.Unrouted.
 func (p PolicyView) Unrouted(address string) Unrouted {
 	chosen := p.For(address).Unrouted
-	isExchangeDefault := chosen == "" && strings.HasPrefix(address, model.ExchangePrefix) // as in RabbitMQ
+	// By default, an exchange releases a message that has no subscriber, as in RabbitMQ.
+	isExchangeDefault := chosen == "" && strings.HasPrefix(address, model.ExchangePrefix)
 	if chosen == model.UnroutedRelease || isExchangeDefault {
 		return UnroutedRelease
 	}
@@ -33,7 +34,9 @@ func (p PolicyView) RejectsInOutage(address string) bool {
 // Distribution implements Store.Distribution, but does not know about auto-created queues.
 func (p PolicyView) Distribution(address string) Distribution {
 	switch rule := p.For(address); {
-	case model.IsPattern(address): // The rule applies to the matching addresses, and not to the pattern itself.
+	case model.IsPattern(address):
+		// A pattern is always Multicast, because a rule's distribution applies to the matching addresses, and not to the pattern
+		// itself.
 	case rule.IsQueue():
 		return Queue
 	case rule.Distribution == model.Closest:

@@ -12,7 +12,7 @@ import (
 type AdmissionKind uint8
 
 const (
-	Direct  AdmissionKind = iota // do not store the message; deliver to live subscribers only
+	Direct  AdmissionKind = iota // do not store the message; deliver to live (non-durable) subscribers only
 	Durable                      // pass the message to Store.Publish
 	Wait                         // hold the message, without granting credit, until Store.OnAdmissionChange fires
 	Reject                       // reject the message, and deliver to no subscriber
@@ -29,30 +29,34 @@ type Admission struct {
 	Timeout time.Duration
 	// Partitioned reports that the store cannot reach the leader that is needed for this address.
 	//
-	// If Kind is Direct, the address may have a durable subscription that the store does not know about. If the message has a
-	// live subscriber, the router must count the publish with Store.CountPartitioned, and otherwise must reject the publish with
-	// Err. While Timeout is set, the publish waits instead, because the cluster may only be electing a new leader.
+	// If Kind is Direct, the address may have a durable subscription that the store does not know about. The router then acts as
+	// follows:
+	//   - While Timeout is set, the publish waits, because the cluster may only be electing a new leader.
+	//   - Otherwise, if the message has a live subscriber, the router counts the publish with Store.CountPartitioned and delivers
+	//     the message.
+	//   - Otherwise the router rejects the publish with Err.
 	//
 	// If Kind is Durable, the publish will probably be rejected, so live subscribers must not get a copy yet.
 	Partitioned bool
-	// Reconnecting is set, with Durable, when an edge has just lost its interior router, and admits the message only so that
-	// local subscribers get their copies. A message that no local subscriber selects must wait instead.
+	// Reconnecting is set, with Durable, when an edge has just lost its interior router. The edge then admits the message only so
+	// that the edge's own subscribers get their copies. If none of those subscribers selects the message, the router must treat
+	// the admission as Wait.
 	Reconnecting bool
 	// Queue reports, with Durable, that the address is a queue.
 	Queue bool
 	// MissingQueue is set, with Wait, if the policy declares a queue that does not exist yet. Store.AdmitQueue creates the queue.
 	MissingQueue bool
 	// Check may be set with Durable. The router must then call Check with Publish.Client and the sections before the message's
-	// body. Check returns an error if the message must be rejected after all, because the message matches the selector of a full
-	// subscription.
+	// body. Check returns an error if the message must be rejected after all, because the message matches the selector of a
+	// subscription that is at its limit.
 	Check func(client selector.ClientHash, head *amqp.Sections) *amqp.Error
 	// Throttle may be set with Durable. If Throttle.Holds returns true for a publisher, the router must treat the admission as
 	// Wait.
 	Throttle Throttle
 }
 
-// Throttle identifies the publishers that must wait, because the shard's leader has deferred their earlier messages as too
-// costly; see model.ReasonDeferred.
+// Throttle identifies the publishers that must wait. A publisher waits when the shard's leader has found its earlier messages too
+// costly, and has told the router to resend them later (model.ReasonDeferred).
 type Throttle interface {
 	// Holds reports whether the publisher with the given Publish.User and Publish.Client must wait.
 	Holds(user string, client selector.ClientHash) bool
@@ -63,16 +67,18 @@ type Publish struct {
 	Address string
 	// Type is the type that the address must have. The store rejects a QueueType message if the queue is gone.
 	Type AddressType
-	// Payload is the encoded message without the delivery annotations. Payload must not be modified until Receipt is called.
+	// Payload is the encoded message without the delivery annotations. Payload must not be modified until Receipt.Done is called.
 	Payload []byte
-	// Tail is set for a large message. Payload is then only the head, which includes at least all sections before the body. The
-	// store reads and closes Tail. A read error means that the publisher aborted the message, and Receipt is then not called.
+	// Tail is set for a large message, and streams the bytes that follow Payload. Payload then holds only the start of the
+	// message, including at least all sections before the body. The store reads and closes Tail. A read error means that the
+	// publisher aborted the message, and Receipt.Done is then not called.
 	Tail    Tail
 	Receipt Receipt
 	// Key, if set, identifies the message for deduplication.
 	Key *model.DedupKey
-	// Origin is set, instead of Key, for a message that another cluster forwards.
-	// A notice (model.Stamp.IsNotice) has no Address and no Payload, and must have Patterns.
+	// Origin is set, instead of Key, for a message that another cluster forwards. That cluster can also send a notice, which has
+	// no message and only reports the state of the sending subscription. A notice has no Address and no Payload, and must have
+	// Origin.Patterns.
 	Origin *model.Origin
 	// Client identifies the publisher, for subscriptions with the no-local filter.
 	Client selector.ClientHash
@@ -81,17 +87,18 @@ type Publish struct {
 	// Admitted is set if Store.Admit has just admitted the message, and the caller accounts for the message's memory. The store
 	// then does not reject the message for lack of buffer space.
 	Admitted bool
-	// Wait asks the store not to reject the message early if an outage begins. The store still bounds the wait.
+	// Wait says how long the message should wait, instead of being rejected, if an outage begins. The store still bounds the
+	// wait.
 	Wait OutageWait
-	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
+	// TargetSub, if not zero, is the ID of the only subscription that gets the message.
 	TargetSub uint64
 	// DeadLetterOf, if not zero, is the ID of the subscription that dead-lettered the message. That subscription does not get the
 	// message again.
 	DeadLetterOf uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.
 	Cancel <-chan struct{}
-	// DiscardUnmatched is model.BrokerRule.DiscardUnmatched, and applies only if User is BridgeUser. A discarded message counts
-	// as Committed.
+	// DiscardUnmatched lets the store discard a message that no consumer would get, and report Committed, instead of leaving the
+	// message at the external broker. The field applies only to messages from a broker rule, whose User is BridgeUser.
 	DiscardUnmatched bool
 	// HasReceiver reports that a non-durable receiver may get the message, and applies only if User is BridgeUser. If no queue or
 	// durable subscription gets the message, the result is then Unmatched instead of Rejected, even if a history has stored a
@@ -99,8 +106,8 @@ type Publish struct {
 	HasReceiver bool
 }
 
-// BridgeUser is the Publish.User of a message that an external broker still holds. While every backlog that would store such a
-// message is full, the message waits instead of causing a drop.
+// BridgeUser is the Publish.User of a message that a broker rule takes from an external broker. The broker still holds such a
+// message, so while every backlog that would store the message is full, the message waits instead of causing a drop.
 const BridgeUser = model.BridgeUser
 
 // Tail is the streamed remainder of a large message.
@@ -126,7 +133,9 @@ const (
 	Unmatched                       // no subscription selects the message, so live subscribers decide the outcome
 	Rejected                        // not stored, and never will be
 	Unknown                         // may or may not be stored; the publisher must get neither accepted nor rejected
-	Forwarded                       // not stored; Result.State is the outcome from subscribers beyond this edge
+	// An edge has passed the message to its interior router, where the message was not stored. Result.State is the outcome from
+	// the subscribers beyond the edge.
+	Forwarded
 )
 
 // String returns the name used in metrics.
@@ -139,29 +148,31 @@ type Result struct {
 	Kind  ResultKind
 	Err   *amqp.Error        // set with Rejected, and possibly with Unknown
 	State amqp.DeliveryState // set with Forwarded
-	// Exclusive reports, with Forwarded, that no local subscriber could take the message, so State is the publisher's outcome.
+	// Exclusive reports, with Forwarded, that no subscriber at this edge could take the message. State is then the publisher's
+	// outcome as it stands, instead of being merged with the outcomes of local subscribers.
 	Exclusive bool
-	// Taken reports that a subscriber beyond this edge has taken the message, so the router can stop pacing the message.
+	// Taken reports that a subscriber beyond this edge has taken the message. The router can then stop pacing the message, which
+	// means withholding one unit of the publisher's credit until a subscriber takes the message.
 	Taken bool
 }
 
-// Transaction is the stored part of a local transaction (AMQP part 4). Store.Commit has one of three results:
-//
+// Transaction is the part of a local transaction (AMQP part 4) that concerns the store: the publishes to be stored, and the
+// outcomes of stored deliveries. Store.Commit has one of three results:
 //   - Committed: every publish is stored for the matching subscriptions, and every outcome is committed. Consumer.Settled reports
 //     these outcomes like any other outcome.
 //   - Rejected: nothing has taken effect, and nothing will. The router must still call Subscription.Outcome for the deliveries.
 //   - Unknown: either all of the transaction takes effect, or nothing does. The router must end the links of the deliveries
 //     without reporting outcomes. The store redelivers the messages that the transaction does not settle.
 type Transaction struct {
-	// Publishes were admitted as Durable, and are stored in order. Receipt, TargetSub and Cancel are unset. Any Tail is complete
-	// and not empty, and the store closes the Tail whatever the result.
+	// Publishes were admitted as Durable, and are stored in order. Receipt, TargetSub and Cancel are unset. If a publish has a
+	// Tail, the Tail has fully arrived and is not empty, and the store closes the Tail whatever the result.
 	Publishes []Publish
 	Outcomes  []TransactionOutcome
 }
 
 // TransactionOutcome is the outcome of a stored delivery within a Transaction. The router must not have passed the outcome to
-// Subscription.Outcome, or detached the subscription. If the delivery no longer belongs to the link, the store rejects the
-// transaction. The link is never a browser (SubscribeRequest.Browse).
+// Subscription.Outcome, or detached the subscription. If the store has taken the delivery back from the link, the store rejects
+// the transaction. The link must be a consuming link, without SubscribeRequest.Browse.
 type TransactionOutcome struct {
 	Subscription Subscription
 	Handle       Handle

@@ -10,11 +10,13 @@ import (
 // QueueAdmin manages queues and exchanges for AMQP clients. The caller checks the user's permissions on the address, and audits
 // changes.
 //
-// The methods retry across leader changes until ctx is done, and are safe for concurrent use. A method that changes an exclusive
-// queue fails with amqp:resource-locked unless QueueRequest.Claim is the queue's claim.
+// The methods retry across leader changes until ctx is done, and are safe for concurrent use. An exclusive queue belongs to one
+// connection, which is identified by a number called the claim. A method that changes an exclusive queue fails with
+// amqp:resource-locked unless QueueRequest.Claim is the queue's claim.
 type QueueAdmin interface {
-	// Declare creates the queue if it is missing. Choosing the queue's limits requires q.AutoCreate. Declare never changes an
-	// existing queue, and fails with amqp:precondition-failed if the existing queue contradicts limits.
+	// Declare creates the queue if it is missing. The caller may choose the new queue's limits only if q.AutoCreate is set.
+	// Declare never changes an existing queue, and fails with amqp:precondition-failed if that queue's limits contradict the
+	// requested limits.
 	Declare(ctx context.Context, q QueueRequest, limits model.Limits) (QueueInfo, *amqp.Error)
 	// Get describes a queue, or fails with amqp:not-found.
 	Get(ctx context.Context, q QueueRequest) (QueueInfo, *amqp.Error)
@@ -24,20 +26,20 @@ type QueueAdmin interface {
 	// Delete removes a queue and its messages. Only an operator may delete a queue that is paused, that an operator
 	// has configured, or that another user has created.
 	Delete(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
-	// Release removes a queue if q.Claim is the queue's claim, and returns the number of messages that the queue had.
+	// Release removes an exclusive queue if q.Claim is the queue's claim, and returns the number of messages that the queue had.
 	Release(ctx context.Context, q QueueRequest) (MessageCount, *amqp.Error)
 
-	// Exchange returns the type of an exchange, or fails with amqp:not-found. If create is not empty and the exchange is missing,
-	// Exchange first creates the exchange with that type, charged to user.
+	// Exchange returns the type of an exchange, or fails with amqp:not-found. If the exchange is missing and the parameter create
+	// names a type, Exchange first creates the exchange with that type, charged to user.
 	Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error)
 	// DeleteExchange removes an exchange, if present, and all bindings to the exchange. Only the exchange's creator or an
-	// operator may do so. For each queue that loses bindings, DeleteExchange calls unbound with the queue's name and backlog
-	// size.
+	// operator may do so. For each queue that loses bindings, DeleteExchange calls the function unbound with the queue's name and
+	// backlog size.
 	DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, backlog MessageCount)) *amqp.Error
 	// Bind adds a binding to a queue. Once Bind returns, every new message that the binding selects will be stored.
 	//
-	// For the first binding, the queue must have no messages and no consumers. The user must also be allowed to delete the queue,
-	// unless the queue is an operator's and has never had a message.
+	// A queue's first binding has two further conditions. The queue must have no messages and no consumers. And the user must be
+	// allowed to delete the queue, unless the queue belongs to an operator and has never had a message.
 	Bind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
 	// Unbind removes a binding from the queue, if present. Messages that the binding has already selected stay in the queue.
 	Unbind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)

@@ -10,7 +10,8 @@ import (
 // Store stores messages for queues and durable subscriptions. All methods are safe for concurrent use, and never block. Unless
 // stated otherwise, a method invokes no callback before returning.
 //
-// The router calls each On method once, before any other method. The callbacks may run on any goroutine and must not block.
+// The methods whose names begin with "On" set callbacks. The router calls each of these methods once, before any other method.
+// The callbacks may run on any goroutine and must not block.
 type Store interface {
 	// Admit decides what to do with a publish to address. The router calls Admit for every message, and again for a message that
 	// had to wait.
@@ -20,13 +21,14 @@ type Store interface {
 	AdmitQueue(r QueueRequest) Admission
 	// OnAdmissionChange sets the callback for when Admit may decide differently about a waiting publish.
 	OnAdmissionChange(func())
-	// CountPartitioned records that a message reaches live subscribers without being stored, because the message was admitted as
-	// Direct while the router had no quorum. Durable subscriptions later report the count as a gap. The router calls
-	// CountPartitioned before delivering the message. If the result is false, the publish must wait and be admitted again.
+	// CountPartitioned counts a publish that may bypass durable subscriptions, because the message was admitted as Direct while
+	// the router had no quorum, and so goes only to live (non-durable) subscribers. Durable subscriptions later report the count
+	// as a gap. The router calls CountPartitioned before delivering the message. If the result is false, the publish must wait
+	// and be admitted again.
 	CountPartitioned(address string) bool
-	// WatchPattern returns a function that reports whether any queue or durable subscription currently overlaps pattern.
-	// Histories, removed subscriptions and the subscriptions named in except do not count. The returned function is not safe for
-	// concurrent use.
+	// WatchPattern returns a function that reports whether any queue or durable subscription currently overlaps pattern. The
+	// function ignores histories, removed subscriptions, and the subscriptions whose names are in the parameter except. The
+	// function is not safe for concurrent use.
 	WatchPattern(pattern string, except []string) func() bool
 	// Publish stores a message admitted as Durable. Messages from one goroutine to one address are stored in order. The
 	// receipt may be called before Publish returns.
@@ -40,17 +42,17 @@ type Store interface {
 	// the first callback on c, either Consumer.Attached or Consumer.Refused.
 	Subscribe(r SubscribeRequest, c Consumer) Subscription
 
-	// ResolveQueue finds out whether an address is a queue even though Distribution returns Multicast. If r.AutoCreate is set,
-	// ResolveQueue creates the queue or fails.
+	// ResolveQueue finds out whether an address is a queue, for an address whose Distribution is Multicast as far as this router
+	// knows. If r.AutoCreate is set, ResolveQueue creates the queue or fails.
 	//
-	// If pending is true, done is called once, in bounded time, from any goroutine. If pending is false, the result of
-	// Distribution stands. pending is never false when r.AutoCreate is set.
+	// If ResolveQueue returns true, the answer is pending, and done is called once, in bounded time, from any goroutine. If
+	// ResolveQueue returns false, the result of Distribution stands. With r.AutoCreate, ResolveQueue always returns true.
 	ResolveQueue(r QueueRequest, done func(queue bool, err *amqp.Error)) (pending bool)
 	// OnQueue sets the callback for when an address has become a queue without a policy change.
 	OnQueue(func(address string))
 
-	// Pressure reports whether publishers to address should be warned or throttled. The router calls Pressure when a publisher
-	// attaches, and after the OnPressure callback. Only Admit decides on rejections.
+	// Pressure reports whether publishers to address should be warned or throttled, because the store is short of disk or memory.
+	// The router calls Pressure when a publisher attaches, and after the OnPressure callback. Only Admit decides on rejections.
 	Pressure(address string) Pressure
 	// OnPressure sets the callback for when Pressure may have changed.
 	OnPressure(func())
@@ -66,8 +68,8 @@ type Store interface {
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,
 	// and a Queue is never Direct. A pattern is always Multicast.
 	Distribution(address string) Distribution
-	// Brokered returns the mode of the address's direct broker rules, or "" if there are none. With a direct rule, publishers
-	// wait for the broker's outcome; see model.BrokerRule.Direct.
+	// Brokered returns the mode of the address's direct broker rules, or "" if there are none. A direct rule sends messages to an
+	// external broker without storing them, so publishers wait for the broker's outcome.
 	Brokered(address string) BrokerMode
 	// Deduplication returns which publishes to address need a Publish.Key.
 	Deduplication(address string) Deduplication
@@ -92,12 +94,12 @@ type PolicyOrigin uint8
 
 const (
 	PolicyReceived   PolicyOrigin = iota // received from the cluster since the node started
-	PolicyPersisted                      // saved by an earlier process
+	PolicyPersisted                      // saved to disk before the node restarted
 	PolicyConfigured                     // from the node's configuration; the cluster may never have had this policy
 )
 
-// ErrQueueUnknown is the outage error for when a router knows of no queue at an address, but cannot be sure that the queue is
-// missing because the router has no lease.
+// ErrQueueUnknown means that a router knows of no queue at an address, but cannot be sure that the queue is missing. The router
+// has no lease, so its list of queues may be incomplete. The error counts as an outage; see IsOutage.
 var ErrQueueUnknown = &amqp.Error{
 	Condition: amqp.ErrCondInternalError, Info: map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)},
 	Description: "cannot reach a quorum to find out whether the queue exists; try again",
@@ -110,11 +112,11 @@ type QueueRequest struct {
 	User string
 	// AutoCreate creates the queue even if no policy rule declares the queue.
 	AutoCreate bool
-	// Required means that a caller without AutoCreate cannot fall back to a topic. If an edge gets no answer to such a request,
-	// the edge reports an outage.
+	// Required is set, without AutoCreate, if the caller needs a queue and cannot use the address as a topic instead. If an edge
+	// gets no answer to such a request, the edge reports an outage.
 	Required bool
-	// Claim is used only by QueueAdmin. Claim is nonzero if the queue is, or is to become, exclusive to the caller's connection.
-	// No other declaration at this router has the same value.
+	// Claim is used only by QueueAdmin. If the queue is, or is to become, exclusive to the caller's connection, Claim is a
+	// nonzero number that proves this ownership. No other queue declaration at this router has the same number.
 	Claim uint64
 }
 

@@ -20,8 +20,8 @@ type SubscribeRequest struct {
 	Lookup bool
 	// Queue is set for an ordinary receiver on a queue. The link shares the queue's subscription, and leaves no state behind.
 	Queue bool
-	// Claim is the connection's claim on the queue, or 0, and applies only with Queue. Only the connection with the claim may
-	// receive from an exclusive queue.
+	// Claim applies only with Queue. It is the number that identifies the link's connection as the owner of an exclusive queue,
+	// or 0. Only the owner may receive from an exclusive queue.
 	Claim uint64
 	// Browse is set, with Queue, for a link that reads the messages matching its selector, but does not consume the messages.
 	Browse bool
@@ -35,19 +35,23 @@ type SubscribeRequest struct {
 	// Reattach is set if an edge attaches again on behalf of a client whose own link has stayed attached. If the subscription is
 	// gone, the link is refused with amqp:resource-deleted, because a new subscription would silently repeat or skip messages.
 	Reattach bool
-	// WaitsInOutage is set if the router retries a request that is refused because of an outage, so the request needs no timeout.
+	// WaitsInOutage is set if the request needs no timeout, because the router would only retry a request that is refused for an
+	// outage.
 	WaitsInOutage bool
 	// ReportedGaps holds the gaps that were already reported on the client's link, and applies only with Reattach.
 	ReportedGaps ReportedGaps
-	// EarlierLink names a link that the new link may displace even if HasLeft returns true. An edge sets EarlierLink to the
-	// SubscriptionInfo.Link of its previous attach, or to the InfoDisplaces value of a refusal.
+	// EarlierLink names a link that the new link may displace, even if HasLeft returns true. To displace a link is to take over
+	// its subscription and end the link. EarlierLink exists for edges: the interior router cannot tell whether an edge's client
+	// is still connected, so HasLeft always returns true there. An edge sets EarlierLink to the SubscriptionInfo.Link of its
+	// previous attach, or to the InfoDisplaces value of a refusal.
 	EarlierLink string
-	// HasLeft reports whether the client has left, although the link may not be detached yet. If so, the request must not
-	// displace another link or replace a subscription, and is refused with InfoDisplaces instead. HasLeft may take connection
-	// locks, and may be nil.
+	// HasLeft reports whether the client has left, although the link may not be detached yet. A client that has left must not
+	// displace another link or replace a subscription, so such a request is refused, with InfoDisplaces in the error. HasLeft may
+	// take connection locks, and may be nil.
 	HasLeft func() bool
-	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that Source does not
-	// name. CheckAddress may be called on any goroutine. If CheckAddress is nil, any address is permitted.
+	// CheckAddress checks the link's permission for an existing subscription whose address Source does not name. It returns an
+	// error unless the link may look up, use or replace a subscription on that address. CheckAddress may be called on any
+	// goroutine. If CheckAddress is nil, any address is permitted.
 	CheckAddress func(address string) error
 	// Source is nil if Lookup is set. If Source has no address, the link attaches to an existing subscription by name alone, and
 	// the subscription's address, selector and lifetime stay unchanged.
@@ -57,11 +61,12 @@ type SubscribeRequest struct {
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.
 	MaxMessageSize uint64
-	// Memory is the router's message memory, as charged to the link's user. Memory may be nil.
+	// Memory allocates from the router's memory for messages, and charges the link's user. Memory may be nil.
 	Memory Memory
 	// UnsettledBound, if not nil, bounds the total unsettled deliveries of all links that share the UnsettledBound.
 	UnsettledBound *UnsettledBound
-	// Progress returns a number that grows while the client reads. Progress may take connection locks, and may be nil.
+	// Progress returns a number that grows while the client reads, so that the store can detect a stuck client. Progress may take
+	// connection locks, and may be nil.
 	Progress func() uint64
 	// Audit records that the link has deleted, or may have deleted, a durable subscription's backlog. Audit takes the same
 	// arguments as slog.InfoContext, and blocks during a flood of deletions; see auth.Guard.AuditDeletion. Audit may be called on
@@ -78,7 +83,7 @@ type Memory interface {
 	Borrow(n int64) bool
 	// Charge takes n bytes unconditionally, even if the router cannot spare that much.
 	Charge(n int64)
-	// Release returns borrowed or charged bytes.
+	// Release gives back n bytes that Borrow or Charge has taken.
 	Release(n int64)
 }
 
@@ -100,7 +105,8 @@ func (b *UnsettledBound) Add(n int64) (changed bool) {
 	switch count := b.count.Add(n); {
 	case count >= b.Max:
 		return b.reached.CompareAndSwap(false, true)
-	case count <= b.Max*3/4: // Use hysteresis, because each change of Reached revises the credit of all links.
+	case count <= b.Max*3/4:
+		// Clear the flag only well below Max, so that it does not flap. Each change of the flag revises the credit of all links.
 		return b.reached.CompareAndSwap(true, false)
 	}
 	return false
@@ -110,11 +116,11 @@ func (b *UnsettledBound) Add(n int64) (changed bool) {
 // of 1,000, Reached becomes true at 1,000 and false again at 750. b may be nil.
 func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 
-// Competes reports whether the link shares the subscription's messages with other links. Such a link is never stolen.
+// Competes reports whether the link shares the subscription's messages with other links. A new link never displaces such a link.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
 
-// InfoDisplaces is a key in the Info of a refusal. The value is the SubscribeRequest.EarlierLink with which the request would
-// succeed.
+// InfoDisplaces is a key in the Info of a refusal, for a request that may not displace a link. The request would succeed with the
+// key's value as SubscribeRequest.EarlierLink.
 const InfoDisplaces = "displaces"
 
 // ClientHasLeft returns the result of HasLeft, or false if HasLeft is nil.
@@ -136,11 +142,13 @@ type Delivery struct {
 	// Time is when the message was stored, in Unix milliseconds on the cluster's clock.
 	Time    int64
 	Payload []byte // must not be modified
-	// Tail is set for a large message, and supplies the TailSize bytes that follow Payload. Reporting an outcome closes Tail.
+	// Tail is set for a large message, and streams the remaining TailSize bytes that follow Payload. Reporting an outcome closes
+	// Tail.
 	Tail     DeliveryTail
 	TailSize uint64
-	// Buffer, if set, must be released once Payload has left the router's memory. Until then, the buffer limits further
-	// deliveries. Release may be called repeatedly and from any goroutine, including inside Consumer.Deliver.
+	// Buffer, if set, accounts for the memory of Payload, and must be released once Payload has left the router's memory.
+	// Unreleased buffers limit further deliveries. Release may be called repeatedly and from any goroutine, including inside
+	// Consumer.Deliver.
 	Buffer interface{ Release() }
 	// Redelivered reports that the message may have been delivered before (first-acquirer=false).
 	Redelivered bool
@@ -150,18 +158,20 @@ type Delivery struct {
 	StoredAt time.Time
 	// Gap, if set, reports dropped messages that no earlier delivery on this link has reported.
 	Gap *GapReport
-	// Stamp is set if the link belongs to a forwarding rule.
+	// Stamp is set if the link belongs to a forwarding rule. The receiving cluster uses the stamp to store the message once and
+	// in order.
 	Stamp *model.Stamp
 	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
 	Annotations []byte
-	// Encoded reports that Payload already reflects the fields above. Payload is then sent unchanged, with the message format
-	// Format.
+	// Encoded reports that the fields above have already been written into Payload, as when an edge gets the message from its
+	// interior router. Payload is then sent unchanged, with Format as its AMQP message format.
 	Encoded bool
 	Format  uint32
-	// ArrivedAt is when the delivery reached this router. ArrivedAt is zero if the message cannot go to another consumer instead.
+	// ArrivedAt is when the delivery reached this router, which needs the time to set Stale. ArrivedAt is zero if the store can
+	// never give the message to another consumer instead.
 	ArrivedAt time.Time
-	// Stale is set by the router if another consumer may have received the message since ArrivedAt. The message is then sent as a
-	// redelivery.
+	// Stale is set by the router if the store may have given the message to another consumer since ArrivedAt, for example because
+	// this router was frozen. The message is then sent as a redelivery.
 	Stale bool
 }
 
@@ -187,16 +197,19 @@ type SubscriptionInfo struct {
 	Name            string
 	Link            string // identifies this attach to the store; empty for a queue and at an edge
 	Address         string // all addresses of a subscription, which the link may not have named; empty for a queue and at an edge
-	StoredAddresses string // as in SubscriptionState
+	StoredAddresses string // see SubscriptionState.StoredAddresses
 	Source          amqp.Source
 	Properties      map[amqp.Symbol]any // the limits and the backlog size
 }
 
 // SubscriptionState is the current state of a subscription, for a flow frame.
 type SubscriptionState struct {
-	Backlog         uint64 // the number of messages
-	Address         string // the new address after an edit; reported before the first message from that address
-	StoredAddresses string // covers the messages stored before an edit; empty once these messages are gone
+	Backlog uint64 // the number of messages
+	// Address is the subscription's new address after an edit, and is reported before the first message from that address.
+	Address string
+	// StoredAddresses lists the subscription's current and earlier addresses, while messages from before an edit remain. It is
+	// empty once those messages are gone.
+	StoredAddresses string
 	Properties      map[amqp.Symbol]any
 }
 
@@ -219,12 +232,13 @@ type Consumer interface {
 	// an edge's failover. If the client is stuck, the list also has later deliveries that have not timed out themselves. The
 	// Consumer must take the deliveries back from the client, and call Subscription.Outcome.
 	Overdue([]Handle)
-	// Drained reports that the credit from a Subscription.Credit call with drain set is used up. limit is seen + n of that call.
-	// Credit from a concurrent call remains valid, and gets a separate Drained if that call also set drain.
+	// Drained answers a call of Subscription.Credit(seen, n, true), and reports that the credit of that call is used up. limit is
+	// seen + n, and so identifies the call. Credit from a concurrent call remains valid, and gets a separate Drained if that call
+	// also set drain.
 	Drained(limit uint64)
 	// State reports a change in the backlog, the gap or the limits.
 	State(SubscriptionState)
-	// Ended is the last call. The link was stolen, the subscription was deleted, or the store ended the link.
+	// Ended is the last call. A new link has displaced this link, the subscription was deleted, or the store ended the link.
 	Ended(*amqp.Error)
 }
 
@@ -245,13 +259,14 @@ type Subscription interface {
 	// Unseen reports that a delivery may not have reached the client, and must be called before Outcome. The delivery's Gap is
 	// then reported again with another delivery.
 	Unseen(h Handle)
-	// LateOutcome reports that the client is done with a delivery that was passed to Consumer.Overdue. state is nil if the client
-	// gave no outcome. The outcomes accepted and rejected can still take effect (G16). No confirmation follows.
+	// LateOutcome reports that the client is done with a delivery that the store had already asked back with Consumer.Overdue.
+	// state is nil if the client gave no outcome. The outcomes accepted and rejected can still take effect (G16). Neither
+	// Consumer.Settled nor Consumer.Unconfirmed follows.
 	LateOutcome(h Handle, state amqp.DeliveryState)
 	// Extend reports that the client is still working on a delivery, and restarts the delivery's ack-timeout.
 	Extend(h Handle)
-	// Oversized is the outcome of a delivery that was not sent because its size exceeds the link's limit. The message
-	// stays stored for other links.
+	// Oversized takes the place of Outcome for a delivery that was not sent because its size exceeds the link's max-message-size.
+	// The message stays stored for other links.
 	Oversized(h Handle, size, limit uint64)
 	// Detach ends the link. done is called once, either after a timeout or when the detach is complete: all earlier outcomes are
 	// committed, and the subscription is deleted if the detach requires that. The error passed to done says why the subscription
@@ -265,9 +280,9 @@ type Subscription interface {
 
 // DetachInfo describes how a link ended.
 type DetachInfo struct {
-	// Closed reports that the peer's detach had closed=true.
+	// Closed reports that the client's detach had closed=true.
 	Closed bool
-	// Abnormal reports that the peer's detach carried an error or answered a detach from the router, or that the link was lost.
+	// Abnormal reports that the client's detach carried an error or answered a detach from the router, or that the link was lost.
 	// Closed is then ignored.
 	Abnormal bool
 	Event    EndEvent

@@ -24,7 +24,7 @@ type Client struct {
 	// attach.
 	Timeout time.Duration
 	// OnLinkLost, if set, is called with the link's error when the server refuses or ends a link, or a failure ends a link. The
-	// function runs on the connection's reader, and must not block. Set OnLinkLost before the first attach.
+	// function runs on the connection's reader goroutine, and must not block. Set OnLinkLost before the first attach.
 	OnLinkLost func(error)
 
 	links  atomic.Int64 // how many link names were generated
@@ -66,7 +66,8 @@ func New(ctx context.Context, socket net.Conn, cfg endpoint.Config) (*Client, er
 
 	session, err := c.Conn.Begin()
 	if err != nil {
-		// The server closed the connection right after sending open. The server's reason, in c.err, says more than err.
+		// Begin fails if the server closed the connection right after sending open. Wait for the server's reason, in c.err, which
+		// says more than err.
 		c.Close()
 		return nil, errors.Join(c.err, err)
 	}
@@ -111,7 +112,7 @@ func (h handler) Attached(l endpoint.Link) {
 }
 
 func (handler) Detached(l endpoint.Link, d endpoint.Detached) {
-	// A link that the server initiated has no Data.
+	// Skip a link that the server initiated. Attached has refused such a link, which therefore has no Data.
 	if l.Data() != nil {
 		linkOf(l).detached(d)
 	}

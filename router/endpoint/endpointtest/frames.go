@@ -29,8 +29,9 @@ func NewFrameConn(socket net.Conn, timeout time.Duration) *FrameConn {
 	return &FrameConn{socket: socket, in: bufio.NewReaderSize(socket, LinkFrameSize), timeout: timeout, maxFrameSize: 1 << 20}
 }
 
-// OpenLink writes the protocol header, an open, a begin with an incoming window of window frames, and the attach a. It
-// does not wait for the responses (2.4.2). From then on, a frame above LinkFrameSize is an error.
+// OpenLink writes the protocol header, an open, a begin and the given attach. The parameter window is the session's incoming
+// window, in frames. OpenLink does not wait for the responses (2.4.2). From then on, reading a frame larger than LinkFrameSize is
+// an error.
 func (c *FrameConn) OpenLink(containerID string, window uint32, a amqp.Attach) error {
 	if a.Role == amqp.RoleSender {
 		a.InitialDeliveryCount = amqp.Some(uint32(0))
@@ -68,7 +69,7 @@ func (c *FrameConn) Write(p amqp.Performative, payload []byte) error {
 }
 
 func (c *FrameConn) write(b []byte) error {
-	_ = c.socket.SetWriteDeadline(time.Now().Add(c.timeout)) // if this fails, so does Write
+	_ = c.socket.SetWriteDeadline(time.Now().Add(c.timeout)) // if this fails, so does the write below
 	_, err := c.socket.Write(b)
 	return err
 }

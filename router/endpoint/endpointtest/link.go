@@ -28,7 +28,6 @@ type link struct {
 	end   endpoint.Detached // set before ended is closed
 }
 
-// newLink returns the state of a new link, and generates a.Name if the name is empty.
 func (c *Client) newLink(a *amqp.Attach) link {
 	if a.Name == "" {
 		a.Name = fmt.Sprint("link-", c.links.Add(1))
@@ -68,7 +67,7 @@ func (l *link) Detached(ctx context.Context) (endpoint.Detached, error) {
 	return l.end, nil
 }
 
-// Ended waits until the link has ended, and returns the result of Err. It never returns nil.
+// Ended waits until the link has ended, and returns the reason, as the method Err does. It never returns nil.
 func (l *link) Ended(ctx context.Context) error {
 	if _, err := l.Detached(ctx); err != nil {
 		return err
@@ -89,7 +88,6 @@ func (l *link) Err() error {
 	return ErrLinkLost
 }
 
-// await receives from ch, unless the link ends first.
 func await[T any](ctx context.Context, l *link, ch <-chan T) (v T, err error) {
 	var timeout <-chan time.Time
 	if l.client.Timeout > 0 {
@@ -104,7 +102,7 @@ func await[T any](ctx context.Context, l *link, ch <-chan T) (v T, err error) {
 		return v, fmt.Errorf("%w after %v", ErrTimeout, l.client.Timeout)
 	case <-l.ended:
 	}
-	// If ch is ready too, prefer the value, which was sent before the link ended.
+	// The link has ended, but ch may hold a value that was sent before the end. Prefer that value.
 	select {
 	case v = <-ch:
 		return v, nil

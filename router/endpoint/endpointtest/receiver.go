@@ -42,14 +42,14 @@ type Message struct {
 	ref      endpoint.DeliveryRef
 }
 
-// Queue returns the attach of a JMS consumer of a queue.
+// Queue returns the attach frame that a JMS client sends to consume from a queue.
 func Queue(address string) amqp.Attach {
 	return amqp.Attach{Source: &amqp.Source{
 		Address: address, Capabilities: []amqp.Symbol{"queue"}, DefaultOutcome: amqp.Modified{DeliveryFailed: true},
 	}}
 }
 
-// WithSelector returns a copy of the attach a, with a JMS selector on the source.
+// WithSelector returns a copy of the given attach, with a JMS selector on the source.
 func WithSelector(a amqp.Attach, selector string) amqp.Attach {
 	source := *a.Source
 	source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
@@ -57,8 +57,8 @@ func WithSelector(a amqp.Attach, selector string) amqp.Attach {
 	return a
 }
 
-// Receiver attaches a link for unsettled deliveries from the source of a, and waits for the response. Up to prefetch
-// messages arrive ahead of Receive.
+// Receiver attaches a receiving link for unsettled deliveries, and waits for the response. The parameter prefetch is the credit:
+// the number of messages that may arrive before Receive takes them.
 func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (*Receiver, error) {
 	a.Target = &amqp.Target{}
 	a.SndSettleMode = amqp.SenderUnsettled
@@ -72,8 +72,8 @@ func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (*Re
 	return r, nil
 }
 
-// StartReceiver attaches a receiving link with the attach a. If a.Name is empty, a name is generated. StartReceiver does not wait
-// for the response, so many attaches can be in flight. Call [Receiver.Attached] to wait.
+// StartReceiver attaches a receiving link. If a.Name is empty, a name is generated. StartReceiver does not wait for the response,
+// so many attaches can be in flight. Call [Receiver.Attached] to wait.
 func (c *Client) StartReceiver(a amqp.Attach, options ReceiverOptions) (r *Receiver, err error) {
 	r = &Receiver{link: c.newLink(&a), options: options, arrived: newSignal(), drained: newSignal()}
 	r.confirmations = map[endpoint.DeliveryRef]chan amqp.DeliveryState{}
@@ -156,8 +156,9 @@ func (m *Message) Settle(state amqp.DeliveryState) bool {
 	return m.receiver.Link.Settle(m.ref, state, nil)
 }
 
-// Confirm sends an outcome on a link with the receiver settle mode second (2.6.12), and waits until the server has settled
-// the delivery. The outcome is confirmed unless the server settles with the state modified, or has settled the delivery before.
+// Confirm sends an outcome, and waits until the server has settled the delivery. The link must use rcv-settle-mode second, in
+// which the server settles first (2.6.12). isConfirmed is false if the server settles with the state modified, or had settled the
+// delivery before the call.
 func (m *Message) Confirm(ctx context.Context, outcome amqp.DeliveryState) (isConfirmed bool, err error) {
 	r := m.receiver
 	confirmation := make(chan amqp.DeliveryState, 1)
@@ -173,7 +174,6 @@ func (m *Message) Confirm(ctx context.Context, outcome amqp.DeliveryState) (isCo
 	return err == nil && !isModified, err
 }
 
-// takeConfirmation removes and returns the channel on which Message.Confirm waits for a delivery, or nil if no call waits.
 func (r *Receiver) takeConfirmation(ref endpoint.DeliveryRef) chan<- amqp.DeliveryState {
 	r.mu.Lock()
 	defer r.mu.Unlock()

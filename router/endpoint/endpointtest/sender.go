@@ -26,7 +26,7 @@ func (c *Client) Sender(ctx context.Context, address string, capabilities ...amq
 	return c.AttachSender(ctx, amqp.Attach{Source: &amqp.Source{}, Target: &amqp.Target{Address: address, Capabilities: capabilities}})
 }
 
-// AttachSender attaches a sending link with the attach a, and waits for the response. If a.Name is empty, a name is generated.
+// AttachSender attaches a sending link, and waits for the response. If a.Name is empty, a name is generated.
 func (c *Client) AttachSender(ctx context.Context, a amqp.Attach) (s *Sender, err error) {
 	s = &Sender{link: c.newLink(&a), credit: newSignal()}
 	if s.Link, err = c.Session.NewSender(a, s); err != nil {
@@ -48,7 +48,7 @@ func (s *Sender) Send(ctx context.Context, o *endpoint.Outgoing) (endpoint.SendR
 				return ref, err
 			}
 		case errors.Is(err, endpoint.ErrClosed):
-			// The reason comes with the link's end, which the reader may not have reported yet.
+			// ErrClosed does not say why the link ended. Wait for Handler.Detached, which brings the reason.
 			return ref, s.Ended(ctx)
 		default:
 			return ref, err
@@ -56,7 +56,7 @@ func (s *Sender) Send(ctx context.Context, o *endpoint.Outgoing) (endpoint.SendR
 	}
 }
 
-// transferResult is the cookie of a delivery whose outcome Transfer waits for.
+// transferResult receives the outcome that Transfer waits for. It travels with the delivery as Outgoing.Cookie.
 type transferResult chan amqp.DeliveryState
 
 // Transfer sends a delivery and returns the outcome. On a link with snd-settle-mode settled, Transfer returns nil once the
@@ -70,7 +70,7 @@ func (s *Sender) Transfer(ctx context.Context, o endpoint.Outgoing) (amqp.Delive
 	}
 	state, err := await(ctx, &s.link, result)
 	if s.response.SndSettleMode == amqp.SenderSettled {
-		return nil, err // the state is from Track, and not from the server
+		return nil, err // The server sends no outcome on this link. The state only says that the delivery was written (Outgoing.Track).
 	}
 	return state, err
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Transaction is a declared transaction. Like Qpid JMS, a Transaction settles a message when the outcome is added to the
-// transaction. It is not safe for concurrent use.
+// Transaction is a declared transaction. Like the Qpid JMS client, a Transaction settles a received message as soon as the
+// message is given an outcome, without waiting for the commit. It is not safe for concurrent use.
 //
 //	t, err := c.Declare(ctx)
 //	m, err := in.Receive(ctx)
@@ -60,7 +60,8 @@ func (c *Client) Declare(ctx context.Context) (*Transaction, error) {
 	return nil, err
 }
 
-// Send publishes a message within the transaction, and waits for the presumptive outcome, which takes effect at the commit.
+// Send publishes a message within the transaction, and waits for the server's provisional outcome, which takes effect at the
+// commit.
 func (t *Transaction) Send(ctx context.Context, s *Sender, m *amqp.Message) error {
 	return errorOf(s.Transfer(ctx, endpoint.Outgoing{Tail: m.Append(nil), State: amqp.TransactionalState{TxnID: t.ID}}))
 }
@@ -76,7 +77,8 @@ func (t *Transaction) Settle(m *Message, outcome amqp.DeliveryState) {
 	}
 }
 
-// Commit commits the transaction. If Commit fails and [RolledBack] is false for the error, the outcome is unknown.
+// Commit commits the transaction. After an error, the transaction may or may not have committed, unless [RolledBack] is true for
+// the error.
 func (t *Transaction) Commit(ctx context.Context) error {
 	if t.lost {
 		return errors.Join(amqp.Errorf(amqp.ErrCondTransactionRollback, "endpointtest: an outcome could not be sent"), t.Rollback(ctx))
@@ -98,8 +100,8 @@ func RolledBack(err error) bool {
 	return errors.As(err, &e) && (e.Condition == amqp.ErrCondTransactionRollback || e.Condition == amqp.ErrCondTransactionTimeout)
 }
 
-// errorOf converts the results of Transfer to an error. It returns err if state is nil or accepted, also within a transactional
-// state.
+// errorOf converts the results of Sender.Transfer to an error. Any outcome other than accepted becomes an error. If the outcome
+// is accepted or missing, errorOf returns err. A transactional state counts as the outcome that it contains.
 func errorOf(state amqp.DeliveryState, err error) error {
 	switch s := state.(type) {
 	case nil, amqp.Accepted:

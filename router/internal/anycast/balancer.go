@@ -18,10 +18,15 @@ import (
 
 // balancer distributes the messages of one address. The balancer gives each message to one consumer that can take the message
 // immediately, and queues the message while no consumer can. Nothing is dropped: publishers have credit only while the address
-// has consumers, and the queued messages are released when the last consumer leaves.
+// has consumers, and the queued messages get the outcome released when the last consumer leaves.
 //
-// A message waits at the router where it was published, so that the first consumer with credit gets the message, at whichever
-// router (remote.go). A message from another router goes only to local consumers.
+// The balancer sends a copy of the message to a receiver, which is a local consumer or the link to another router. A copy at
+// another router is tentative while that router may still send it back for lack of a free consumer (remote.go). A message waits
+// at the router where it was published, so that the first consumer with credit gets the message, at whichever router. A message
+// from another router goes only to local consumers.
+//
+// To bound the work, the balancer considers only the local consumers in the ready set, which are the consumers that may be able
+// to take a message (ready.go).
 //
 // The balancer's lock is taken before the locks of receivers and deliveries.
 type balancer struct {
@@ -30,7 +35,7 @@ type balancer struct {
 	balanced bool
 
 	mu            sync.Mutex
-	closed        bool                      // the address's distribution has changed
+	closed        bool                      // the balancer was replaced, because the address's distribution has changed
 	waiting       backlog                   // messages from local publishers
 	lastSeq       uint64                    // the Delivery.Seq of the last message from a local publisher
 	unsettled     map[delivery.Receiver]int // copies without an outcome, by receiver
@@ -42,8 +47,8 @@ type balancer struct {
 	remotes       map[delivery.Receiver]*remoteState // state of the other routers that local messages are sent to
 	requests      map[string]pendingRequest          // credit requests from other routers, by node name
 	reservations  map[string]reservation             // local credit that is reserved for other routers, by node name
-	// drains holds the consumers whose drain waits for the reservations to end. The value is Link.Flows at the time of the
-	// request.
+	// drains holds the consumers that have asked to drain their link credit, and that must wait until no credit is reserved. The
+	// value is the link's flow count at the time of the request, which Link.DrainedAt uses to ignore an outdated drain.
 	drains map[*subscriber.Subscriber]uint32
 }
 
@@ -97,7 +102,7 @@ type backlog struct {
 type waitingMessage struct {
 	d     *delivery.Delivery
 	since time.Time
-	leave func() // ends the publisher's charge for the message; see charge
+	leave func() // stops charging the publisher for the memory of the waiting message
 }
 
 func (q *backlog) len() int { return q.list.Len() }
@@ -123,8 +128,9 @@ func (q *backlog) putBack(d *delivery.Delivery) {
 	q.list.Insert(i, g)
 }
 
-// checkBacklog returns a rejection if d may not wait in the backlog, and otherwise nil. Only a message from an edge is rejected,
-// when the memory is full, because blocking the edge's connection would stop all of the edge's users.
+// checkBacklog returns a rejection if d may not wait in the backlog, and otherwise nil. Only a message from an edge router is
+// ever rejected, and only when memory is full. The alternative, to stop reading the publisher's connection, would block all users
+// of that edge.
 func checkBacklog(d *delivery.Delivery) *amqp.Error {
 	if payer, ok := d.Origin().(delivery.Payer); ok {
 		return payer.CheckBacklog()
@@ -132,7 +138,8 @@ func checkBacklog(d *delivery.Delivery) *amqp.Error {
 	return nil
 }
 
-// charge charges d's publisher, if still known, for a message that enters the backlog. Calling leave ends the charge.
+// charge charges d's publisher, if still known, for the memory of a message that enters the backlog. The returned function ends
+// the charge.
 func charge(d *delivery.Delivery) (leave func()) {
 	if payer, ok := d.Origin().(delivery.Payer); ok {
 		return payer.EnterBacklog()
@@ -173,13 +180,14 @@ func (bl *balancer) Offer(d *delivery.Delivery, b *endpoint.Batch) {
 	}
 }
 
-// sendLocked tries the consumers in order of score, and reports whether a consumer took the message. Consumers with equal scores
-// take turns. localOnly excludes other routers.
+// sendLocked tries the receivers from the lowest score to the highest (see scoreLocked), and reports whether a receiver took the
+// message. Receivers with equal scores take turns. localOnly excludes other routers.
 func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint.Batch) bool {
 	for {
 		chosen, again := bl.tryDestinationsLocked(bl.destinationsLocked(localOnly), d, b)
 		if again {
-			// The ready set has shrunk, so choose the candidates again. The loop ends because each round removes a consumer.
+			// A local consumer could not take the message and has left the ready set, so choose the candidates again. The loop
+			// ends because each round removes a consumer.
 			continue
 		}
 		if chosen == nil {
@@ -188,19 +196,20 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 		if chosen.peer == nil {
 			bl.next++
 		}
-		if !localOnly { // With localOnly, the sending router has chosen the destination and counted the turn.
+		// With localOnly, the message came from another router, whose own fairScheduler has already counted this router's turn.
+		if !localOnly {
 			bl.fairScheduler.take(*chosen)
 		}
 		return true
 	}
 }
 
-// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination that took the message, if any. again
-// reports that a candidate has left the ready set, so that the caller must retry.
+// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination (this router or another) that took the
+// message, if any. The result again is true if a local consumer has left the ready set, so that the caller must retry.
 func (bl *balancer) tryDestinationsLocked(
 	destinations []destination, d *delivery.Delivery, b *endpoint.Batch,
 ) (chosen *destination, again bool) {
-	// Each pass tries the candidates whose score equals score, and also finds the next higher score.
+	// Each pass tries the candidates that have the current score, and also finds the next higher score.
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
 		nextScore := -1   // -1 until a higher score is found
@@ -232,10 +241,10 @@ func (bl *balancer) tryDestinationsLocked(
 	}
 }
 
-// scoreLocked ranks a receiver; lower is better. For a closest address, the score is the path cost. For a balanced address, the
-// score is the number of unsettled messages per consumer, plus 1 for each unit of cost beyond the first. A neighbor at cost 1
-// thus counts as local, because otherwise a publisher with one message in flight at a time would never reach the neighbor's
-// consumers.
+// scoreLocked ranks a receiver; lower is better. For a closest address, the score is the cost of the path to the receiver. For a
+// balanced address, the score is the number of unsettled messages per consumer, plus 1 for each unit of cost beyond the first.
+// The first unit is free so that a neighbor at cost 1 ties with local consumers. Otherwise a publisher with one message in flight
+// at a time would always find a local consumer with a better score, and never reach the neighbor.
 //
 // For example, on a balanced address, a router at cost 3 with 2 consumers and 4 unsettled messages scores 2 + 4/2 = 4, like a
 // local consumer with 4 unsettled messages.
@@ -252,12 +261,12 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 	targets := bl.address.Targets()
 	switch {
 	case !isRemote(q) && targets.SkipLocal:
-		// This router is leaving, and another router has consumers.
+		// Skip the local consumers, because this router is drained or stopping, and another router has consumers.
 		bl.ready.remove(q)
 		return false
 	case isRemote(q) && indexOf(targets.Peers, q) < 0:
-		// q's router is no longer a target, for example because that router is leaving or has lost its consumers. A late outcome
-		// or grant from q can still cause this call.
+		// q's router must no longer get messages, for example because that router is stopping or has lost its consumers. We can
+		// still get here when an outcome or a credit grant from q arrives late.
 		return false
 	case isRemote(q) && !bl.maySendRemoteLocked(q):
 		return false
@@ -280,7 +289,7 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 	return sent
 }
 
-// finishLocked accounts for a copy that has ended and will not be sent back.
+// finishLocked records that q's copy of d needs no further outcome, and will not be sent back.
 func (bl *balancer) finishLocked(q delivery.Receiver, d *delivery.Delivery) {
 	bl.decUnsettledLocked(q)
 	bl.releaseTentativeLocked(q, d)
@@ -304,18 +313,19 @@ func (bl *balancer) Finished(q delivery.Receiver, d *delivery.Delivery, b *endpo
 // credit.
 func (bl *balancer) Credit(q delivery.Receiver, b *endpoint.Batch) { bl.feed(q, !isRemote(q), b) }
 
-// feed implements Credit, and reports whether q has refused a message. If addsToReadySet is set, feed also adds q to the ready
-// set, provided that q has capacity.
+// feed sends waiting messages to q, oldest first, and reports whether q has refused a message. If addsToReadySet is set, feed
+// also adds q to the ready set, provided that q can take a message.
 func (bl *balancer) feed(q delivery.Receiver, addsToReadySet bool, b *endpoint.Batch) (full bool) {
 	for {
 		bl.mu.Lock()
-		// Check the capacity, so that a late outcome does not re-add a consumer that has left.
+		// An outcome can arrive after its consumer has detached. Such a consumer has no capacity, so this check keeps it out of
+		// the ready set.
 		consumer, _ := q.(*subscriber.Subscriber)
 		if _, ready := bl.ready.index[q]; addsToReadySet && !ready && consumer.Capacity(1) > 0 {
 			bl.ready.add(consumer)
 		}
 		if !isRemote(q) {
-			// Routers with older messages get the consumer's credit before the local backlog does.
+			// Before serving the local backlog, grant credit to the routers whose waiting messages are older.
 			bl.grantLocked()
 		}
 		if bl.waiting.len() == 0 {
@@ -323,7 +333,8 @@ func (bl *balancer) feed(q delivery.Receiver, addsToReadySet bool, b *endpoint.B
 			return false
 		}
 		d := bl.waiting.first().d
-		// If all local credit is reserved for other routers, q has not refused anything, and so does not count as full.
+		// If all local credit is reserved for other routers, stop without trying q. Return false in that case, because q has
+		// refused nothing.
 		reserved := !isRemote(q) && bl.allReservedLocked()
 		if reserved || bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, b) {
 			bl.mu.Unlock()
@@ -341,7 +352,9 @@ func (bl *balancer) ConsumersChanged() {
 	bl.pruneLocked()
 	if skipsLocal := bl.address.Targets().SkipLocal; skipsLocal != bl.ready.skipsLocal {
 		bl.ready.skipsLocal = skipsLocal
-		bl.ready.filledAt = 0 // Refill immediately, so that consumers that were skipped do not have to wait for the next tick.
+		// Put all local consumers back into the ready set at the next use. Consumers that were removed because of SkipLocal would
+		// otherwise have to wait for the next Group.Tick.
+		bl.ready.filledAt = 0
 	}
 	publishers := slices.Collect(maps.Keys(bl.publishers))
 	bl.mu.Unlock()
@@ -360,7 +373,7 @@ func (bl *balancer) dispatch() bool {
 	// A consumer that refuses a message leaves the ready set, so this loop ends.
 	for q := bl.anyReady(); q != nil; q = bl.anyReady() {
 		if full := bl.feed(q, false, nil); !full {
-			break // the other consumers would get nothing either
+			break // The backlog is empty or all local credit is reserved, so the other local consumers would get nothing either.
 		}
 	}
 	for _, q := range bl.address.Targets().Peers {
@@ -376,10 +389,8 @@ func (bl *balancer) busy() bool {
 	return bl.busyLocked()
 }
 
-// busyLocked reports whether messages or drains are waiting.
 func (bl *balancer) busyLocked() bool { return bl.waiting.len() > 0 || len(bl.drains) > 0 }
 
-// releaseWaiting releases all waiting messages to their publishers.
 func (bl *balancer) releaseWaiting() {
 	var released []*delivery.Delivery
 	bl.mu.Lock()
@@ -439,8 +450,8 @@ func (bl *balancer) Discard(d *delivery.Delivery, b *endpoint.Batch) {
 	}
 }
 
-// Backlog returns the number of messages that wait for the local consumers, here and at other routers, and the time when the
-// oldest message began to wait.
+// Backlog returns the number of messages that wait in this balancer, plus the number that other routers have reported in their
+// credit requests. It also returns the time when the oldest of these messages began to wait.
 func (bl *balancer) Backlog() (n int, since time.Time) {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
@@ -449,7 +460,7 @@ func (bl *balancer) Backlog() (n int, since time.Time) {
 	}
 	for _, s := range bl.requests {
 		if time.Since(s.receivedAt) > 2*requestInterval {
-			continue // stale, because a router with waiting messages repeats the request
+			continue // The request is stale, because a router that still had waiting messages would have repeated it.
 		}
 		if since.IsZero() || s.since.Before(since) {
 			since = s.since

@@ -28,7 +28,6 @@ type fairScheduler struct {
 	due map[delivery.Receiver]float64 // due times, by destination.peer
 }
 
-// sort orders the destinations by due time, earliest first.
 func (t *fairScheduler) sort(destinations []destination) {
 	for i := range destinations {
 		destinations[i].due = max(t.due[destinations[i].peer], t.now)
@@ -36,13 +35,12 @@ func (t *fairScheduler) sort(destinations []destination) {
 	slices.SortStableFunc(destinations, func(a, b destination) int { return cmp.Compare(a.due, b.due) })
 }
 
-// take records that s has received a message, and postpones the next turn of s.
 func (t *fairScheduler) take(s destination) {
 	t.now = s.due
 	t.due[s.peer] = s.due + 1/float64(s.location.Consumers)
 }
 
-// prune forgets the other routers that are not in peers.
+// prune deletes the due time of each remote router that is missing from the parameter peers.
 func (t *fairScheduler) prune(peers []*neighbor.Link) {
 	for peer := range t.due {
 		if peer != nil && indexOf(peers, peer) < 0 {

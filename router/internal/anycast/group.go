@@ -16,18 +16,19 @@ type Peers interface {
 	GrantCredit(node, address string, copies int) bool
 }
 
-// Group creates the balancers of one router, and tracks the balancers that have waiting messages. A client's link has one
-// address, so new credit from a client wakes only one balancer. A link to another router is shared by all addresses, so new
-// credit on that link wakes the whole group.
+// Group creates the balancers of one router, and tracks the balancers that have waiting messages. The tracking is needed because
+// a link to another router is shared by all addresses, so new credit on that link must wake every such balancer. New credit from
+// a client, in contrast, wakes only the balancer of the client's address.
 type Group struct {
 	peers       Peers
 	nearTimeout time.Duration
 
 	ticks atomic.Int64
-	busy  syncutil.Set[*balancer] // The lock of busy is taken before a balancer's lock.
+	busy  syncutil.Set[*balancer] // busy holds the balancers that have work waiting. The set's lock is taken before a balancer's lock.
 }
 
-// NewGroup returns an empty group. nearTimeout is normally NearTimeout.
+// NewGroup returns an empty group. nearTimeout is how long a closest address waits for a nearer router before using a farther
+// router, and is normally NearTimeout.
 func NewGroup(peers Peers, nearTimeout time.Duration) *Group {
 	return &Group{peers: peers, nearTimeout: nearTimeout}
 }
@@ -40,8 +41,8 @@ func (g *Group) Dispatch() {
 	}
 }
 
-// Tick retries the waiting messages, and lets all local consumers re-enter the ready sets (ready.go). It must be called
-// periodically.
+// Tick retries the waiting messages. It also makes each balancer reconsider the local consumers that could not take a message
+// earlier (ready.go). Tick must be called periodically.
 func (g *Group) Tick() {
 	g.ticks.Add(1)
 	g.Dispatch()

@@ -8,25 +8,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// The ready set bounds the work of choosing a consumer (G15).
+// The ready set holds the local consumers that may be able to take a message. It bounds the work of choosing a consumer, so that
+// a user with many consumers cannot stall other users (G15).
 //
 // A consumer is often chosen while serving a connection between routers, which all users share, so the work must not grow with
-// the number of consumers. A balancer therefore considers only the consumers that may be ready, and compares at most
-// maxCandidates of them. For example, if 10,000 consumers are attached and only 3 are in the ready set, the balancer compares 3.
+// the number of consumers. A balancer therefore compares only consumers in the ready set, and at most maxCandidates of them. For
+// example, if 10,000 consumers are attached and only 3 are in the ready set, the balancer compares 3.
 //
 //   - A consumer leaves the set when it cannot take a message, and re-enters when it grants credit or sends an outcome.
-//   - Other obstacles, such as a lack of memory, end without a notification. So all consumers re-enter the set once per
-//     Group.Tick.
+//   - A consumer can also be blocked by something that ends without a notification, such as a lack of memory. So all consumers
+//     re-enter the set once per Group.Tick.
 
 // maxCandidates is the maximum number of local consumers that are compared for one message.
 const maxCandidates = 64
 
-// readySet holds the local consumers that may be able to take a message.
 type readySet struct {
 	list       []*subscriber.Subscriber
 	index      map[delivery.Receiver]int // each consumer's position in list
-	filledAt   int64                     // Group.ticks plus 1 at the last refill; 0 forces a refill
-	skipsLocal bool                      // the last value seen of Targets.SkipLocal
+	filledAt   int64                     // Group.ticks plus 1 when all consumers last re-entered; 0 forces a refill
+	skipsLocal bool                      // the last value seen of Targets.SkipLocal (local consumers must get nothing)
 }
 
 func (s *readySet) add(q *subscriber.Subscriber) {
@@ -36,7 +36,6 @@ func (s *readySet) add(q *subscriber.Subscriber) {
 	}
 }
 
-// remove removes q, and moves the last consumer of the list into q's position.
 func (s *readySet) remove(q delivery.Receiver) {
 	i, known := s.index[q]
 	if !known {
@@ -81,12 +80,12 @@ func (bl *balancer) ConsumerLeft(q *subscriber.Subscriber) {
 	delete(bl.drains, q)
 }
 
-// destinationsLocked returns the destinations that may get a message, in the order of the fairScheduler. The result is valid
-// until the next call.
+// destinationsLocked returns the routers, including this router, that may get a message, ordered by whose turn is next. localOnly
+// is set for a message from another router, and excludes all other routers. The result is valid until the next call.
 func (bl *balancer) destinationsLocked(localOnly bool) []destination {
 	bl.refillLocked()
 	destinations := bl.destinations[:0]
-	// Local publishers must not use credit that is reserved for other routers, but a message from another router may.
+	// Include this router, unless the message is from a local publisher and all local credit is reserved for other routers.
 	if localOnly || !bl.allReservedLocked() {
 		destinations = append(destinations, destination{location: table.Location{Consumers: max(len(bl.ready.list), 1)}})
 	}

@@ -17,15 +17,16 @@ import (
 //
 //  1. The sending router sends the first message without credit, as a probe.
 //  2. While messages wait, the sending router requests credit, stating the number of messages and the age of the oldest.
-//  3. When the consumers have credit, the receiving router grants that credit, and reserves enough for the waiting messages for
-//     500 ms. If several routers compete for the same consumers, the router with the oldest message wins.
+//  3. When the consumers have credit, the receiving router grants all of that credit. For 500 ms, it also reserves one credit for
+//     each waiting message, so that other senders cannot use it. If several routers compete for the same consumers, the router
+//     with the oldest message wins.
 //
 // For example, router A has 5 waiting messages, and the consumers at router B have 20 credits. B grants A all 20 credits, but
 // reserves only 5, so B's own publishers can still use the other 15.
 //
-// Requests and grants can be stale or lost. So a message that finds no consumer always returns to its original position in the
-// backlog, requests are repeated every second, and the sending router keeps the bytes until it learns that a consumer has the
-// message.
+// Requests and grants can be stale or lost, so requests are repeated every second, and even a message that was sent with credit
+// can come back. The sending router therefore keeps the bytes until it learns that a consumer has the message, and puts a message
+// that comes back at its original position in the backlog.
 
 // CreditRequest tells another router about the messages that wait for that router's consumers.
 type CreditRequest struct {
@@ -45,7 +46,6 @@ func isRemote(q delivery.Receiver) bool {
 	return is
 }
 
-// indexOf returns the index of q in peers, or -1.
 func indexOf(peers []*neighbor.Link, q delivery.Receiver) int {
 	link, _ := q.(*neighbor.Link)
 	return slices.Index(peers, link)
@@ -57,16 +57,16 @@ type remoteState struct {
 	tentative   int       // tentative copies, which the router may still send back
 	requestedAt time.Time // time of the outstanding request; zero if there is none
 	requested   int       // number of messages that were waiting at requestedAt
-	// awaitsTentative means that a grant arrived while copies were tentative. To keep the order, sending waits until no copy is
-	// tentative.
+	// awaitsTentative means that a grant arrived while copies were tentative. The grant is not used until no copy is tentative,
+	// because a new message would overtake a copy that is sent back.
 	awaitsTentative bool
 	// full means that the router's consumers can take nothing, because a message was sent back or a request timed out.
 	full bool
 }
 
-// NearTimeout is how long a closest address waits for a nearer router to grant credit before using a farther router. A message
-// that has waited this long goes to any router, because the nearer router might always respond in time, yet take only one message
-// each time.
+// NearTimeout is how long a closest address waits for a nearer router to grant credit before using a farther router. The timeout
+// applies to each credit request, and also to each message's total wait. Without the second rule, a nearer router that answers
+// every request in time, but takes only one message each time, could delay the backlog indefinitely.
 const NearTimeout = 200 * time.Millisecond
 
 // awaitingGrantLocked reports whether a closest address should wait for q's router to grant credit.
@@ -108,8 +108,8 @@ type reservation struct {
 	since  time.Time
 }
 
-// maySendRemoteLocked reports whether another message may be sent to q's router. If credit is missing, maySendRemoteLocked
-// requests credit.
+// maySendRemoteLocked reports whether another message may be sent to q's router. If the lack of credit prevents that,
+// maySendRemoteLocked requests credit.
 func (bl *balancer) maySendRemoteLocked(q delivery.Receiver) bool {
 	remote := bl.remotes[q]
 	if remote == nil {
@@ -135,7 +135,8 @@ func (bl *balancer) requestCreditLocked(q delivery.Receiver, remote *remoteState
 	if !remote.requestedAt.IsZero() && now.Sub(remote.requestedAt) < requestInterval {
 		return
 	}
-	// The message that is being offered may not be in the backlog yet, and a count of 0 would cancel the request.
+	// Report at least 1 message, because a count of 0 would cancel the request. The backlog can be empty here, since Offer tries
+	// to send a message before queuing it.
 	s := CreditRequest{Waiting: max(bl.waiting.len(), 1)}
 	if bl.waiting.len() > 0 {
 		s.Age = now.Sub(bl.waiting.first().since).Milliseconds()
@@ -163,7 +164,8 @@ func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Deli
 	}
 }
 
-// endTentativeLocked ends the tentative send of d. It returns false if sending to q was waiting only for d, and can now continue.
+// endTentativeLocked ends the tentative send of d. The result wait is false only if d was the last copy that blocked a grant from
+// q (see remoteState.awaitsTentative), so that the caller can resume sending to q.
 func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
 	d.Tentative = false
 	remote := bl.remotes[q]
@@ -171,13 +173,12 @@ func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery
 		return true
 	}
 	remote.tentative--
-	// A grant that arrived while copies were tentative becomes usable when the last tentative send ends.
 	wait = !remote.awaitsTentative || remote.tentative > 0
 	remote.awaitsTentative = remote.awaitsTentative && remote.tentative > 0
 	return wait
 }
 
-// Placed implements delivery.Balancer.
+// Placed implements delivery.Balancer. It records that q's router has given d to a consumer, and so will not send d back.
 func (bl *balancer) Placed(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
 	next := false
@@ -191,15 +192,17 @@ func (bl *balancer) Placed(q delivery.Receiver, d *delivery.Delivery, b *endpoin
 	}
 }
 
-// TakeBack implements delivery.Balancer. It returns false if d is no longer tentative or the balancer is closed.
+// TakeBack implements delivery.Balancer. It requeues d, which q's router has sent back. TakeBack returns false if d is no longer
+// tentative or the balancer is closed.
 func (bl *balancer) TakeBack(q delivery.Receiver, d *delivery.Delivery) bool {
 	bl.mu.Lock()
 	if !d.Tentative || bl.closed {
 		bl.mu.Unlock()
 		return false
 	}
-	bl.endTentativeLocked(q, d) // the backlog takes over the reference from beginTentativeLocked
-	bl.decUnsettledLocked(q)    // Decrement first, because d may be sent elsewhere as soon as d is queued.
+	// The bytes that beginTentativeLocked retained are not released, because the backlog takes over that reference.
+	bl.endTentativeLocked(q, d)
+	bl.decUnsettledLocked(q) // Stop counting d against q before requeuing d, which may then be sent to another receiver at once.
 	d.AddPart()
 	bl.waiting.putBack(d)
 	if remote := bl.remotes[q]; remote != nil {
@@ -234,12 +237,12 @@ func (bl *balancer) HandleGrant(q delivery.Receiver, credit int) {
 	used := credit - remote.credit
 	unused := used < wanted && bl.waiting.len() == 0
 	bl.mu.Unlock()
-	if unused { // other consumers took the remaining messages, so cancel the reservation
+	if unused { // The backlog emptied before the reserved credit was used up. An empty request cancels the reservation at q's router.
 		bl.group.peers.RequestCredit(q.(*neighbor.Link).Node, bl.address.Name, CreditRequest{})
 	}
 }
 
-// pruneLocked drops the state of the routers that have left.
+// pruneLocked drops the state of the routers that are no longer targets of the address.
 func (bl *balancer) pruneLocked() {
 	queues := bl.address.Targets().Peers
 	bl.fairScheduler.prune(queues)
@@ -250,7 +253,8 @@ func (bl *balancer) pruneLocked() {
 		remote.credit = 0
 		remote.requestedAt = time.Time{}
 		remote.awaitsTentative = false
-		// Keep the state until the last tentative send has ended, because remote.tentative counts the sends.
+		// Keep the entry while copies are tentative, because endTentativeLocked must still decrement remote.tentative for each
+		// copy.
 		if remote.tentative == 0 {
 			delete(bl.remotes, q)
 		}
@@ -274,7 +278,8 @@ func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.B
 	}
 	bl.mu.Unlock()
 	if sent {
-		// Tell the sending router that a consumer has the message. A fast consumer's outcome may replace this interim state.
+		// Tell the sending router that a consumer has the message, so that the copy is no longer tentative. If the consumer
+		// settles quickly, the outcome may be sent in place of this report.
 		d.ReportProgress(b)
 		d.Distributed(b)
 	} else {
@@ -283,13 +288,13 @@ func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.B
 		d.Refuse(delivery.NoReceiver, nil, b)
 	}
 	if last {
-		// The reservation has ended, and may have delayed local messages or drains.
+		// The reservation is used up, so retry the local messages and drains that it may have delayed.
 		bl.dispatch()
 	}
 }
 
-// HandleRequest handles a credit request from another router. It replaces that router's earlier request and
-// reservation.
+// HandleRequest handles a credit request from another router. The request replaces that router's earlier request, and ends any
+// reservation for that router.
 func (bl *balancer) HandleRequest(node string, request CreditRequest) {
 	bl.mu.Lock()
 	_, reserved := bl.reservations[node]
@@ -328,7 +333,7 @@ func (bl *balancer) grantLocked() {
 			return
 		}
 		delete(bl.requests, first)
-		// The router may use all free credit, but only the credit for the router's waiting messages is reserved.
+		// Grant all free credit, but reserve only as much as the requesting router has messages waiting.
 		if bl.group.peers.GrantCredit(first, bl.address.Name, free) {
 			bl.reservations[first] = reservation{min(free, s.waiting), time.Now()}
 		}
@@ -361,8 +366,9 @@ func (bl *balancer) freeLocked() (free int) {
 	return free
 }
 
-// Drain reports whether a consumer's drain request (2.6.7) may be completed now. If credit is reserved for another router, Drain
-// returns false, and the balancer completes the drain when the reservations have ended.
+// Drain reports whether a consumer's request to use up or give back its credit (a drain, 2.6.7) may be completed now. If credit
+// is reserved for another router, that router's messages still need the credit. Drain then returns false, and the balancer
+// completes the drain when the reservations have ended.
 func (bl *balancer) Drain(q *subscriber.Subscriber) bool {
 	flows := q.Link.Flows()
 	bl.mu.Lock()
@@ -382,7 +388,7 @@ func (bl *balancer) completeDrains() {
 	bl.mu.Lock()
 	var all map[*subscriber.Subscriber]uint32
 	if len(bl.drains) > 0 {
-		bl.freeLocked() // drops the expired reservations
+		bl.freeLocked() // called only for its side effect of dropping expired reservations
 		if len(bl.reservations) == 0 {
 			all = maps.Clone(bl.drains)
 			clear(bl.drains)

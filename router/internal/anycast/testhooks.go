@@ -8,7 +8,7 @@ type TestingState struct {
 	Unsettled, Tentative int
 	// Ready counts the local consumers that are considered for the next message.
 	Ready int
-	// Credit holds the unused credit from each other router.
+	// Credit holds, for each other router, the credit that the router has granted and that this balancer has not used.
 	Credit []int
 }
 

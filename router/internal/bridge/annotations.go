@@ -43,7 +43,6 @@ func appendAppID(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	return append(changes, amqp.Set(amqp.AnnotationAppID, string(id)))
 }
 
-// jsonValue converts a decoded AMQP value for package json.
 func jsonValue(value any) any {
 	switch value := value.(type) {
 	case nil, bool, int32, int64, uint32, uint64:

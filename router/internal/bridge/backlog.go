@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// requestedLimits returns the limits that a forwarding rule requests for its backlog. Unless the rule says otherwise, the backlog
-// keeps no dropped messages and never expires, because it must outlast any outage regardless of the policy's default for
-// expires-after.
+// requestedLimits returns the limits that a forwarding rule requests for its backlog (the durable subscription at the sending
+// cluster). Unless the rule says otherwise, the backlog keeps no dropped messages. By default it also never expires, whatever the
+// policy's default for expires-after, because the backlog must outlast any outage.
 func requestedLimits(rule *model.BrokerRule) model.Limits {
 	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited, KeepDroppedMS: model.Off, LastValue: model.Off})
 }
@@ -26,7 +26,7 @@ type backlogNotes struct {
 	mu     sync.Mutex
 	id     uint64   // the subscription's ID at the last attach, or 0
 	origin string   // the note about the backlog's latest creation or takeover, or ""
-	notes  []string // replaced, never modified
+	notes  []string // replaced, never modified, because list shares it
 }
 
 func (b *backlogNotes) list() []string {
@@ -35,7 +35,7 @@ func (b *backlogNotes) list() []string {
 	return b.notes
 }
 
-// attached reads the properties of the source's attach response, and returns the notes that are new.
+// attached updates the notes from the properties of the sending cluster's attach response, and returns the notes that are new.
 func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol]any, now time.Time) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -45,8 +45,9 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	encoded, _ := response[wire.PropForwardNotice].([]byte)
 	notice, err := model.ParseStamp(encoded)
 	hasTakenOver := err == nil && notice.Takeover == notice.Link
-	// A new rule with the mode in creates its backlog by attaching, so creation is normal there. With the mode out, the backlog
-	// exists from the start, so creation means that the backlog was lost.
+	// Decide whether the backlog was lost and recreated. A changed subscription ID shows that. So does creation by this attach,
+	// but only with the mode out, whose backlog exists from the start. A new rule with the mode in normally creates its backlog
+	// by attaching.
 	isReplaced := (b.id != 0 && b.id != id) || (created && rule.Mode == model.BrokerOut)
 	switch {
 	case hasTakenOver && rule.Mode == model.BrokerIn:

@@ -32,7 +32,7 @@ const (
 	closeTimeout = time.Second
 )
 
-// ownRouter is the handler.peer of the connection to the bridge's own router.
+// ownRouter is the name by which error texts refer to the bridge's own router; see handler.peer.
 const ownRouter = "Posthouse"
 
 // bridge runs one direction of a rule, and reconnects after failures.
@@ -42,7 +42,7 @@ type bridge struct {
 	stats *stats
 	stop  context.CancelFunc
 
-	alias string // the next forwarder.alias; owned by run
+	alias string // The name suffix for the next relay of a forwarding rule; see forwarder.alias. Only run uses the field.
 }
 
 func newBridge(cfg *Config, spec model.Bridge) *bridge {
@@ -71,7 +71,8 @@ func (b *bridge) run(ctx context.Context) {
 	urls := b.spec.Broker.URLs
 	current := 0
 	syncutil.Retry(ctx, maxRetryPause, nil, func() {
-		var failures []string // of this round, so that one URL's error does not hide another's
+		// Collect this round's errors, so that one URL's error does not hide another's.
+		var failures []string
 		for len(failures) < len(urls) {
 			f := b.connectAndRelay(ctx, urls[current])
 			if ctx.Err() != nil {
@@ -96,15 +97,17 @@ func (b *bridge) run(ctx context.Context) {
 	})
 }
 
-// connectAndRelay relays messages over one pair of connections. It returns nil if the bridge disconnected on purpose:
+// connectAndRelay relays messages over one pair of connections: one to the broker, and one to the bridge's own router. It returns
+// nil if the bridge disconnected on purpose, for one of these reasons:
 //   - ctx is done.
-//   - A forwarding rule has diverged (see forwarder.diverged).
-//   - The last receiver has left, so the bridge must revoke its credit at the broker. A flow would revoke the credit too, but the
-//     broker would keep the bridge as its active consumer, and the parked messages would stay unsettled.
+//   - The source of a forwarding rule has diverged, which means that it reuses message numbers that the target has already seen.
+//   - The last receiver of the rule's address has left, so the bridge must revoke its credit at the broker. A flow frame could do
+//     that without disconnecting, but the broker would keep the bridge as its active consumer, and the parked messages (which the
+//     target can never accept) would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if b.spec.Rule.Forward && b.cfg.Router.Formation() == "" {
-		// The formation identifies this site. Without the formation, the hub would attribute the messages to another site, and
-		// could store some messages twice.
+		// The hub recognizes this site by its formation (the cluster's ID), which this node does not know yet. If the bridge
+		// connected now, the hub would attribute the messages to another site, and could store some messages twice.
 		return &failure{causeConnect, "this node is still starting"}
 	}
 	if f := b.checkQueueExists(ctx, url); f != nil {
@@ -117,14 +120,15 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	r := newRelay(b, url)
 	var conns connections
 	defer func() {
-		r.close() // after the connections, whose handlers use r
+		r.close() // Deferred first, so that r is closed after the connections, whose handlers use r.
 		if r.forwarder.hasDiverged() {
 			b.alias = rand.Text()
 		}
 	}()
 	defer conns.close()
 
-	// Attach to the broker first, because publishers get credit as soon as the bridge consumes at the router.
+	// Attach to the broker before the router. The router gives publishers credit as soon as the bridge consumes there, so the
+	// broker must be ready for their messages by then.
 	remote := conns.open(nc, cfg, url, r, b.brokerAttach(r.forwarder), b.spec.Direction == model.BrokerOut)
 	if f := remote.awaitAttach(ctx); f != nil {
 		return f
@@ -160,8 +164,9 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	return nil
 }
 
-// checkQueueExists returns a failure if the bridge would send to a RabbitMQ 3 queue that does not exist. RabbitMQ 3 accepts a
-// sender to a missing queue, and then accepts and discards the messages. A receiver is refused, so the check attaches a receiver.
+// checkQueueExists returns a failure if the bridge would send to a RabbitMQ 3 queue that does not exist. RabbitMQ 3 lets a sender
+// attach to a missing queue, and then accepts and discards the messages. It does refuse a receiver on a missing queue, so the
+// check probes with a receiver.
 func (b *bridge) checkQueueExists(ctx context.Context, url string) *failure {
 	address := b.spec.Rule.BrokerAddress
 	if b.spec.Direction != model.BrokerOut || !strings.HasPrefix(address, "/amq/queue/") {
@@ -177,7 +182,8 @@ func (b *bridge) checkQueueExists(ctx context.Context, url string) *failure {
 	probe.Source.Address = address
 	f := conns.open(nc, cfg, url, newRelay(b, url), probe, false).awaitAttach(ctx)
 	if f != nil && f.cause == causeAttach && !strings.Contains(f.text, string(amqp.ErrCondNotFound)) {
-		return nil // the user may only write to the queue, or the queue has an exclusive consumer
+		// The queue was not reported missing. It may be write-only for the user, or have an exclusive consumer.
+		return nil
 	}
 	return f
 }
@@ -194,9 +200,11 @@ func (b *bridge) config() endpoint.Config {
 	if b.spec.Rule.Forward {
 		// The hub lists its sites by container-id.
 		cfg.ContainerID += "-" + b.spec.Broker.Site
-		// Only the target checks the message size. A message that exceeded a limit here would end the link on every redelivery.
+		// Disable the bridge's own size limit, and leave the check to the target. A message that exceeded a limit here would end
+		// the link on every redelivery.
 		cfg.MaxMessageSize = math.MaxInt64
-		// The session window of an ordinary client would limit throughput over a long round trip, at either end.
+		// Use a larger session window than an ordinary client, on both connections, so that a long round trip does not limit
+		// throughput.
 		cfg.WindowBytes = maxUnsentBytes
 		cfg.OfferedCapabilities = []amqp.Symbol{wire.CapabilityForward}
 	}
@@ -265,9 +273,9 @@ func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 	return a
 }
 
-// adaptToPosthouse removes the expiry policy "never" from source, unless the rule says that it reads a topic. With that policy,
-// Posthouse would create a durable subscription even on a queue, and the rule would copy the queue's messages instead of
-// consuming from the queue.
+// adaptToPosthouse prepares source for a broker that is itself a Posthouse cluster. It removes the expiry policy "never", unless
+// the rule says that it reads a topic. With that policy, Posthouse would create a durable subscription even on a queue, and the
+// rule would copy the queue's messages instead of consuming them.
 func adaptToPosthouse(source *amqp.Source) {
 	if !slices.Contains(source.Capabilities, "topic") {
 		source.ExpiryPolicy = ""
@@ -279,7 +287,6 @@ func isRabbitExchange(address string) bool {
 	return strings.HasPrefix(address, "/topic/") || strings.HasPrefix(address, "/exchange/")
 }
 
-// routerAttach returns the attach for the router.
 func (b *bridge) routerAttach(f *forwarder) amqp.Attach {
 	if f != nil {
 		return f.attach(b.newAttach(), b.spec.Direction == model.BrokerIn)
@@ -393,8 +400,8 @@ func (h *handler) failWith(err *amqp.Error) {
 	}
 }
 
-// errOwnCluster refuses a broker URL that points to a node of the rule's own cluster. The outcomes of such a node are misleading:
-// a topic accepts a message that has no receiver, and the rule discards a message that loops back.
+// errOwnCluster refuses a broker URL that points to a node of the rule's own cluster. Such a node would report success for
+// messages that are lost: a topic accepts a message that has no receiver, and the rule discards a message that loops back.
 var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a broker; correct the broker's `urls` in the manifest")
 
 // Opened attaches the link.
@@ -402,7 +409,8 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	if open.Properties["amqp:connection-establishment-failed"] == true {
 		return // a close with the reason follows
 	}
-	// The connection to the bridge's own router has no properties.
+	// Refuse a broker that has this cluster's own ID. The connection to the bridge's own router passes the check, because that
+	// router's open frame has no properties.
 	if formation, ok := open.Properties[wire.PropFormation].(string); ok && formation == h.relay.cfg.Router.Formation() {
 		h.fail(errOwnCluster)
 		return
@@ -426,7 +434,8 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	} else if err == nil {
 		_, err = s.NewReceiver(h.attach, 0, nil)
 	}
-	// If the peer's close arrived together with its open, Conn.Run is about to return the peer's reason.
+	// Ignore ErrClosed, which occurs if the peer's close arrived together with its open. Conn.Run is then about to return the
+	// peer's reason, which is the better error to report.
 	if err != nil && !errors.Is(err, endpoint.ErrClosed) {
 		h.fail(err)
 	}
@@ -459,7 +468,8 @@ func (h *handler) Attached(l endpoint.Link) {
 	close(h.attached)
 }
 
-// Detached reports the end of the link, unless the end of the session or the connection follows with a better reason.
+// Detached reports the end of the link as a failure. If the link was lost with its session or connection and has no error,
+// Detached reports nothing, because the end of that session or connection follows with a better reason.
 func (h *handler) Detached(l endpoint.Link, d endpoint.Detached) {
 	if d.Err != nil && h.relay.spec.Rule.BrokerSubscription != "" {
 		d.Err = withSiteAdvice(d.Err)

@@ -14,25 +14,28 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// forwarder is the part of a relay that is specific to a forwarding rule; see DESIGN.md. Each pair of connections gets a new
-// forwarder.
+// forwarder is the part of a relay that is specific to a forwarding rule, which connects two Posthouse clusters; see DESIGN.md.
+// The source numbers each message in a stamp, with which the target stores the message once and in order. Each pair of
+// connections gets a new forwarder.
 type forwarder struct {
 	spec           *model.Bridge
-	installation   uint64 // see wire.PropForward
+	installation   uint64 // Identifies this installation of the site, and changes when the site is reinstalled; see wire.PropForward.
 	source, target side   // fixed once the hub's open frame has arrived
 
-	// alias is a random suffix of the source's name, which makes the target treat the source as new. The alias is empty until a
-	// relay has diverged.
+	// alias is a random suffix of the source's name, which makes the target treat the source as new. The alias is empty unless an
+	// earlier relay of this bridge ended with diverged set.
 	alias string
 	// relay.mu guards the following fields.
-	chains            chains
-	generation, floor uint64 // the latest values in the source's stamps
-	diverged          bool   // The source reuses message numbers that the target has already seen; see decideStale.
+	chains chains
+	// The latest values in the source's stamps. The generation increases with each seek and recovery. All messages with numbers
+	// up to floor have left the source's backlog.
+	generation, floor uint64
+	diverged          bool // The source reuses message numbers that the target has already seen; see decideStale.
 }
 
 // side is one of the two clusters.
 type side struct {
-	cluster string // the cluster's entry in wire.AnnotationVia
+	cluster string // The cluster's ID in wire.AnnotationVia, which lists the clusters that a message has left.
 	prefix  string // of the rule's addresses in this cluster
 	pattern string // includes the prefix
 }
@@ -80,8 +83,8 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	rule := &f.spec.Rule
 	if toTarget {
 		a.Properties = map[amqp.Symbol]any{
-			// The name includes the source cluster, because a broker's URL may later point to another hub, whose subscriptions
-			// have the same IDs.
+			// The target remembers the forwarded messages under this name for the source. The name includes the source cluster,
+			// because the broker's URL may later point to another hub, whose subscription IDs could collide with the first hub's.
 			wire.PropForwardSource:          f.spec.Broker.ID + " " + f.source.cluster + f.alias,
 			wire.PropForwardPattern:         f.target.pattern,
 			wire.PropForwardReverseBacklogs: strings.Join(f.spec.ReverseBacklogs, "\n"),
@@ -108,8 +111,9 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	return a
 }
 
-// edit is the equivalent of trace.forward for a forwarding rule. It fills in m, and returns an error if the message cannot be
-// sent.
+// edit prepares a message for the target, as trace.forward does for other rules. It fills in m, and returns the bytes to send: a
+// new head (the header and annotations), followed by the unchanged tail. The result is echo if the target cluster has already had
+// the message, and an error if the message cannot be sent.
 func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail []byte, _ loop, _ *amqp.Error) {
 	m.address = f.target.pattern // until the message's own address is known
 	var s amqp.Sections
@@ -135,15 +139,16 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	}
 	stamp.After = f.chains.add(m)
 	if len(via) == 0 {
-		// This message originates at the source. Upstream drop totals travel only with messages from upstream clusters, so that
-		// the totals do not return to the cluster that dropped the messages.
+		// Drops.Upstream counts the messages that earlier clusters dropped on the way to the source. Only a message that came
+		// from such a cluster may carry that count, because the count could otherwise return to the cluster that dropped the
+		// messages. This message originates at the source, so clear the count.
 		stamp.Drops.Upstream = 0
 	}
 	via = slices.Concat([]string{shortHash(m.address)}, via, []string{f.source.cluster})
 	edit := amqp.Edit{
 		DropDeliveryAnnotations: true,
 		DeliveryAnnotations:     []amqp.Change{amqp.Set(wire.AnnotationStamp, stamp.Append(nil)), amqp.Set(wire.AnnotationAddress, m.address)},
-		// The target would remove the reserved annotations anyway, and must not delay the message again.
+		// Remove the reserved annotations, as the target would anyway, and the delay, which must not apply twice.
 		MessageAnnotations: append(
 			slices.DeleteFunc(wire.RemoveReserved(&s), func(c amqp.Change) bool { return c.Key == wire.AnnotationVia }),
 			amqp.Remove(amqp.AnnotationDeliveryDelay), amqp.Remove(amqp.AnnotationDeliveryTime),
@@ -156,9 +161,9 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	return head, s.Tail(), notLooped, nil
 }
 
-// visitedClusters returns the clusters in a message's wire.AnnotationVia. The annotation begins with a hash of the address that
-// the message was forwarded to. If address differs, the message has become a dead letter, which no other cluster has seen, so the
-// result is nil.
+// visitedClusters returns the clusters that a message has left, from its wire.AnnotationVia. The annotation begins with a hash of
+// the address that the message was forwarded to. If the message now has a different address, it has since become a dead letter.
+// No other cluster has seen that dead letter, so the result is nil.
 func visitedClusters(s *amqp.Sections, address string) []string {
 	entries := strings.Fields(annotationText(s, wire.AnnotationVia))
 	if len(entries) == 0 || entries[0] != shortHash(address) {
@@ -182,8 +187,9 @@ func (f *forwarder) observe(stamp *model.Stamp) {
 // hasDiverged reports whether the relay must end, so that the next relay can use a new alias. f may be nil.
 func (f *forwarder) hasDiverged() bool { return f != nil && f.diverged }
 
-// decideStale returns the decision for a message that the target has refused as stale. If the message is still in the source's
-// backlog, the source must be reusing message numbers, so the forwarder has diverged.
+// decideStale returns the decision for a message that the target has refused as stale (older than what the target has already
+// seen). That is harmless if the message has left the source's backlog. If the message is still in the backlog, the source must
+// be reusing message numbers, so decideStale sets f.diverged.
 func (f *forwarder) decideStale(stamp *model.Stamp) decision {
 	if stamp.Generation < f.generation || stamp.Number <= f.floor {
 		// The message has left the source's backlog, and the target has learned that from a later stamp.
@@ -194,7 +200,6 @@ func (f *forwarder) decideStale(stamp *model.Stamp) decision {
 		"rolled back or cloned; its backlog is forwarded as a new one, and some messages may arrive twice"}
 }
 
-// decide returns the decision for an outcome other than accepted.
 func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 	address := m.address
 	reason := "the other side " + describe(state)

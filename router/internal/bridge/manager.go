@@ -19,10 +19,10 @@ import (
 // pollInterval is how often a Manager checks for changed assignments, and how often a bridge checks for receivers.
 const pollInterval = 200 * time.Millisecond
 
-// Router is the router that runs the bridges. Only Serve blocks. HasReceiver, Waiting and IsTopic describe the address to which
-// an attached bridge with the direction in publishes.
+// Router is the router that runs the bridges. Only Serve blocks. HasReceiver, Waiting and IsTopic apply to an attached inbound
+// bridge (model.BrokerIn), and describe the address that the bridge publishes to.
 type Router interface {
-	// Formation returns the wire.PropFormation of the router's cluster.
+	// Formation returns the ID that the router's cluster got when it formed (wire.PropFormation).
 	Formation() string
 	// Serve serves the router's end of a bridge's connection, and returns when the connection has ended.
 	Serve(net.Conn, *model.Bridge)

@@ -10,12 +10,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// noticeRetryDelay is the delay before the next notice after the target has refused a notice.
+// noticeRetryDelay is how long to wait after the target has refused a notice (a report of dropped messages; see notifier).
 const noticeRetryDelay = 3 * time.Second
 
-// notifier reports the source's drops to the target, even when no message is being forwarded; see "Notices" in DESIGN.md. At most
-// one notice is in flight, and the notifier is the Cookie of that delivery. relay.mu guards the notifier. The zero value has
-// nothing to send.
+// notifier tells the target of a forwarding rule how many messages the source has dropped, even when no message is being
+// forwarded. The report is a notice: a stamp (the metadata of a forwarded message) without a message. See "Notices" in DESIGN.md.
+//
+// At most one notice is in flight, and the notifier is the Cookie of that delivery. relay.mu guards the notifier. The zero value
+// has nothing to send.
 type notifier struct {
 	latest   *model.Stamp // nil until the source has reported its state
 	isDue    bool         // the target may not know latest.Drops yet
@@ -25,19 +27,21 @@ type notifier struct {
 
 // update records the source's latest notice. The first notice is due even without drops, because the backlog may be new.
 func (n *notifier) update(stamp model.Stamp) {
-	stamp.Drops.Upstream = 0 // Upstream totals could return to the cluster that dropped the messages; see forwarder.edit.
+	// Report only the source's own drops. The drops of earlier clusters could be reported back to the cluster that dropped the
+	// messages; see forwarder.edit.
+	stamp.Drops.Upstream = 0
 	if n.latest == nil || n.latest.Drops != stamp.Drops {
 		n.isDue = true
 	}
 	n.latest = &stamp
 }
 
-// send sends the latest notice if it is due.
 func (n *notifier) send(target *endpoint.Sender, spec *model.Bridge, b *endpoint.Batch) {
 	if !n.isDue || n.inFlight || time.Now().Before(n.retryAt) {
 		return
 	}
-	// The operator chooses all of these names, so the result stays the same when the site is reinstalled.
+	// Identify the backlog to the target only by names that the operator has chosen, so that its identity stays the same when the
+	// site is reinstalled.
 	backlog := strings.Join([]string{spec.Broker.Site, spec.Rule.Broker, spec.Rule.Owner, spec.Rule.Backlog()}, "\n")
 	notice := amqp.Message{DeliveryAnnotations: amqp.Map{
 		{Key: wire.AnnotationStamp, Value: n.latest.Append(nil)},
@@ -50,7 +54,6 @@ func (n *notifier) send(target *endpoint.Sender, spec *model.Bridge, b *endpoint
 	n.inFlight = true
 }
 
-// completed handles the target's outcome of a notice.
 func (n *notifier) completed(state amqp.DeliveryState) {
 	n.inFlight = false
 	if _, accepted := state.(amqp.Accepted); !accepted {
@@ -59,7 +62,8 @@ func (n *notifier) completed(state amqp.DeliveryState) {
 	}
 }
 
-// sourceReported passes the notice in the properties of the source's attach response or flow to the notifier.
+// sourceReported takes the properties of the source's attach response or flow frame. If they contain a notice, sourceReported
+// passes it to the notifier.
 func (r *relay) sourceReported(properties map[amqp.Symbol]any, b *endpoint.Batch) {
 	encoded, hasNotice := properties[wire.PropForwardNotice].([]byte)
 	if r.forwarder == nil || !hasNotice {

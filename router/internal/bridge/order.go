@@ -28,8 +28,9 @@ func (c chains) add(m *message) (after uint64) {
 		last := &chain[len(chain)-1].stamp
 		after = last.Checksum
 		if m.stamp.Generation == last.Generation && m.stamp.Number <= last.Number {
-			// The source may be resending a message that the target already has. Such a message must not become a predecessor,
-			// because the target's check would pass even if an earlier message in the chain was refused.
+			// The number has not increased, so the source may be resending a message that the target already has. Keep m out of
+			// the chain. If the next message named m as its predecessor, the target would find m and accept that next message,
+			// even after refusing an earlier message of the chain.
 			return after
 		}
 	}
@@ -37,7 +38,6 @@ func (c chains) add(m *message) (after uint64) {
 	return after
 }
 
-// remove removes a message that the source will not resend.
 func (c chains) remove(m *message) {
 	chain := c[m.address]
 	switch i := slices.Index(chain, m); {
@@ -64,7 +64,8 @@ func (r *relay) rewindLocked(m *message, b *endpoint.Batch) {
 
 // finishRewindLocked ends a rewind once no message is in flight from the source or to the target.
 func (r *relay) finishRewindLocked() {
-	// A stopping relay has revoked its credit, but messages may still arrive.
+	// A stopping relay never counts the source as quiet. The relay may have set its credit to 0 without a drain, so messages may
+	// still arrive.
 	sourceIsQuiet := r.credit == 0 && !r.draining && r.stopped == nil
 	if r.isRewinding() && sourceIsQuiet && r.unsettled == len(r.deferredOutcomes) {
 		r.sendDeferredOutcomesLocked()

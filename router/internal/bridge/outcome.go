@@ -11,7 +11,7 @@ import (
 // decision is what a relay does with a message that the target has not accepted.
 type decision struct {
 	outcome amqp.DeliveryState // the outcome to give to the source
-	resend  bool               // Resend the message instead of settling it, if the relay still has the bytes.
+	resend  bool               // Resend the message to the target instead of settling it, if the relay still has the bytes.
 	park    bool               // leave the message unsettled, and do not resend it
 	pause   bool
 	problem string // for Status.LastError; empty if the outcome is routine
@@ -31,16 +31,17 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	full := rejection.Error != nil && rejection.Error.Condition == amqp.ErrCondResourceLimitExceeded
 	switch {
 	case !spec.Rule.Stored() && !rejected:
-		// A publisher waits for the outcome. The wrapper carries the broker's released or modified outcome through the routers to
-		// that publisher.
+		// The source is a publisher, which waits for the outcome. Wrap the broker's released or modified outcome in the form that
+		// routers carry back to that publisher.
 		d.outcome = wire.WrapBrokerOutcome(state)
 		d.pause = true
 	case !spec.Rule.Stored():
 		// The publisher gets the rejection. Pause only if the broker is full, because the next message would then be refused too.
 		d.pause = full
 	case rejected && !full:
-		// The store would drop a rejected message, but the message may be fine, because RabbitMQ also rejects when a queue is
-		// full. Report a failed delivery instead, so that max-deliveries decides.
+		// The source is a queue or subscription, which would drop the message if it got the rejection. But the message may be
+		// fine, because RabbitMQ also rejects when a queue is full. Report a failed delivery instead, so that the message is
+		// retried until it reaches max-deliveries.
 		d.outcome = amqp.Modified{DeliveryFailed: true}
 		d.pause = true
 	default:
@@ -51,14 +52,15 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	return d
 }
 
-// decideIn is decide for the router's outcome of a message from the broker.
+// decideIn returns the decision for the direction in, where the source is the broker and state is the router's outcome.
 func decideIn(state amqp.DeliveryState) decision {
 	rejection, rejected := state.(amqp.Rejected)
 	if !rejected {
 		return decision{outcome: state}
 	}
 	if err := rejection.Error; isSubscribersRejection(err) {
-		// The broker gets the application's rejection as it was sent, without the router's marker.
+		// A subscriber has rejected the message. Pass the rejection to the broker as the subscriber sent it, without the marker
+		// that the router has added.
 		original := *err
 		original.Info = maps.Clone(err.Info)
 		delete(original.Info, wire.InfoBySubscriber)
@@ -67,8 +69,8 @@ func decideIn(state amqp.DeliveryState) decision {
 		}
 		return decision{outcome: amqp.Rejected{Error: &original}}
 	}
-	// Avoid returning the message to the broker. The broker might discard a rejected message, and releasing the message on every
-	// attempt would exhaust the broker's delivery limit.
+	// Posthouse itself has rejected the message, so park or resend it. The broker might discard a rejected message, and a release
+	// after every attempt would exhaust the broker's delivery limit.
 	if isPermanent(rejection.Error) {
 		return decision{park: true, problem: "Posthouse " + describe(state) + "; it stays at the broker"}
 	}
@@ -80,7 +82,8 @@ func isSubscribersRejection(err *amqp.Error) bool {
 	if err == nil || err.Info[wire.InfoBySubscriber] == nil {
 		return false
 	}
-	// These reasons mean that a router rejected the subscriber's copy without delivering the copy.
+	// The error is marked as a subscriber's, but with one of these reasons it comes from a router or bridge, which rejected the
+	// subscriber's copy without delivering it.
 	reason := err.Info["reason"]
 	return reason != reasonLoop && reason != "size" && reason != "memory"
 }

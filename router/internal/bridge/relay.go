@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// A relay backs off after a refusal. The pause doubles from minPause to maxPause, until the target accepts a message.
+	// A relay pauses after a refusal (an outcome of the target other than accepted). The pause doubles from minPause to maxPause,
+	// until the target accepts a message.
 	minPause, maxPause = 100 * time.Millisecond, 3200 * time.Millisecond
 	// maxUnsentBytes is how many bytes may wait for the target's credit before the source's session is throttled.
 	maxUnsentBytes = 4 << 20
@@ -39,18 +40,21 @@ type relay struct {
 
 	forwarder *forwarder // nil except for a forwarding rule
 
-	mu               sync.Mutex
-	source           *endpoint.Receiver // nil until attached, as is target
-	target           *endpoint.Sender
-	flowing          bool       // The source may get credit. False while the address has no receiver, and when stopping.
-	credit           int        // granted to the source and not yet used
-	draining         bool       // a rewind waits for the source to drain its credit
+	mu     sync.Mutex
+	source *endpoint.Receiver // nil until attached, as is target
+	target *endpoint.Sender
+	// The source may get credit. False while the relay is stopping, or while the rule's address has no receiver.
+	flowing bool
+	credit  int // granted to the source and not yet used
+	// A forwarding rule is draining the source's credit, in order to restart from a refused message (a rewind; see order.go).
+	draining         bool
 	window           int        // bounds credit plus unsettled; see adjustWindowLocked
 	unsettled        int        // received, and not yet settled at the source
 	queue            []*message // to be sent or sent again, in the order received
 	lastSeq          uint64
-	deferredOutcomes []deferredOutcome // these count in unsettled
-	// Unsettled messages that the target can never accept. Closing the connection returns these messages to the source.
+	deferredOutcomes []deferredOutcome // Outcomes that wait to be sent to the source. Their messages still count in unsettled.
+	// parked counts the messages that the target can never accept. They stay unsettled, and return to the source when the
+	// connection closes.
 	parked int
 
 	notifier notifier
@@ -62,17 +66,18 @@ type relay struct {
 	paused       *time.Timer   // nil unless the relay pauses
 	lastProgress time.Time     // When the relay was last idle and able to send, or when the target last accepted a message.
 	lastRefusal  time.Time     // when the target last gave an outcome other than accepted
-	stopped      chan struct{} // nil until stop is called; closed when nothing is outstanding
-	done         bool          // the channel stopped is closed, or both connections have ended
+	stopped      chan struct{} // Nil until stop is called. Closed once no message waits for an outcome.
+	done         bool          // The relay has finished: either relay.stopped is closed, or both connections have ended.
 }
 
 // message is a delivery from the source that has not been settled.
 type message struct {
-	ref    endpoint.DeliveryRef
-	seq    uint64
-	out    endpoint.Outgoing // holds a reference or a Tap until release
-	size   int64             // in bytes; for a streamed message, final only after streamEnded
-	queued int               // the message's share of relay.unsentBytes
+	ref endpoint.DeliveryRef
+	seq uint64
+	// What to send to the target. It holds the message's bytes until message.release.
+	out    endpoint.Outgoing
+	size   int64 // in bytes; for a streamed message, final only after streamEnded
+	queued int   // the message's share of relay.unsentBytes
 
 	// Only for a forwarding rule.
 	address  string // at the target
@@ -80,10 +85,10 @@ type message struct {
 	stamp    model.Stamp
 }
 
-// deferredOutcome is an outcome that returns a message to the broker. A broker with credit redelivers a returned message
-// immediately, so the relay defers the outcome until the next poll, or until the credit is revoked. Otherwise a message whose
-// consumer has just left would be redelivered until the credit is used up, and exceed the broker's delivery limit. For a
-// forwarding rule, see order.go.
+// deferredOutcome is a released or modified outcome that the relay holds back until its next poll, or until it has revoked the
+// source's credit. Such an outcome gives the message back to the broker, which redelivers it immediately if credit remains.
+// Without the delay, a message whose consumer has just left would bounce until the credit is used up, and exceed the broker's
+// delivery limit. A forwarding rule defers its releases too, to keep the order; see order.go.
 type deferredOutcome struct {
 	ref   endpoint.DeliveryRef
 	state amqp.DeliveryState
@@ -110,26 +115,27 @@ func newRelay(b *bridge, url string) *relay {
 	return r
 }
 
-// hasForeignSource reports whether the source is a broker of an unknown kind. Such a source needs more care than a Posthouse
-// cluster, which respects its credit and takes released messages back at no cost.
+// hasForeignSource reports whether the source is a foreign broker, which is a broker of an unknown kind. Unlike a Posthouse
+// cluster, such a source may exceed its credit, and may count a released message against a delivery limit.
 func (r *relay) hasForeignSource() bool {
 	return r.spec.Direction == model.BrokerIn && r.forwarder == nil
 }
 
-// adjustWindowLocked grows the window by up to n if the window is in use, or shrinks the window if messages wait for a consumer
-// with credit.
+// adjustWindowLocked grows the window by up to n if the window is in use, or shrinks the window if messages wait at the router
+// for a consumer with credit.
 //
-// Except for a forwarding rule, the window starts at one message, for two reasons. First, returning a message to a broker may
-// count against the broker's delivery limit, so a relay should prefetch little more than the consumers take. Second, when a queue
-// is full, RabbitMQ 3 drops the connection without accepting the messages that it has stored. With a full window, every attempt
-// would store the same messages again.
+// Except for a forwarding rule, the window starts at one message, for two reasons:
+//   - Giving a message back to a broker may count against the broker's delivery limit, so a relay should prefetch little more
+//     than the consumers take.
+//   - When a queue is full, RabbitMQ 3 drops the connection without sending outcomes for the messages that it has just stored. If
+//     the window started at its maximum, every reconnect would store those messages again.
 func (r *relay) adjustWindowLocked(n int) {
 	waiting := 0
 	if r.hasForeignSource() {
 		waiting = r.cfg.Router.Waiting(r.spec)
 	}
-	// A forwarding rule's window always counts as in use. Over a long round trip, the hub has already used the credit that
-	// r.credit still shows.
+	// The window is in use if the unsettled messages outnumber the unused credit. A forwarding rule's window always counts as in
+	// use, because over a long round trip r.credit still includes credit that the hub has already spent.
 	isInUse := r.credit < r.unsettled || r.forwarder != nil
 	switch {
 	case waiting > 1:
@@ -172,19 +178,20 @@ func (r *relay) poll() bool {
 	if r.forwarder == nil {
 		r.sendDeferredOutcomesLocked()
 		if r.unsettled >= r.window && r.paused == nil {
-			r.adjustWindowLocked(r.window) // the target may accept only in batches
+			// The window is full, so let it double. A target that accepts only in batches may be waiting for more messages.
+			r.adjustWindowLocked(r.window)
 		}
 	}
 	r.advanceLocked(nil)
-	// A consumer may take a long time to process a message, so a relay from a foreign broker counts as waiting only when the
-	// broker has no credit left.
+	// Consumers may be slow, so with a foreign source, unsettled messages count toward a stall only once that source has no
+	// credit left.
 	waiting := r.unsettled > 0 && (!r.hasForeignSource() || r.credit == 0)
 	if !waiting && r.paused == nil && r.target.Credit() > 0 {
 		r.lastProgress = time.Now()
 	}
 	stalled := time.Since(r.lastProgress) > blockedAfter
-	// A refusal records its own error. But a message that waits for room in a backlog gets no outcome, so that stall must be
-	// explained here.
+	// Record an error for a stall, unless a refusal has already done so. A message that waits for room in a backlog gets no
+	// outcome, and so causes no other error.
 	unexplained := r.parked == 0 && time.Since(r.lastRefusal) > blockedAfter
 	if stalled && unexplained && r.spec.Rule.Mode == model.BrokerIn {
 		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
@@ -208,16 +215,17 @@ func (r *relay) stop() <-chan struct{} {
 	r.flowing = false
 	r.stopped = make(chan struct{})
 	if r.spec.Direction == model.BrokerOut {
-		r.source.Drain(nil) // a publisher's message must not be in flight when the connection closes
+		// Drain, so that the relay knows when the last message has arrived. A publisher's message must not be in flight when the
+		// connection closes.
+		r.source.Drain(nil)
 	} else {
 		r.credit = 0
-		r.source.SetCredit(0, nil) // a drain can crash the channel of RabbitMQ 3
+		r.source.SetCredit(0, nil) // Revoke the credit without a drain, because a drain can crash the channel of RabbitMQ 3.
 	}
 	r.advanceLocked(nil)
 	return r.stopped
 }
 
-// sendDeferredOutcomes sends the deferred outcomes.
 func (r *relay) sendDeferredOutcomes() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -227,7 +235,8 @@ func (r *relay) sendDeferredOutcomes() {
 func (r *relay) sendDeferredOutcomesLocked() {
 	source := r.source.Remote().Source
 	for _, o := range r.deferredOutcomes {
-		// RabbitMQ 3.10 closes the connection on an outcome that it has not listed (3.5.3).
+		// Send released instead of modified if the source has not listed modified among its outcomes (3.5.3). RabbitMQ 3.10 would
+		// otherwise close the connection.
 		if source != nil && len(source.Outcomes) > 0 && !slices.Contains(source.Outcomes, amqp.OutcomeModified) {
 			o.state = amqp.Released{}
 		}
@@ -237,7 +246,6 @@ func (r *relay) sendDeferredOutcomesLocked() {
 	r.deferredOutcomes = nil
 }
 
-// drained records that the source has drained its credit.
 func (r *relay) drained() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -258,7 +266,6 @@ func (r *relay) close() {
 	r.stats.update(func(s *Status) { s.Unsettled = 0 })
 }
 
-// received handles a message from the source.
 func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -269,10 +276,10 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	if r.forwarder != nil {
 		head, tail, looped, invalid = r.forwarder.edit(m, payload, d.Format)
 	} else if d.Format == 0 {
-		// Only the standard message format has annotations for the trace.
+		// Only a message in the standard format has annotations, so only such a message can carry the trace that detects loops.
 		head, tail, looped = r.trace.forward(payload)
 	}
-	r.credit = max(r.credit-1, 0) // the credit may have been revoked
+	r.credit = max(r.credit-1, 0) // Stop at 0, because a message may arrive after relay.stop has revoked the credit.
 	r.unsettled++
 	r.lastSeq++
 	m.seq = r.lastSeq
@@ -294,7 +301,7 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 		m.out.Tail = tail
 		m.queued = len(payload)
 	} else if m.out.Tap = d.Stream.Tap(int64(len(payload)-len(tail)), maxUnsentBytes); m.out.Tap == nil {
-		r.settleLocked(m, amqp.Released{}, b) // already aborted
+		r.settleLocked(m, amqp.Released{}, b) // The source has already aborted the large message.
 		r.advanceLocked(b)
 		return
 	} else {
@@ -340,13 +347,14 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	// RabbitMQ 3 exceeds its credit if more is granted while deliveries are in flight, so a foreign broker gets new credit only
 	// when r.credit is 0.
 	mayGrant := r.flowing && r.paused == nil && !r.isRewinding() && (r.credit == 0 || !r.hasForeignSource())
-	// With the mode in, messages may wait indefinitely for room in a backlog, so the relay must leave memory for other users
-	// (G15). The test uses Mode and not Direction, because with the mode waypoint, messages wait only for consumers.
+	// When memory is low, a rule with the mode in takes one message at a time. Its messages may wait indefinitely for room in a
+	// backlog, and must not hold memory that other users need (G15). The mode waypoint has an inbound direction too, but is
+	// exempt, because its messages wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
 		// Allow one unsettled message in addition to the parked messages.
 		capacity = min(capacity, 1+r.parked-r.unsettled)
 	}
-	// The source's credit must fit both the window and the target's credit that the queue does not need.
+	// The source's credit must fit both the free part of the window and the target's credit that the queued messages leave.
 	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
 		r.credit += n
 		r.source.Grant(uint32(n), b)
@@ -392,14 +400,13 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	case err != nil:
 		r.settleLocked(m, amqp.Released{}, b)
 	case !r.hasForeignSource() || m.out.Tap != nil || r.isShortOfMemory():
-		// Only a message from a foreign broker is ever resent, so only such a message keeps its bytes, unless it is streamed or
-		// memory is low.
+		// Free the bytes now that the message is sent. The relay keeps the bytes for a resend only if the source is a foreign
+		// broker, the message is not streamed, and memory is not low.
 		m.release()
 	}
 	return true
 }
 
-// completed handles the target's outcome of a message.
 func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -427,8 +434,8 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 		// The message was never sent to the target, so release it, which does not count as a delivery.
 		r.settleLocked(m, amqp.Released{}, b)
 	case o.Lost && o.State == nil:
-		// The target may have the message. When the source's connection closes, the source redelivers the message with a higher
-		// delivery-count.
+		// The link was lost after sending, so the target may have the message. Leave the message unsettled. When the source's
+		// connection closes, the source redelivers the message with a higher delivery-count.
 		m.release()
 		if o.Aborted {
 			r.unsettled-- // the source has aborted the delivery, which implies settlement
@@ -439,7 +446,6 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	r.advanceLocked(b)
 }
 
-// refusedLocked handles an outcome other than accepted.
 func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
 	var d decision
 	if r.forwarder != nil {
@@ -454,8 +460,8 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		r.stats.recordError(causeRefused, d.problem)
 	}
 	if d.pause && r.spec.Direction == model.BrokerOut && r.spec.Rule.Direct() {
-		// Publishers feed this rule directly, and the address is anycast. Shrink the window, so that other brokers get the
-		// messages.
+		// This rule takes messages straight from publishers, and competes for them with the other consumers of the address.
+		// Shrink the window, so that the messages go to other brokers while this broker refuses them.
 		r.window = 1
 	}
 	// Refusals during a pause do not extend the pause, because those messages were already in flight.
@@ -509,7 +515,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 	r.source.Settle(m.ref, state, b)
 }
 
-// loopedLocked handles a message that must not be forwarded.
+// loopedLocked handles a message that has come around in a loop, and must not be forwarded again.
 func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.update(func(s *Status) { s.Looped++ })
 	if kind == echo {

@@ -52,13 +52,13 @@ type Status struct {
 	Unsettled int    // messages that the bridge has received and not settled
 	Accepted  uint64 // messages that the target has accepted
 	Discarded uint64 // the part of Accepted for which the target of a forwarding rule had no subscriber
-	Refused   uint64 // other outcomes of the target; a message can count several times
+	Refused   uint64 // Outcomes of the target other than accepted. A message can count several times.
 	Looped    uint64 // messages not forwarded, because they have already passed the rule's address
 	Bytes     uint64 // of the accepted messages
 
 	MessageRate, ByteRate float64 // accepted per second, over the last rateWindow
 
-	Notes []string // for the operator; see backlogNotes and stats.warn
+	Notes []string // Warnings for the operator, which later errors do not overwrite; see backlogNotes and stats.warn.
 }
 
 const (
@@ -91,7 +91,6 @@ func (s *stats) snapshot() Status {
 	return status
 }
 
-// update calls f to modify the Status under the lock.
 func (s *stats) update(f func(*Status)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -111,7 +110,6 @@ func (s *stats) sample(now time.Time) {
 	}
 }
 
-// setState records the state, and the URL in use.
 func (s *stats) setState(state State, url string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -184,7 +182,6 @@ var (
 	unsettledDesc = newDesc("unsettled_messages", "Messages that a bridge has received and not yet settled.")
 )
 
-// collector is a prometheus.Collector for the running bridges.
 type collector struct{ m *Manager }
 
 // Describe implements prometheus.Collector.

@@ -13,11 +13,13 @@ import (
 )
 
 // annotationTrace is the message annotation that detects loops. It lists the bridges that a message has crossed, separated by
-// spaces. The name is not reserved, because the annotation must survive a broker that is itself a Posthouse cluster.
+// spaces. The name lacks Posthouse's reserved prefix, because a broker that is itself a Posthouse cluster would remove a reserved
+// annotation.
 //
-// An entry is a kind, followed by a hash of the broker's ID, the message's address in Posthouse, the message-id and the body. In
-// a loop, a bridge finds its own entry when the message comes around again. A topic may also be bridged in both directions. A
-// message then goes out with the entry "c<hash>", and the inbound bridge finds that entry and skips the message as an echo.
+// An entry is one letter for the kind of crossing, followed by a hash of the broker's ID, the message's address in Posthouse, the
+// message-id and the body. In a loop, a bridge finds its own entry when the message comes around again. A topic may also be
+// bridged in both directions. A message then goes out with the entry "c<hash>", and comes back as an echo, which the inbound
+// bridge recognizes by that entry and skips.
 //
 // Because of the hash, an entry that an application copies to another message has no effect, and an entry cannot be forged
 // without the broker's ID.
@@ -36,7 +38,8 @@ const (
 	// maxPasses is how many times a message may come from a broker to a queue or a single consumer. Several passes are normal,
 	// because a consumer may republish the message for a retry.
 	maxPasses = 8
-	// hashedBytes is how many bytes of a body are hashed. The first part of a streamed message is larger than this.
+	// hashedBytes is how many bytes of a body are hashed. A streamed message can be hashed before it is complete, because its
+	// first part is larger than hashedBytes.
 	hashedBytes = 64 << 10
 )
 
@@ -83,7 +86,8 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	if wasPublishedAtRabbitMQ {
 		edit.MessageAnnotations = appendAppID(edit.MessageAnnotations, &s)
 	}
-	// Posthouse stores a message regardless of the header, but brokers write only durable messages to disk (3.2.1).
+	// Mark an outbound message as durable. Posthouse stores a message whatever its header says, but other brokers write only
+	// durable messages to disk (3.2.1).
 	if h, err := s.Header(); err == nil && !h.Durable && t.spec.Direction == model.BrokerOut {
 		h.Durable = true
 		edit.Header = &h
@@ -102,7 +106,7 @@ func (t trace) hash(s *amqp.Sections) string {
 		address = annotationText(s, wire.AnnotationAddress)
 	}
 	// Hash the decoded message-id, because a broker may re-encode the properties. If the broker also re-encodes the body, the
-	// message can pass one more time.
+	// hash changes, and the loop is detected only on the next pass.
 	raw, _ := s.Property(amqp.PropertyMessageID)
 	id, _ := raw.Value()
 	h := sha256.New()
@@ -124,8 +128,9 @@ func (t trace) next(entries []string, hash string) ([]string, loop) {
 	kind := traceMoved
 	switch in := t.spec.Direction == model.BrokerIn; {
 	case in && rule.Mode == model.BrokerWaypoint:
-		// A rule with the mode waypoint routes its address through the broker, so the message is expected to return. Remove the
-		// entry, because the consumer may republish the message to the same address.
+		// A rule with the mode waypoint routes its address through the broker, so the message is expected to come back. Remove
+		// the entry from the way out. Otherwise, if the consumer republished the message to the same address, that would look
+		// like a loop.
 		return slices.DeleteFunc(entries, func(e string) bool { return e == traceMoved+hash }), notLooped
 	case in && has(traceCopied), rule.Subscription != "" && (has(traceCopied) || has(traceFromBroker)):
 		// Either the message is coming back and the topic's subscribers have already had it, or the message is going out and the

@@ -26,7 +26,7 @@ func (srv *Server) newLedger() *account.Ledger {
 }
 
 // The rate limit for frames that have no effect, which applies to all of a user's connections together. The router reads
-// overheadRate such frames per second, after a burst of overheadBurst's worth (500,000 frames).
+// overheadRate such frames per second, after a burst of overheadRate × overheadBurst (500,000) frames.
 const (
 	overheadRate  = 100_000
 	overheadBurst = 5 * time.Second
@@ -35,13 +35,12 @@ const (
 // requestCost returns how many frames a begin, an attach or an empty transaction counts as against overheadRate.
 func (srv *Server) requestCost() uint64 {
 	if srv.uplink != nil {
-		// At an edge, each request may cause several frames on the uplink, which all users share.
+		// A request costs more at an edge, where it may cause several frames on the uplink that all users share.
 		return 100
 	}
 	return 10
 }
 
-// setRates sets an account's rate limits from the current policy.
 func (srv *Server) setRates(a *account.Account) {
 	srv.ratesMu.Lock()
 	defer srv.ratesMu.Unlock()
@@ -58,7 +57,7 @@ func (srv *Server) Usage() []account.Usage {
 	rows := srv.ledger.Usage()
 	for _, a := range srv.ledger.Accounts() {
 		if !account.IsUser(a.User()) {
-			continue // message memory is tracked separately only for real logins
+			continue // anonymous clients and system accounts have no message budget of their own
 		}
 		budget := srv.fwd.Budget.For(a.User())
 		rows = append(rows, account.Usage{
@@ -76,7 +75,6 @@ func (srv *Server) userExists(name string) bool {
 	return state != nil && state.Users[name] != nil
 }
 
-// forgetRemovedUsers drops the accounts of users that no longer exist.
 func (srv *Server) forgetRemovedUsers() {
 	for _, a := range srv.ledger.Accounts() {
 		if !srv.userExists(a.User()) {

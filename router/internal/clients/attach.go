@@ -14,16 +14,16 @@ import (
 // Address types and auto-created queues.
 //
 // A client states the address type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link,
-// with each message's x-opt-jms-dest. If the client expects a queue that does not exist, the queue is created, unless the address
-// has topic subscribers. A link is attached only after the store has verified the expected type. Each message is checked again on
-// admission, because the queue may have been created or removed since the attach. Links and messages that state no expectation
-// accept either type.
+// with each message's annotation x-opt-jms-dest. If the client expects a queue that does not exist, the queue is created, unless
+// the address has topic subscribers. A link is attached only after the store has verified the expected type. The type is checked
+// again for each published message, because the queue may have been created or removed since the attach. Links and messages that
+// state no expectation accept either type.
 
 // Attached accepts or refuses a link.
 func (h *clientConn) Attached(l endpoint.Link) {
 	if l.Name() == "cd-sender" {
-		// collectd 5.12 uses this link name. Its amqp1 plugin aborts the whole daemon on a close frame, but reconnects after a
-		// lost socket.
+		// collectd 5.12 uses this link name. End its connection without a close frame, because its amqp1 plugin aborts the whole
+		// daemon on a close frame, but reconnects after a lost socket.
 		l.Conn().OmitClose()
 	}
 	if h.entry == nil { // the attach was pipelined behind the open of a refused connection
@@ -46,7 +46,8 @@ func (h *clientConn) Attached(l endpoint.Link) {
 // attach answers a client's attach, either immediately or when the store has resolved the type of the address. If the link must
 // be refused immediately, attach returns the reason.
 func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
-	isClient := h.edge == nil && h.bridge == nil // Edges and bridges use canonical addresses, among which /management is not special.
+	// Only clients can attach to /management. For an edge or a bridge, /management is an ordinary address.
+	isClient := h.edge == nil && h.bridge == nil
 	if isClient && management.Serves(l) {
 		return h.attachManagement(l)
 	}
@@ -70,7 +71,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 			if h.server.partitionedFor() > 0 {
 				return h.awaitQueueList(l, req.address)
 			}
-			// The router may have received its lease, and with the lease the list of queues, since the first lookup.
+			// Check again. The router is not partitioned, but may have received the list of queues only after the check that
+			// produced the argument queue.
 			queue = h.server.store.Distribution(req.address) == store.Queue
 		}
 		switch {
@@ -124,8 +126,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	return proceed(false)
 }
 
-// awaitQueueList handles an attach that needs an existing queue while this router has no lease, and so may not know all queues.
-// The attach is retried later if the client waits during outages, and is refused otherwise.
+// awaitQueueList handles an attach that needs an existing queue while this router is partitioned, and so may not know all queues.
+// The attach is retried later, or refused if outages are to be reported as errors (see waitsInOutage).
 func (h *clientConn) awaitQueueList(l endpoint.Link, address string) *amqp.Error {
 	if !h.waitsInOutage(address) {
 		return store.ErrQueueUnknown
@@ -148,7 +150,7 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 	if err := naming.CheckAddress(address); err != nil {
 		return err
 	}
-	if model.IsList(address) { // only the store can match a list
+	if model.IsList(address) { // a comma-separated list of addresses needs a stored subscription
 		return naming.ErrComma(address)
 	}
 	if err := h.temporaries.attach(l, address); err != nil {
@@ -158,7 +160,8 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 		return nil
 	}
 	if _, sends := l.(*endpoint.Receiver); sends && h.edge == nil {
-		// The temporary address is gone, as when a slow responder attaches after its caller has left. See orphanedSenders.
+		// The temporary address is gone, as when a slow responder attaches after its caller has left. Accept the sender anyway,
+		// because some clients treat a link error as fatal (see orphanedSenders).
 		l.Post(func() { h.orphan(l) })
 		return nil
 	}

@@ -66,7 +66,8 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return err
 	}
 	opts := subscriber.Options{Source: source, Selector: filter, UnsettledBound: h.edge.DirectBound(remote), Calls: &h.work.calls}
-	// JMS defines no-local only for topics. For other addresses, the filter is omitted from the response.
+	// Honor the no-local filter (no messages from the receiver's own connection) only on a topic, as JMS defines it. For other
+	// addresses, the filter is omitted from the response.
 	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && h.server.fwd.Temporaries.Queue(source.Address) == nil &&
 		!h.server.store.Distribution(source.Address).Anycast() {
 		source.Filter = append(source.Filter, f)
@@ -87,9 +88,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	if c.address != h.consumerAddress(source.Address) { // the policy has changed during the attach
 		return errWaypointChanged(source.Address)
 	}
-	// An edge must ask the interior router whether the address is a queue. The consumer buffers messages until the response
-	// arrives, so that it misses nothing that its client publishes immediately after the attach. A pattern is never a queue, but
-	// the edge asks anyway, because the response shows that the interior router knows of the subscriber.
+	// At an edge, delay the attach response until the interior router has said whether the address is a queue. The consumer
+	// buffers messages meanwhile, so that it misses nothing that its client publishes immediately after the attach. A pattern is
+	// never a queue, but the edge asks anyway, because the answer proves that the interior router knows of the subscriber.
 	resolve := req.expects == store.AnyType && !c.entry.IsTemporary() && c.address == source.Address
 	if req.pattern {
 		resolve = h.server.uplink != nil
@@ -102,11 +103,12 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	return nil
 }
 
-// acceptConsumer answers the attach of a receiver that is registered for direct messages.
+// acceptConsumer answers the attach of c, which is already subscribed to direct messages. If the address has turned out to be a
+// queue, c becomes a receiver of that queue instead.
 func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 	l := c.Link
 	if l.Data() != c {
-		return // the link has joined a queue in the meantime
+		return // joinQueue has already made the link a receiver of a queue
 	}
 	if queue || (!c.entry.IsTemporary() && h.server.store.Distribution(c.address) == store.Queue) {
 		h.joinQueue(c)
@@ -114,7 +116,7 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 	}
 	response := l.AttachResponse()
 	if !source.Dynamic {
-		source.Address = response.Source.Address // echo the client's spelling
+		source.Address = response.Source.Address // echo the address as the client spelled it
 	} else if slices.Contains(source.Capabilities, management.CapabilityDirectReply) {
 		source.Address = management.QueuePath(source.Address)
 	}
@@ -164,7 +166,7 @@ func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector
 	s.Timeout = 0
 	s.DynamicNodeProperties = nil
 	if !wire.IsOutcome(s.DefaultOutcome) {
-		s.DefaultOutcome = nil // only an outcome can be forwarded to a publisher
+		s.DefaultOutcome = nil // the default may be forwarded to a publisher, so it must be an outcome
 	}
 	s.DistributionMode, s.ExpiryPolicy = amqp.DistributionCopy, linkExpiry(s.ExpiryPolicy)
 	s.Outcomes = slices.DeleteFunc(slices.Clone(requested.Outcomes), func(o amqp.Symbol) bool { return !slices.Contains(outcomes, o) })

@@ -63,7 +63,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	l.LimitRate(&h.account.Publishes)
 	response := l.AttachResponse()
 	if !target.Dynamic {
-		target.Address = response.Target.Address // echo the client's spelling
+		target.Address = response.Target.Address // echo the address as the client spelled it
 	}
 	response.Target, response.Properties = target, p.ProducerProperties()
 	response.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityDelay)

@@ -26,14 +26,14 @@ const (
 	capabilityGlobal         amqp.Symbol = "global"
 )
 
-// attachRequest is a client's attach in normalized form. The terminus at the router's end has the canonical address,
-// and only the capabilities that the router honors there.
+// attachRequest is a client's attach in normalized form. The terminus at the router's end (a receiver's source or a sender's
+// target) has the address in the router's canonical spelling, and only the capabilities that the router honors there.
 type attachRequest struct {
 	*amqp.Attach
 	address  string            // empty if the terminus is null, dynamic or anonymous
 	expects  store.AddressType // the type that the terminus's capabilities ask for
 	pattern  bool              // address has wildcards, or is a list
-	hasComma bool              // see naming.ClientAddress
+	hasComma bool              // the name contains a comma, which only a queue's name may
 }
 
 // parseAttach normalizes the peer's attach, and refuses features that the router does not implement.
@@ -68,7 +68,8 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 			return req, err
 		}
 		if meaning.IsExchange && a.Role == amqp.RoleReceiver {
-			// Wildcards in the routing key would be taken literally, so the link would receive nothing.
+			// Refuse a receiver on a RabbitMQ-style exchange. Wildcards in its routing key would be taken literally, so the link
+			// would receive nothing.
 			return req, amqp.Errorf(amqp.ErrCondNotAllowed, "cannot receive from the exchange %.200q; "+
 				"bind a queue to it, or subscribe to a pattern such as exchanges/NAME/#", *address)
 		}
@@ -119,10 +120,12 @@ func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *
 	return nil
 }
 
-// parseAddress returns the meaning of a terminus address. mayBeList is the result of subscribesToTopic for a source.
+// parseAddress parses a terminus address as a client spelled it. mayBeList allows a comma-separated list of addresses, which is
+// valid only if subscribesToTopic is true for the link.
 func (h *clientConn) parseAddress(address string, mayBeList bool) (naming.ClientAddress, *amqp.Error) {
 	if h.edge != nil || h.bridge != nil {
-		// An edge has already parsed its client's address, and the address of a broker rule is canonical.
+		// Nothing is left to parse. An edge has already parsed its client's address, and a bridge uses its broker rule's
+		// canonical address.
 		return naming.ClientAddress{Name: address}, nil
 	}
 	return naming.ParseSource(address, mayBeList)
@@ -146,8 +149,9 @@ func withType(capabilities []amqp.Symbol, t store.AddressType) []amqp.Symbol {
 	return append(others, capabilityTopic)
 }
 
-// joinSubscription rewrites the attach of a link to ADDRESS::NAME so that the link properties name the shared subscription. It
-// modifies a and a.Source, so both must be copies.
+// joinSubscription handles an address of the form ADDRESS::NAME, which means the shared subscription NAME on ADDRESS. It rewrites
+// the attach so that the link properties name that subscription. The caller must pass copies of the attach and its source,
+// because both are modified.
 func joinSubscription(a *amqp.Attach, address naming.ClientAddress) *amqp.Error {
 	if a.Role == amqp.RoleSender {
 		return address.CheckTarget()
@@ -164,8 +168,9 @@ func joinSubscription(a *amqp.Attach, address naming.ClientAddress) *amqp.Error 
 	properties[wire.PropSubscription] = address.Subscription
 	properties[wire.PropShared] = true
 	a.Properties = properties
-	// The client treats the subscription as a queue, whose lifetime does not depend on a source. JMS, for example, asks for the
-	// source to expire with the link. Reset these fields to their defaults, so that the store decides the lifetime.
+	// Ignore the lifetime in the source, so that the store decides how long the subscription lives. The client treats the
+	// subscription as a queue, and does not mean to set its lifetime. JMS, for example, asks for the source to expire with the
+	// link.
 	a.Source.Durable = amqp.DurabilityNone
 	a.Source.ExpiryPolicy = amqp.ExpireSessionEnd
 	a.Source.Timeout = 0
@@ -188,8 +193,8 @@ func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.
 	return nil
 }
 
-// checkSupported refuses source features that cannot simply be omitted from the attach response. JMS clients do not check the
-// response, and would consume messages that they meant to browse.
+// checkSupported refuses to browse a temporary queue. Omitting the unsupported feature from the attach response is not enough,
+// because JMS clients do not check the response, and would consume messages that they meant to browse.
 func checkSupported(s *amqp.Source) *amqp.Error {
 	if s.DistributionMode == amqp.DistributionCopy && slices.Contains(s.Capabilities, capabilityTemporaryQueue) {
 		return errNoBrowsing(s.Address)
@@ -228,7 +233,6 @@ func linkExpiry(requested amqp.ExpiryPolicy) amqp.ExpiryPolicy {
 	return requested
 }
 
-// intersect returns the requested symbols that are supported.
 func intersect(requested []amqp.Symbol, supported ...amqp.Symbol) []amqp.Symbol {
 	var both []amqp.Symbol
 	for _, s := range supported {

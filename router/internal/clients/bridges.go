@@ -14,17 +14,19 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// Bridges to external brokers. To the router, a bridge is an in-process client with all permissions.
+// Bridges, which carry out broker rules by moving messages to or from external brokers. To the router, a bridge is an in-process
+// client with all permissions.
 //
-// An address whose broker rule has the mode model.BrokerWaypoint (a waypoint address) passes its messages through the broker, and
-// so has two halves. Publishers and the bridges to the broker use the address itself. Consumers and the bridges from the broker
-// use model.WaypointOutput. Only interior routers make that distinction, because an edge forwards all links of a balanced address
-// to its interior router.
+// If a broker rule has the mode model.BrokerWaypoint, the messages of its address take a detour through the broker:
+//
+//	publishers → address → bridge → broker → bridge → model.WaypointOutput(address) → consumers
+//
+// Such an address is called a waypoint address (unrelated to the waypoint that stores messages). Only interior routers
+// distinguish the address from its output. An edge sees a balanced address, and forwards all its links to the interior router.
 
 // BridgeHost returns the interface through which bridges use the router.
 func (srv *Server) BridgeHost() bridge.Router { return bridgeHost{srv} }
 
-// bridgeHost implements bridge.Router.
 type bridgeHost struct{ *Server }
 
 func (srv bridgeHost) Formation() string { return srv.cfg.Guard.Formation() }
@@ -44,8 +46,8 @@ func (srv bridgeHost) IsTopic(b *model.Bridge) bool {
 	return srv.store.Distribution(bridgeTarget(b)) == store.Multicast
 }
 
-// Serve serves a bridge's connection. The connection is not registered with the drainer, because a bridge moves to another node
-// only when the leadership of its shard moves.
+// Serve serves a bridge's connection. A drain of the node does not close this connection, because a bridge runs at the leader of
+// its shard, and moves to another node only with that leadership.
 func (srv bridgeHost) Serve(nc net.Conn, b *model.Bridge) {
 	cfg := srv.EndpointConfig()
 	cfg.IdleTimeout = -1

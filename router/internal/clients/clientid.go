@@ -20,7 +20,7 @@ const (
 
 	refuseNew     uint32 = 0
 	closeExisting uint32 = 1
-	detectWeakly  uint32 = 1 // Connections conflict only if both desire the capability.
+	detectWeakly  uint32 = 1 // With weak detection, two connections conflict only if both desire capabilitySoleConnection.
 )
 
 // soleConnection is a client connection that must be the only connection with its container-id. It implements peering.Holder.
@@ -28,7 +28,7 @@ type soleConnection struct {
 	conn    *endpoint.Conn
 	ids     *peering.ClientIDs
 	id      peering.ClientID
-	timeout time.Duration // how long a probe may take
+	timeout time.Duration // how long Probe waits for the client to show that it is alive
 }
 
 // claimClientID reserves the container-id of a connection that desires capabilitySoleConnection, and returns nil for any other
@@ -42,13 +42,14 @@ func (srv *Server) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnec
 		return nil, nil
 	}
 	if c.IsClosing() {
-		// The client may already have reconnected to another node, and this late claim would close the new connection.
+		// Do not claim the ID for a closing connection. The client may already have reconnected to another node, and this late
+		// claim would close the new connection.
 		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "the client closed the connection before its open was handled")
 	}
 	policy := open.Properties[propEnforcementPolicy]
 	inForce := map[amqp.Symbol]any{propDetectionPolicy: detectWeakly}
 	if policy == closeExisting {
-		inForce[propEnforcementPolicy] = closeExisting // without the property, the client must assume refuse-connection
+		inForce[propEnforcementPolicy] = closeExisting // if the router's open omits this, the client must assume refuseNew
 	}
 	c.ExtendOpen(inForce, capabilitySoleConnection)
 	s := &soleConnection{conn: c, ids: srv.peers.ClientIDs, id: peering.NewClientID(naming.UserOf(c), open.ContainerID),
@@ -83,10 +84,10 @@ func (s *soleConnection) release() {
 	}
 }
 
-// Probe implements peering.Holder.
+// Probe checks that the client is still alive, because another connection wants its ID. It implements peering.Holder.
 func (s *soleConnection) Probe() { s.conn.Probe(s.timeout) }
 
-// Displace implements peering.Holder.
+// Displace closes the connection, because a later connection has taken its ID. It implements peering.Holder.
 func (s *soleConnection) Displace() {
 	err := amqp.Errorf(amqp.ErrCondResourceLocked, "a later connection has the same container-id (client ID)")
 	err.Info = map[amqp.Symbol]any{infoEnforcement: true}

@@ -18,8 +18,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
-// The data of each link is a *publisher.Publisher, a *consumer, a *durableLink, a *txn.Coordinator, a *management.Pair or a *quorumLink.
+// clientConn is the endpoint.Handler of the connection of a client, a bridge or an edge. It passes each event to the object that
+// serves the link, which is stored in the link's Data: a *publisher.Publisher, a *consumer (non-durable receiver), a *durableLink
+// (receiver of stored messages), a *txn.Coordinator, a *management.Pair or a *quorumLink.
 type clientConn struct {
 	endpoint.BaseHandler
 	server       *Server
@@ -31,14 +32,16 @@ type clientConn struct {
 	account      *account.Account           // nil before Opened
 	transactions txn.Conn
 	management   management.Conn
-	refusal      *amqp.Error     // why the connection was refused
+	refusal      *amqp.Error
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
 	temporaries  ownedTemporaries
 	orphans      orphanedSenders
 	work         connWork
 	expiry       *loginExpiry // nil unless the login expires; see closeAtExpiry
-	waits        bool         // waits is set if requests wait during an outage (see propOutage). It is never set for an edge or a bridge.
-	isRabbitMQ   bool         // the client uses one of RabbitMQ's libraries
+	// waits is set if the client's requests wait while the store is unavailable, instead of failing (see propOutage). It is never
+	// set for an edge or a bridge.
+	waits      bool
+	isRabbitMQ bool // the client uses one of RabbitMQ's libraries
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]linkCharge // the links that count against Config.MaxLinks
@@ -66,8 +69,8 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.isRabbitMQ = management.IsRabbitMQClient(open)
 	management.ExtendOpen(c, open, h.server.cfg.Node)
 	if isQpidJMS(open) {
-		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
-		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
+		// Never let the session window close for Qpid JMS. When a flow reopens the window in the middle of a message, that client
+		// may leave the last frame unflushed until its next heartbeat (AmqpProvider.pumpToProtonTransport).
 		c.UnlimitWindows()
 	}
 	if isRabbitMQShovel(open) {
@@ -75,13 +78,16 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		c.UnlimitWindows()
 	}
 	if slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
-		// A forwarding rule's connection has a long round trip, and has no other link that a paused reader could delay.
+		// The peer is another cluster's forwarding rule, whose long round trip needs a large window. If the router has to stop
+		// reading the connection as a result, no unrelated link is delayed.
 		c.UnlimitWindows()
 	}
 	h.server.metrics.connections.Inc()
-	h.expiry = h.closeAtExpiry(c) // This must precede add, after which other goroutines can read h.expiry.
+	h.expiry = h.closeAtExpiry(c) // Set h.expiry before connections.add makes h visible to other goroutines.
 	h.entry = h.server.connections.add(c, h)
-	h.reauthorize(c) // This must follow add, so that no revocation is missed.
+	// Load the permissions after connections.add, because AuthChanged updates only listed connections, and a revocation in
+	// between would be missed.
+	h.reauthorize(c)
 }
 
 func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "QpidJMS" }
@@ -161,18 +167,20 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 	switch l := s.Data().(type) {
 	case *consumer:
-		o.State = amqp.WithoutReserved(o.State) // an edge's store.Abandoned must not reach the publisher
+		// The outcome goes to the publisher, which must not see internal annotations, such as the one that an edge adds for
+		// store.Abandoned.
+		o.State = amqp.WithoutReserved(o.State)
 		l.Outcome(o, s.Conn().Batch())
 	case *durableLink:
 		if _, stored := o.Cookie.(store.Handle); !stored {
-			l.direct.Outcome(o, s.Conn().Batch()) // sent before the address became a queue
+			l.direct.Outcome(o, s.Conn().Batch()) // a direct message from before the address became a queue
 		} else {
 			l.outcome(o)
 		}
 	}
 }
 
-// Credit sends the messages that were waiting for credit, and completes a drain.
+// Credit sends the messages that were waiting for credit, and answers a flow that has the drain flag.
 func (h *clientConn) Credit(s *endpoint.Sender) {
 	b := s.Conn().Batch()
 	switch l := s.Data().(type) {
@@ -180,7 +188,9 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 		l.credit(b)
 	case *durableLink:
 		if l.lookup != nil {
-			l.lookup.consumeIfAsked() // A lookup has no messages to send, so it must not answer a drain.
+			// A lookup (a link that only finds a subscription by name) has no messages to send, so it must not answer the drain
+			// flag.
+			l.lookup.consumeIfAsked()
 		} else {
 			l.flow()
 		}
@@ -228,8 +238,8 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	h.temporaries.detached(l, d)
 }
 
-// Ended starts the expiry of the subscriptions whose links were detached in the session, and moves them to the connection's
-// detachedSubs.
+// Ended handles the end of a session. Subscriptions whose links were detached earlier in the session start to expire, if their
+// expiry policy says so. They are then moved to the connection's detachedSubs, so that they learn of the connection's end too.
 func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	l, ok := s.Data().(detachedSubs)
 	if !ok {

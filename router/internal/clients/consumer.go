@@ -17,7 +17,7 @@ type consumer struct {
 	temporary *temporary.Consumer // set for a temporary queue of this router; owned by the reader goroutine
 }
 
-// credit sends what the client's credit allows, and completes a drain.
+// credit sends the messages that the client's credit allows, and answers a flow that has the drain flag.
 func (c *consumer) credit(b *endpoint.Batch) {
 	c.Flush(b)
 	if c.temporary != nil {
@@ -34,7 +34,6 @@ func (c *consumer) credit(b *endpoint.Batch) {
 	}
 }
 
-// close removes the consumer from its address.
 func (c *consumer) close() {
 	fwd := c.client.server.fwd
 	fwd.Table.Unsubscribe(c.entry, c.Subscriber)

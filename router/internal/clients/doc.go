@@ -23,7 +23,7 @@
 //     entry is an account, and to charge a resource is to add it to an account.
 //   - admission: for a connection, the check of its limits (admit). For a publish, the store's decision to store the message, to
 //     send it only directly, to make it wait or to reject it (store.Admission).
-//   - pressure: the store's signal that the publishers of an address should be warned or throttled (store.Pressure).
+//   - pressure: a shortage of memory or disk space, because of which publishers are warned or throttled (store.Pressure).
 //   - borrowed window: extra session window that a busy session gets while memory is free (endpoint.Config.WidenWindow).
 //   - outage: a time in which the store cannot serve a request, for example for lack of a quorum. Requests wait for the outage
 //     to end, unless the client has asked for errors (propOutage).

@@ -16,11 +16,11 @@ import (
 // connection finish its work (drain_work.go) and then closes the connection.
 //
 // The connections take turns, so that the clients do not all reconnect to the other nodes at once. The turns are spread over the
-// first four fifths of the drain period, and are at most maxDrainGap apart. With a period of 30 s, the turns of 1,000 connections
-// are 24 ms apart, whereas 50 connections all get their turns within 5 s.
+// first four fifths of the drain period (Config.Drain), and are at most maxDrainGap (100 ms) apart. With a period of 30 s, the
+// turns of 1,000 connections are 24 ms apart, whereas 50 connections all get their turns within 5 s.
 type drainer struct {
 	node    string
-	skipped context.Context // canceled by skip
+	skipped context.Context // canceled when the function in the field skip is called
 	skip    func()          // makes a drain close the remaining connections immediately
 
 	mu       sync.Mutex
@@ -31,7 +31,8 @@ type drainer struct {
 	wg       sync.WaitGroup     // counts conns
 }
 
-// drainedConn is a tracked connection. close ends it with amqp:connection:forced.
+// drainedConn is a connection that the drainer tracks. Calling its close function ends the connection with
+// amqp:connection:forced.
 type drainedConn struct {
 	work  finisher
 	close context.CancelCauseFunc
@@ -114,7 +115,6 @@ func (dr *drainer) setDrained(drained bool, d time.Duration) (changed bool) {
 	return true
 }
 
-// state reports whether the node is drained, and the number of open connections.
 func (dr *drainer) state() (drained bool, conns int) {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
@@ -133,7 +133,6 @@ func (dr *drainer) stop(ctx context.Context, d time.Duration) <-chan struct{} {
 	return dr.finished
 }
 
-// startLocked drains the open connections in the background.
 func (dr *drainer) startLocked(ctx context.Context, d time.Duration) {
 	all := slices.Collect(maps.Keys(dr.conns))
 	previous := dr.finished
@@ -141,7 +140,7 @@ func (dr *drainer) startLocked(ctx context.Context, d time.Duration) {
 	dr.finished = finished
 	go func() {
 		defer close(finished)
-		<-previous // The previous drain was canceled, but may still be resuming these connections.
+		<-previous // Wait for the previous drain, which was canceled but may still be resuming these connections.
 		dr.drain(ctx, all, drainPeriod{start: time.Now(), length: d})
 	}()
 }
@@ -152,7 +151,6 @@ func (dr *drainer) drain(ctx context.Context, all []*drainedConn, period drainPe
 	defer stopWaiting()
 	defer context.AfterFunc(dr.skipped, stopWaiting)()
 
-	// The last fifth of the period is left for the work of the last connections.
 	gap := min(period.length*4/5/time.Duration(max(1, len(all))), maxDrainGap)
 	var wg sync.WaitGroup
 	turns := 0
@@ -172,9 +170,9 @@ func (dr *drainer) drain(ctx context.Context, all []*drainedConn, period drainPe
 	wg.Wait()
 }
 
-// beginAll stops new work on all connections, and returns the connections in the order of their turns. Consumers go first,
-// because they receive nothing until they have moved to another node. Clients that await replies go first too, because replies
-// take time. Otherwise the order is random.
+// beginAll stops new work on all connections, and returns the connections in the order of their turns. Two kinds go first:
+// consumers, which receive nothing until they have moved to another node, and clients that await replies, which need longer to
+// finish. Otherwise the order is random.
 func beginAll(all []*drainedConn) []*drainedConn {
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	var urgent, others []*drainedConn
@@ -194,7 +192,6 @@ func (dr *drainer) close(x *drainedConn) {
 	x.close(dr.reasonLocked())
 }
 
-// closeAll closes all remaining connections and waits until they have ended.
 func (dr *drainer) closeAll() {
 	dr.skip()
 	<-dr.stop(context.Background(), 0)

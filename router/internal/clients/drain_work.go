@@ -38,7 +38,6 @@ import (
 // An edge skips the closing stage, because the edge keeps its publishes when it moves, and sends them to its next interior
 // router.
 
-// drainStage is a connection's progress in a drain.
 type drainStage = uint32
 
 const (
@@ -49,8 +48,9 @@ const (
 )
 
 const (
-	// maxReplyGrace is how long a client that has acknowledged its last job may take to publish a result that is not recognizable
-	// as a reply. The grace period is also at most a fifth of the drain period.
+	// maxReplyGrace is how long a connection still accepts publishes after its last job is acknowledged. The client may be about
+	// to publish the job's result, which the router cannot always recognize as a reply. The wait is also at most a fifth of the
+	// drain period.
 	maxReplyGrace = time.Second
 	// closeLinger gives a client time to read its last outcomes and replies. Some clients drop frames that arrive together with
 	// the close.
@@ -71,7 +71,6 @@ type connWork struct {
 	drainsIndividually bool       // drainConnection has begun
 }
 
-// isDraining reports whether a drain has begun for the connection.
 func (w *connWork) isDraining() bool { return w.stage.Load() != stageServing }
 
 // processesPublish reports whether the publish d must be processed, rather than ignored because the connection is in
@@ -85,9 +84,9 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 	case transactional && w.transactions.HasBegun(state.TxnID):
 		return true
 	case d.Settled:
-		// The client would not resend a pre-settled publish, so process it. A pre-settled publish that would be the first work of
-		// a transaction is ignored instead. That is safe, because the transaction cannot commit without the publish, and the
-		// client then repeats the whole transaction.
+		// The client would not resend a pre-settled publish, so process it, unless it would be the first work of a transaction.
+		// Ignoring that publish is safe, because the transaction then cannot commit, and the client repeats the whole
+		// transaction.
 		return !transactional
 	}
 	w.ignoredPublishes.Add(1)
@@ -96,7 +95,8 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 
 func (w *connWork) begin() (urgent bool) {
 	w.advance(stageFinishing)
-	// Report the drain after advance, so that the jobs that the client releases are not sent to the same client again.
+	// Tell clients that watch $quorum about the drain, so that they release their prefetched jobs. This must follow advance, or
+	// the released jobs could be sent to the same client again.
 	for l := range w.links {
 		if link, ok := l.Data.(*quorumLink); ok {
 			link.reportDrain()
@@ -118,7 +118,7 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 		tick.Sleep(ctx, min(maxReplyGrace, period.length/5))
 	}
 	if ctx.Err() != nil {
-		return // The drain may have been canceled, and a connection cannot resume from stageClosing.
+		return // Do not enter stageClosing, which cannot be undone, because the drain may have been canceled.
 	}
 	w.advance(stageClosing)
 	await(ctx, func() bool { return !w.awaitsOutcomes() && !w.transactions.HasWork() && !w.awaitsReplies(links) })
@@ -152,8 +152,8 @@ func (w *connWork) resume() bool {
 	return true
 }
 
-// advance enters a stage, unless the connection is already in a later stage. Going back from stageClosing would let new publishes
-// overtake ignored publishes.
+// advance enters a stage, unless the connection is already in a later stage. Going back from stageClosing would break the order
+// of publishes, because new ones would be processed before the client has resent the ignored ones.
 func (w *connWork) advance(stage drainStage) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -169,7 +169,7 @@ func (w *connWork) enterLocked(stage drainStage) {
 		case *durableLink:
 			data.credit()
 		case *consumer:
-			data.Status() // takes the subscriber's lock, and so waits for a send in progress
+			data.Status() // Called only to take the subscriber's lock, and so to wait for a send in progress.
 		}
 	}
 }
@@ -179,7 +179,7 @@ func (w *connWork) hasJobs() bool {
 	if w.transactions.HasRetirements() {
 		return true
 	}
-	// An edge's clients stay connected, and can send their replies through the edge's next interior router.
+	// Outstanding replies do not delay an edge, whose clients stay connected and can reply through its next interior router.
 	if !w.isEdge && w.calls.OwesReplies() {
 		return true
 	}
@@ -193,7 +193,8 @@ func (w *connWork) hasJobs() bool {
 
 // awaitsOutcomes reports whether a processed publish, or a request to a transaction coordinator, is still unsettled.
 func (w *connWork) awaitsOutcomes() bool {
-	// Load the count first, so that a publish that is ignored in the meantime does not hide an earlier, processed publish.
+	// Ignored publishes are unsettled too, so they are discounted. Load their count before the statistics. In the opposite order,
+	// a publish that is ignored in between would be discounted without having been counted, and would hide a processed publish.
 	ignoredPublishes := w.ignoredPublishes.Load()
 	c := w.conn.Load()
 	return c != nil && int64(c.Stats().UnsettledIn) > ignoredPublishes

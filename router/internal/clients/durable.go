@@ -25,48 +25,56 @@ import (
 // propOnClose is the link property that says whether closing a link removes its subscription.
 const propOnClose amqp.Symbol = "posthouse:on-close"
 
-// durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates
-// between the store and the AMQP link. The subscription's state is in the store.
+// durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates between
+// the store and the AMQP link. The subscription's state is in the store.
+//
+//  1. subscribe sends the request to the store, which answers with Attached or Refused.
+//  2. credit reports the client's credit, and the store calls Deliver for each message.
+//  3. outcome passes the client's dispositions to the store.
+//  4. The link ends with detached, or with Ended if the store ends it.
 type durableLink struct {
 	server  *Server
 	link    *endpoint.Sender
 	request store.SubscribeRequest
 	// presettle is set if the client wants pre-settled deliveries. A message is then acknowledged as soon as it is written.
 	presettle bool
-	queue     bool              // the link is one of the competing receivers of a queue
-	edge      *edgeserver.Conn  // set if the client is attached to an edge
-	txns      *txn.Conn         // the transactions of the link's connection
+	queue     bool             // the link is one of the competing receivers of a queue
+	edge      *edgeserver.Conn // set if the client is attached to an edge
+	txns      *txn.Conn
 	work      *connWork         // the drain state of the link's connection
 	direct    *consumer         // direct is the consumer that served the link before the address became a queue (see joinQueue), or nil.
-	claim     *management.Claim // nil unless the queue is exclusive to the link's connection
-	lookup    *lookup           // nil unless request.Lookup is set
+	claim     *management.Claim // the connection's ownership of an exclusive queue; otherwise nil
+	lookup    *lookup           // nil unless the link has no source, and only finds a subscription by name
 
-	addsRouting bool // addsRouting is set for a queue consumer that uses one of RabbitMQ's client libraries; see addRouting.
+	addsRouting bool // addsRouting is set if deliveries get RabbitMQ's annotations for the exchange and the routing key (see addRouting).
 
 	permissions func() *auth.Permissions // returns the link's current permissions
 
-	mu           sync.Mutex
-	sub          store.Subscription // nil before subscribe, and after the link has ended
-	attached     bool
-	hasMoved     bool // the link was attached before joinBoundQueue moved it
+	mu       sync.Mutex
+	sub      store.Subscription // nil before subscribe, and after the link has ended
+	attached bool
+	// hasMoved is set if the link was already attached when its queue got its first binding, and the link had to move to the
+	// resulting bound queue (see joinBoundQueue).
+	hasMoved     bool
 	ended        bool
 	blocked      bool             // the link is about to end because of an oversized message, and sends nothing more
 	name         string           // the subscription's name, once attached
 	address      string           // the subscription's address, if the store has reported it
-	stored       string           // see store.SubscriptionState.StoredAddresses
+	stored       string           // current and earlier addresses, while messages from before an edit remain
 	shared       bool             // as last reported by the store
 	backlog      uint64           // as last reported by the store
 	backlogSince time.Time        // when the backlog became non-empty
 	delivered    uint64           // the number of calls to Deliver
 	reported     creditReport     // the last call to sub.Credit
 	head         []byte           // scratch buffer for sendLocked
-	waiting      []store.Delivery // deliveries for credit that the client has since withdrawn
-	// In receiver settle mode second, second holds the deliveries to settle once their outcomes are committed. Otherwise it is
-	// nil.
+	waiting      []store.Delivery // deliveries that cannot be sent yet, mostly for lack of credit
+	// The field second is nil unless the link has AMQP's receiver settle mode "second", in which the client sends an outcome and
+	// waits for the router to settle. The map holds the deliveries to settle once the store has committed their outcomes.
 	second map[store.Handle]endpoint.SendRef
-	commit *time.Timer // runs while second is not empty; see watchCommitLocked
+	// The commit timer ends the link if the outcomes in the map second are not committed in time; see watchCommitLocked.
+	commit *time.Timer
 
-	abandoned abandoned // owned by the connection's reader goroutine
+	abandoned abandoned // abandoned decides the outcomes of deliveries left unsettled. It is owned by the connection's reader goroutine.
 }
 
 func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durableLink {
@@ -81,7 +89,8 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
 	h.edge.RewriteRequest(&d.request)
 	d.request.Audit = func(ctx context.Context, message string, attrs ...any) {
-		// An edge's connection identifies only the edge. The request identifies the edge's client.
+		// For a client of an edge, the connection identifies only the edge, so take the user and the network address from the
+		// request.
 		actor := h.actor(l.Conn())
 		actor.User = d.request.Owner
 		actor.Remote = d.request.Remote
@@ -89,12 +98,13 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	}
 	d.request.WaitsInOutage = h.waits
 	if remote.Source != nil {
-		// An edge retries a first attach itself. A reattach must be retried here, because a refusal would end the link of the
-		// edge's client.
+		// An edge retries its client's first attach itself. But when the edge reattaches for a client whose own link is still
+		// attached, this router must wait out an outage, because a refusal would end that client's link.
 		d.request.WaitsInOutage = h.waitsInOutage(remote.Source.Address) || d.request.Reattach
 	}
 	if d.request.Owner != auth.Anonymous {
-		// Use the owner's budget even for a client of an edge, so that one user cannot block the edge's other users.
+		// Charge the memory to the subscription's owner even on an edge's connection, so that one user cannot use up the memory
+		// of all the edge's users.
 		d.request.Memory = h.server.fwd.Budget.For(d.request.Owner)
 	}
 	d.permissions = func() *auth.Permissions { return h.permissionsOf(l) }
@@ -132,9 +142,10 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	hasMoved := d.hasMoved
 	d.mu.Unlock()
 	if hasMoved {
-		d.link.SetFlowProperties(info.Properties, nil) // the active consumer may have changed
+		d.link.SetFlowProperties(info.Properties, nil) // the move may have changed which consumer is the single active one
 	}
-	if d.direct != nil || hasMoved { // The link has already been accepted, either for a topic or for the queue before its first binding.
+	// The link has moved here from a topic or from a queue that is now bound, so the client already has its attach response.
+	if d.direct != nil || hasMoved {
 		d.mu.Lock()
 		d.attached = !d.ended
 		d.name = info.Name
@@ -145,7 +156,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	response := d.link.AttachResponse()
 	source := info.Source
 	if response.Source != nil && response.Source.Address != "" {
-		source.Address = response.Source.Address // echo the client's spelling
+		source.Address = response.Source.Address // echo the address as the client spelled it
 	}
 	response.Source = &source
 	response.Properties = info.Properties
@@ -165,8 +176,8 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if ended {
 		return
 	}
-	// Accept has no effect if a lookup has already accepted the link, or if the link is ending. If the link is ending,
-	// clientConn.Detached notifies the store.
+	// The result of Accept can be ignored. Accept has no effect if this durableLink replaces a lookup, which has already accepted
+	// the AMQP link, or if the link is ending, in which case clientConn.Detached notifies the store.
 	d.link.Accept(response)
 	if d.lookup != nil {
 		d.link.Post(d.lookup.consumeIfAsked) // credit may have arrived before the response
@@ -247,7 +258,7 @@ func (d *durableLink) Deliver(m store.Delivery) {
 		case mustWait:
 			d.waiting = append(d.waiting, m)
 		case returned:
-			d.reportCreditLocked() // the store has counted the delivery against the client's credit
+			d.reportCreditLocked() // the store counted this delivery as using credit, so correct it
 		}
 	}
 	d.mu.Unlock()
@@ -259,13 +270,12 @@ func (d *durableLink) Deliver(m store.Delivery) {
 // maxCachedHead is the maximum capacity of durableLink.head, in bytes. That buffer is not charged to any account.
 const maxCachedHead = 1024
 
-// sendResult is what sendLocked did with a stored message.
 type sendResult uint8
 
 const (
 	handedOver sendResult = iota // the AMQP link has taken the message
 	mustWait                     // the link cannot send at the moment
-	returned                     // returned to the store without using the client's credit
+	returned                     // the message went back to the store, and used no credit
 )
 
 // sendLocked tries to send a message. A pre-settled message is acknowledged only once it is written (see outcome), so that the
@@ -309,7 +319,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		_, err = d.link.Send(&out, nil)
 	}
 	if errors.Is(err, endpoint.ErrNoCredit) {
-		return mustWait // the payload stays borrowed from the store
+		return mustWait // no Release, because the payload still belongs to the waiting delivery
 	}
 	message.Release()
 	if err == nil {
@@ -317,7 +327,8 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.work.calls.Received(part)
 		return handedOver
 	}
-	// The link is gone, or the tail of a large message will not arrive. The message is not at fault, so count no failure.
+	// The send failed because the link is gone, or because the tail (the part of a large message that is streamed from the store)
+	// will not arrive. The message is not at fault, so release it without counting a failure.
 	if m.Tail != nil {
 		m.Tail.Close()
 	}
@@ -325,7 +336,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	return returned
 }
 
-// releaseUnseen returns to the store a delivery that has not reached the client. sub may be nil.
+// releaseUnseen gives a delivery that has not reached the client back to the store. sub may be nil.
 func releaseUnseen(sub store.Subscription, h store.Handle) {
 	if sub != nil {
 		sub.Unseen(h)
@@ -358,11 +369,11 @@ func (d *durableLink) settleSecond(handles []store.Handle, state amqp.DeliverySt
 }
 
 // watchCommitLocked maintains the timer that ends the link of a client in receiver settle mode second if no outcome is committed
-// for Config.OutageTimeout. Such a client waits for the router's settlement, and AMQP has no way to fail a single disposition.
-// progress restarts the timer.
+// for Config.OutageTimeout. Such a client would otherwise wait indefinitely for the router's settlement, because AMQP has no way
+// to fail a single disposition. If progress is true, the timer restarts.
 //
-// An edge's link has no timer, because the edge applies the timeout to its own clients. Nor does a client that waits during
-// outages, which outageWatch handles.
+// Two kinds of link have no timer: an edge's link, because the edge applies the timeout to its own clients, and the link of a
+// client that waits during outages, whose connection outageWatch closes instead.
 func (d *durableLink) watchCommitLocked(progress bool) {
 	timeout := d.server.cfg.OutageTimeout
 	switch {
@@ -383,10 +394,11 @@ func (d *durableLink) watchCommitLocked(progress bool) {
 	}
 }
 
-// Drained completes the client's drain request, unless the client has since sent a newer request.
+// Drained is the store's answer to a flow with the drain flag. limit identifies the credit that was drained. Drained passes the
+// answer to the client, unless the client has since sent a newer flow.
 //
-// A polling client sends its next request as soon as a delivery uses up its credit. If the store's answer to the first request
-// completed the second request, the client would conclude that no message is available.
+// A polling client sends its next drain request as soon as a delivery uses up its credit. If the store's answer to the first
+// request completed the second request, the client would conclude that no message is available.
 func (d *durableLink) Drained(limit uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -414,7 +426,8 @@ func (d *durableLink) credit() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for len(d.waiting) > 0 && d.sendLocked(&d.waiting[0]) != mustWait {
-		d.waiting[0] = store.Delivery{} // Otherwise the backing array would retain the payload after its memory charge has been released.
+		// Clear the element, or the backing array would keep the payload alive when no budget accounts for it anymore.
+		d.waiting[0] = store.Delivery{}
 		d.waiting = d.waiting[1:]
 	}
 	d.reportCreditLocked()
@@ -422,8 +435,8 @@ func (d *durableLink) credit() {
 
 // A creditReport identifies the credit that a link has given to the store.
 type creditReport struct {
-	limit uint64 // in deliveries since the link began
-	flows uint32 // see endpoint.Sender.Flows
+	limit uint64 // the total number of deliveries allowed since the link began
+	flows uint32 // the number of flows that the client had sent by then
 }
 
 func (d *durableLink) reportCreditLocked() {
@@ -437,7 +450,8 @@ func (d *durableLink) reportCreditLocked() {
 	case d.blocked:
 		// The link is about to end, so report no credit, which stops the store from sending.
 	case d.isDrainedTo(stageFinishing):
-		drain = d.link.Draining() // a polling client still needs its drain answered (2.6.7)
+		// The node's drain withholds all credit, but a polling client still needs an answer to its drain flag (2.6.7).
+		drain = d.link.Draining()
 	default:
 		credit = d.link.Credit()
 		drain = d.link.Draining()
@@ -446,8 +460,8 @@ func (d *durableLink) reportCreditLocked() {
 	d.sub.Credit(d.delivered, credit, drain)
 }
 
-// carriesJobs reports whether the link's messages could be delivered to another link instead. A drain of the node withholds only
-// such messages.
+// carriesJobs reports whether the link's messages are jobs, which another link could receive instead. A drain of the node
+// withholds only jobs.
 func (d *durableLink) carriesJobs() bool {
 	endsWithLink := d.request.Volatile && !d.request.Shared
 	return !d.request.Browse && !endsWithLink
@@ -482,7 +496,8 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	case o.Lost && (!o.Sent || o.Aborted):
 		releaseUnseen(d.subscription(), h)
 	case o.Lost:
-		d.abandoned.add(h, o.Partial) // The outcome is decided in detached, which is called next and knows which side ended the link.
+		// The link has ended. The method detached, which is called next and knows which side ended the link, decides the outcome.
+		d.abandoned.add(h, o.Partial)
 	case wire.IsOutcome(o.State):
 		d.reportOutcome(h, o.State)
 	default:
@@ -491,7 +506,8 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 }
 
 func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
-	// An edge has already removed its client's reserved annotations, and may have added the annotation of store.Abandoned.
+	// A client must not set the annotations that are reserved for Posthouse, so remove them. An edge has already done that for
+	// its client, and may have added the annotation of store.Abandoned, which must be kept.
 	if d.edge == nil {
 		state = amqp.WithoutReserved(state)
 	}
@@ -507,8 +523,8 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	d.mu.Lock()
 	sub, waiting := d.sub, d.waiting
 	if sub != nil && d.attached {
-		// Withdraw the credit first. Otherwise the leader could redeliver to this link a message that is returned below, which
-		// would raise the message's delivery-count twice.
+		// Withdraw the credit before releasing messages. Otherwise the shard's leader could redeliver a released message to this
+		// same link, which would raise the message's delivery-count twice.
 		sub.Credit(d.delivered, 0, false)
 	}
 	d.sub = nil
@@ -522,22 +538,23 @@ func (d *durableLink) detached(how endpoint.Detached) {
 		sub.Outcome(waiting[i].Handle, amqp.Released{})
 		waiting[i].Discard()
 	}
-	// An edge reports outcomes for its own client, so the end of an edge's link says nothing about the client.
+	// If the client ended or lost the link, decide the outcomes of its unsettled deliveries. Skip this for an edge, which reports
+	// such outcomes itself, and whose link can end while its client stays attached.
 	if !how.Local && d.edge == nil && d.request.Source != nil {
 		d.abandoned.settle(sub, d.request.Source.DefaultOutcome, how.Orderly)
 	}
-	// Whether the client sent a detach, an end or a close, the response waits for the commit. The client can then reattach at any
-	// node without receiving acknowledged messages again.
+	// Hold back the response to the client's detach, end or close until the client's outcomes are committed. The client can then
+	// reattach at any node without receiving acknowledged messages again.
 	releaseEnd := func() {}
 	if d.edge == nil {
 		releaseEnd = d.link.Session().HoldEnd()
 	}
 	info, done := detachInfoOf(how), func(*amqp.Error) { releaseEnd() }
 	if d.lookup != nil && d.lookup.hasCredit {
-		info.Closed = false // the client meant to receive, not to unsubscribe
+		info.Closed = false // Closing a lookup normally unsubscribes, but a client that gave credit meant to receive.
 	}
 	switch {
-	case how.Lost: // the session is gone; clientConn.Closed reports whether the connection is too
+	case how.Lost: // the session has ended; clientConn.Closed reports the connection's end
 		info = store.DetachInfo{Abnormal: true, Event: store.SessionEnd}
 		if d.edge != nil {
 			info.Event = store.LinkDetach // the edge's client may still be attached; see edgeserver.Conn.Closed
@@ -569,14 +586,17 @@ func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
 	switch {
 	case r.Source == nil || r.Competes():
 		return false
-	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "": // A source without an address sets no lifetime.
+	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "":
+		// Such a subscription never expires. A source without an address is excluded, because it leaves the existing lifetime
+		// unchanged.
 		return false
 	case !info.Closed || info.Abnormal:
 		return true
 	case r.Properties[propOnClose] != nil:
 		return true
 	}
-	// Closing the link keeps a subscription that is named by this property.
+	// The client closed the link, which removes the subscription, unless the subscription is durable and named by
+	// wire.PropSubscription.
 	return !r.Volatile && r.Properties[wire.PropSubscription] != nil
 }
 
@@ -596,7 +616,6 @@ type detachedSub struct {
 	memory uint64
 }
 
-// maxDetachedSubs is the maximum number of entries in a detachedSubs.
 const maxDetachedSubs = 256
 
 func detachedSubsOf(s *endpoint.Session) detachedSubs {
@@ -611,7 +630,8 @@ func detachedSubsOf(s *endpoint.Session) detachedSubs {
 func (l detachedSubs) add(key string, s detachedSub) {
 	l.remove(key)
 	if len(l) >= maxDetachedSubs || s.payer.Take(account.ConnectionMemory, s.memory) != nil {
-		// The subscription may expire early as a result, but a client must not be able to use unbounded memory.
+		// There is no room to remember the subscription, so report its connection as closed now. The subscription may expire
+		// early as a result, but a client must not be able to use unbounded memory.
 		s.ParentEnded(store.ConnectionClose)
 		return
 	}

@@ -5,17 +5,17 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// countFailureEvery limits the exemption for a link that ends in an orderly way after a success (see abandoned.settle): the 10th,
-// 20th, 30th and so on delivery of a message is not exempt. Without this limit, a poison message might never count a failure. A
-// handler that throws and closes its connection also looks like an orderly end, and in a busy pool such an end always follows a
-// success.
+// countFailureEvery keeps a poison message from being retried forever. Normally, no message is blamed when a client finishes a
+// message and then ends its link in an orderly way (see abandoned.settle). But a handler that throws and closes its connection
+// looks the same, and in a busy pool it has always finished another message first. So this exemption does not apply to the 10th,
+// 20th, 30th and so on delivery of a message.
 const countFailureEvery = 10
 
 // abandoned decides the outcomes of the deliveries that are unsettled when the client ends or loses its link.
 type abandoned struct {
 	list []abandonedDelivery // oldest first
-	// returned is the sequence number of the message that the client's latest outcome returned to the backlog, or 0 if that
-	// outcome removed the message.
+	// The field returned is the sequence number of the message that the client's latest outcome put back into the backlog, or 0
+	// if that outcome removed the message.
 	returned uint64
 	// hasFinished is set if the client's latest outcome removed the message (accepted or rejected).
 	hasFinished bool
@@ -45,7 +45,7 @@ func (a *abandoned) add(h store.Handle, partial bool) {
 // settle reports the outcomes to the store. The client was presumably processing the oldest delivery, so that delivery gets
 // store.Abandoned, for which the store may count a failure. This is how a message that crashes its consumer reaches
 // max-deliveries. The other deliveries may only have been prefetched, so they get the source's default outcome, which counts no
-// failure. Subscription.Detach returns any deliveries that get no outcome here.
+// failure. Subscription.Detach requeues any deliveries that get no outcome here.
 //
 // For example, if a client crashes with messages 7, 8 and 9 unsettled, only message 7 is reported as abandoned. That crash does
 // not count toward max-deliveries yet, because the store counts only a crash with a single unsettled delivery. After repeated
@@ -53,11 +53,11 @@ func (a *abandoned) add(h store.Handle, partial bool) {
 //
 // In two cases, the oldest delivery was presumably only prefetched too, and is exempt:
 //
-//   - The client's latest outcome returned an earlier message, so the client was processing that message. Qpid JMS does this when
+//   - The client's latest outcome requeued an earlier message, so the client was processing that message. Qpid JMS does this when
 //     a session closes with an unacknowledged message. Without the exemption, the healthy message that follows a poison message
 //     would count failures too, and be dropped with the poison message.
-//   - The client finished a message and then ended the link in an orderly way, so it was processing nothing. See
-//     countFailureEvery for the limit of this exemption.
+//   - The client finished a message and then ended the link in an orderly way, so it was processing nothing. countFailureEvery
+//     suspends this exemption for every tenth delivery of a message.
 func (a *abandoned) settle(sub store.Subscription, defaultOutcome amqp.DeliveryState, isOrderly bool) {
 	removes := false
 	switch defaultOutcome.(type) {

@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Overdue revokes deliveries that have exceeded the ack-timeout, or that an edge has lost in a failover. A delivery that was sent
-// is reported as a failed attempt (3.4.5), and the store decides whether to count the failure. A delivery that was never sent is
-// released.
+// Overdue revokes deliveries, that is, takes them back while the link stays attached. The store calls Overdue for deliveries that
+// have exceeded the ack-timeout, or that an edge has lost in a failover. A delivery that was sent is reported as a failed attempt
+// (3.4.5), and the store decides whether to count the failure. A delivery that was never sent is released.
 //
 // A revoked delivery no longer counts against the subscription's limits. The link retains the delivery until the client sends an
 // outcome, and is detached if too many revoked deliveries accumulate.
@@ -37,10 +37,12 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	// Proton and Qpid JMS process a prefetched message even if the router has settled it, but then send no outcome. The consumer
-	// would seem hung, and a transaction would commit without the acknowledgment. So settle only after the client's outcome. An
-	// anycast link is the exception, because it has no ack-timeout, and its client should learn that the publisher is no longer
-	// waiting.
+	// Settle a revoked delivery only after the client's outcome. Proton and Qpid JMS process a prefetched message even if the
+	// router has settled it, but then send no outcome. The consumer would seem hung, and a transaction would commit without the
+	// acknowledgment.
+	//
+	// A delivery from an anycast (balanced or closest) address is settled immediately. Such an address has no ack-timeout, and
+	// the client should learn that the publisher is no longer waiting.
 	awaitOutcome := transactional || !d.isAnycast()
 	revoked, deferred := d.link.Revoke(isOverdue, failed, awaitOutcome, nil)
 	stale := make(map[store.Handle]bool, len(revoked))
@@ -52,7 +54,8 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			continue
 		}
 		if d.edge != nil && sub != nil {
-			sub.Unseen(h) // The delivery may still be waiting at the edge, and repeating a gap report is better than losing it.
+			// The edge may not have passed the delivery on, so have the store repeat any gap report that the delivery carried.
+			sub.Unseen(h)
 		}
 		d.server.metrics.overdue.Inc()
 		d.reportOutcome(h, failed)
@@ -70,7 +73,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 		return
 	}
 	if unsent {
-		d.credit() // unsent deliveries used no credit, and the client may send no further flow
+		d.credit() // Report the credit that the unsent deliveries did not use, because the client may send no further flow.
 	}
 }
 
@@ -106,7 +109,9 @@ func (d *durableLink) lateOutcome(h store.Handle, state amqp.DeliveryState) {
 // flow handles a flow from the client or its edge.
 func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
-		d.lateOutcome(store.Handle{}, nil) // The edge received the delivery on an earlier uplink, so this link has no handle for it.
+		// The edge reports that its client has answered a revoked delivery. That delivery was sent on an earlier uplink, so this
+		// link has no handle for it.
+		d.lateOutcome(store.Handle{}, nil)
 	}
 	d.credit()
 }

@@ -11,8 +11,8 @@ import (
 // An operator can edit a subscription while its links stay attached. A link may therefore receive from addresses that its source
 // does not name, and may compete with other links without having asked for sharing.
 
-// followEdit records the addresses and the sharing that the store reports. An empty address means that the addresses are
-// unchanged.
+// followEdit records the subscription's addresses and sharing as the store reports them, and authorizes new addresses. address is
+// empty if the addresses are unchanged. stored covers the addresses of messages that remain from before an edit.
 func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
 	d.mu.Lock()
 	d.shared = properties[wire.PropShared] == true
@@ -33,7 +33,7 @@ func (d *durableLink) authorizeAddress() {
 	address, stored := d.address, d.stored
 	d.mu.Unlock()
 	err := d.permissions().CheckBacklog(stored)
-	// clientConn.authorize checks the address that the source names.
+	// The address in the link's source needs no check here, because clientConn.authorize checks it.
 	isUnchecked := address != "" && address != d.request.Source.Address
 	if isUnchecked && d.request.CheckAddress(address) != nil {
 		err = fmt.Errorf("user %q may not receive here from all addresses of the subscription; "+

@@ -17,7 +17,8 @@ type lookup struct {
 func (k *lookup) consumeIfAsked() {
 	d := k.link
 	k.hasCredit = k.hasCredit || d.link.Requested() > 0
-	// Wait until the lookup has succeeded. Otherwise early credit would bypass the check that the subscription is unused.
+	// Even with credit, wait until the store has accepted the lookup. Replacing the lookup earlier would bypass the store's check
+	// that the subscription is unused.
 	if !k.hasCredit || d.link.Pending() {
 		return
 	}

@@ -18,8 +18,8 @@ const (
 	settlePoll  = 20 * time.Millisecond
 )
 
-// returnOversizedLocked returns to the store a message whose size, in bytes, exceeds the link's limit. A competing consumer
-// continues with the next message. An exclusive subscriber must not skip a message (G3), so its link ends.
+// returnOversizedLocked gives a message back to the store because its size, in bytes, exceeds the link's limit. A competing
+// consumer continues with the next message. An exclusive subscriber must not skip a message (G3), so its link ends.
 func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	m.Discard()
 	limit := d.request.MaxMessageSize

@@ -21,9 +21,10 @@ const filterStreamOffset amqp.Symbol = "rabbitmq:stream-offset-spec"
 // withStart rewrites the attach of a receiver that has a start position into the form that the store needs, and returns the copy.
 // Any other attach is returned unchanged.
 //
-// Only a subscription can replay messages, so a non-durable receiver gets a subscription that has a random name and ends with the
-// link. That subscription's max-messages and max-age default to the policy's caps, because the policy's defaults are meant for a
-// backlog and would truncate a history. The store chooses max-bytes.
+// Only a subscription can replay messages, so a non-durable receiver gets a reader: a subscription that has a random name and
+// ends with the link. A reader's max-messages and max-age default to "none", which yields the highest values that the policy
+// allows. The policy's defaults are meant for a backlog, and would cut off part of the replayed history. The store chooses
+// max-bytes.
 func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 	if a.Source == nil || h.edge != nil { // an edge has already rewritten its client's attach
 		return a

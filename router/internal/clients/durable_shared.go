@@ -30,8 +30,9 @@ func sharingCapabilities(requested []amqp.Symbol) []amqp.Symbol {
 	return intersect(requested, capabilityShared, capabilityGlobal)
 }
 
-// setSharing sets the fields of r that say how a link shares its subscription. A lookup has no source, so it sends
-// capabilityGlobal as a desired capability of the link instead.
+// setSharing sets the fields of r that say how a link shares its subscription. capabilityGlobal means that the subscription's
+// name is not tied to a client ID. It is normally a capability of the source, but a link without a source (a lookup by name)
+// sends it as a desired capability.
 func setSharing(r *store.SubscribeRequest, a *amqp.Attach) {
 	if a.Source == nil {
 		r.Global = slices.Contains(a.DesiredCapabilities, capabilityGlobal)

@@ -8,16 +8,16 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// staleDetector finds the stored deliveries that may be stale (G4). While a router is frozen or partitioned, the cluster
-// redelivers the router's messages to other consumers. The router still has its copies, and must not send them as first
-// deliveries.
+// staleDetector finds the deliveries of stored messages that may be stale, which means that another consumer may have received
+// the message too. While a router is frozen or partitioned, the cluster redelivers the router's messages to other consumers. The
+// router still has its copies, and must mark them as redeliveries when it sends them (G4).
 //
-// The detector runs a periodic check. With the default peerTimeout of 3 s, the tolerance is 2 s and a check runs every 200 ms. If
-// more than 2 s pass between two checks, the router was frozen, and all deliveries that it holds, or receives in the next 3 s,
-// may be stale. While the router has no quorum, the deliveries that have waited for more than 2 s may be stale.
+// The detector runs a periodic check. With the default peerTimeout of 3 s, it tolerates an interruption of 2 s, and checks every
+// 200 ms. If more than 2 s pass between two checks, the router was frozen, and all deliveries that it holds, or receives in the
+// next 3 s, may be stale. While the router has no quorum, the deliveries that have waited for more than 2 s may be stale.
 //
 // The copies are marked, not discarded, because the cluster may not have declared the router lost, and would then wait for the
-// outcomes. Returning the copies to the store instead would let later messages overtake them (G3).
+// outcomes. Giving the copies back to the store instead would let later messages overtake them (G3).
 type staleDetector struct {
 	peerTimeout    time.Duration
 	partitionedFor func() time.Duration
@@ -49,8 +49,8 @@ func (w *staleDetector) check(now time.Time) {
 		// replaced. The sessions that carry these copies end within peerTimeout.
 		next.staleBefore = now.Add(w.peerTimeout)
 	case w.partitionedFor() > 0 && now.Sub(last.staleBefore) > w.tolerance():
-		// A recent delivery shows that its shard's leader is reachable. Mark only the deliveries that have waited longer than the
-		// tolerance, so that an election in meta does not mark the rest.
+		// The router has no quorum, but perhaps only because meta is electing a leader. A recent delivery shows that its shard's
+		// leader is still reachable, so mark only the deliveries that have waited longer than the tolerance.
 		next.staleBefore = now.Add(-w.tolerance())
 	default:
 		next.staleBefore = last.staleBefore
@@ -59,7 +59,7 @@ func (w *staleDetector) check(now time.Time) {
 }
 
 func (w *staleDetector) wasFrozen(last *staleCheck, now time.Time) bool {
-	// The monotonic clock stands still while the machine sleeps.
+	// Check the wall clock too, because the monotonic clock stands still while the machine sleeps.
 	onWallClock := time.Duration(now.UnixNano() - last.at.UnixNano())
 	return max(now.Sub(last.at), onWallClock) > w.tolerance()
 }

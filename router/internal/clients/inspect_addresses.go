@@ -11,7 +11,9 @@ import (
 
 // AddressUse says that a client's link publishes or subscribes to an address.
 type AddressUse struct {
-	Address string // Address is a result of naming.ListingName. For a subscriber, it may be a pattern or a list.
+	// Address may be a pattern or a list for a subscriber. All temporary addresses of a router share one name
+	// (naming.ListingName).
+	Address string
 
 	conn *connectionEntry
 	link *endpoint.LinkInfo

@@ -21,7 +21,6 @@ type connectionList struct {
 	closed trafficTotals      // the traffic of connections that have closed
 }
 
-// connectionEntry is an open connection in a connectionList.
 type connectionEntry struct {
 	number uint64
 	conn   *endpoint.Conn
@@ -43,7 +42,6 @@ func (l *connectionList) add(c *endpoint.Conn, client *clientConn) *connectionEn
 	return x
 }
 
-// remove removes a connection and adds its traffic to the totals.
 func (l *connectionList) remove(x *connectionEntry) {
 	last := x.conn.Stats()
 	l.mu.Lock()
@@ -58,7 +56,6 @@ func (l *connectionList) searchLocked(number uint64) (int, bool) {
 	return slices.BinarySearchFunc(l.open, number, func(x *connectionEntry, n uint64) int { return cmp.Compare(x.number, n) })
 }
 
-// find returns the connection with that number, or nil.
 func (l *connectionList) find(number uint64) *connectionEntry {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -85,7 +82,7 @@ type ConnectionInfo struct {
 	Remote          string // the client's network address
 	TLS             string // the TLS version; empty without TLS
 	Mechanism       string // the SASL mechanism; empty without SASL
-	Credential      string // see auth.Login.Credential
+	Credential      string // names what the client logged in with, such as "token ID"; no secret
 	Since           time.Time
 	IdleTimeout     time.Duration // how long the client may be silent; 0 means no limit
 	PeerIdleTimeout time.Duration // how long the client lets the router be silent; 0 means no limit
@@ -107,7 +104,6 @@ func (e *connectionEntry) info() ConnectionInfo {
 	return i
 }
 
-// product returns the product and version in a client's open properties.
 func product(properties map[amqp.Symbol]any) string {
 	name, _ := properties["product"].(string)
 	version, _ := properties["version"].(string)
@@ -117,8 +113,8 @@ func product(properties map[amqp.Symbol]any) string {
 	return name + version
 }
 
-// Filter selects connections or links. An empty field matches everything, except that links to $quorum match only if Address is
-// $quorum.
+// Filter selects connections or links. An empty field matches everything, with one exception: links to $quorum, which client
+// libraries attach to watch the node's health, match only if Address is $quorum.
 type Filter struct {
 	User string
 
@@ -132,7 +128,7 @@ type Filter struct {
 func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 	address := x.client.addressOf(l)
 	if address == quorumAddress && f.Address != quorumAddress {
-		return false // the link is listed only on request
+		return false
 	}
 	if f.Address != "" && !model.Includes(address, f.Address) {
 		return false
@@ -145,8 +141,8 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 	return (f.Subscription == "" || i.Subscription == f.Subscription) && (f.StalledFor == 0 || stalled)
 }
 
-// Connections returns up to limit client connections that match filter, starting at the connection number from. next is the value
-// of from for the next page, or 0 after the last page.
+// Connections returns up to limit client connections that match filter. The parameter from is the connection number at which to
+// start. The result next is the number at which the next page starts, or 0 after the last page.
 func (srv *Server) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range srv.connections.from(from) {
 		if (filter.User != "" && naming.UserOf(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
@@ -160,7 +156,6 @@ func (srv *Server) Connections(filter Filter, from uint64, limit int) (infos []C
 	return infos, 0
 }
 
-// hasLink reports whether one of the connection's links matches a filter.
 func (e *connectionEntry) hasLink(filter *Filter) bool {
 	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo

@@ -28,12 +28,12 @@ type LinkInfo struct {
 	Address      string // empty for an anonymous link
 	Subscription string // the name of the durable subscription, if any
 
-	// Waiting counts the copies buffered for a subscriber or its anycast address, or a publisher's messages that wait
-	// for admission.
+	// Waiting counts, for a subscriber, the messages that are buffered for it, including those that it shares with the other
+	// consumers of its address. For a publisher, Waiting counts the messages that wait for the store to admit them.
 	Waiting  int
-	Dropped  uint64 // copies dropped for this subscriber
+	Dropped  uint64 // direct messages dropped for this subscriber
 	Backlog  uint64 // unacknowledged messages of a durable subscription, as last reported
-	Withheld uint32 // a publisher's credit that is withheld because of pressure
+	Withheld uint32 // credit withheld from a publisher, mostly for lack of memory or disk space
 	Stalled  Stall
 }
 
@@ -46,8 +46,8 @@ type Stall struct {
 // Publisher reports whether the client is the sender.
 func (i *LinkInfo) Publisher() bool { return i.Role == amqp.RoleReceiver }
 
-// Links returns up to limit client links that match filter, starting at from. If conn is not 0, only the links of that connection
-// are listed. If more is true, next is the value of from for the next page.
+// Links returns up to limit client links that match filter. The parameter from is the position at which to start. If conn is not
+// 0, only the links of that connection are listed. If the result more is true, the next page starts at the result next.
 func (srv *Server) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
 	for _, x := range srv.connections.from(max(from.Connection, conn)) {
 		if conn != 0 && x.number != conn {
@@ -88,7 +88,8 @@ func (h *clientConn) addressOf(l *endpoint.LinkInfo) string {
 		spelling = l.Source.Address
 		mayBeList = subscribesToTopic(&amqp.Attach{Source: l.Source, Properties: l.Properties})
 	}
-	address, _ := h.parseAddress(spelling, mayBeList) // A link with an invalid address is about to be refused.
+	// The error can be ignored, because a link with an invalid address is about to be refused.
+	address, _ := h.parseAddress(spelling, mayBeList)
 	return address.Name
 }
 
@@ -117,7 +118,7 @@ func (c *consumer) describe(i *LinkInfo) {
 	i.Waiting = s.Waiting
 	i.Dropped = s.Dropped
 	since, stuck := s.StalledSince, s.TooManyUnsettled
-	// A balancer or a temporary queue has one backlog for all its consumers.
+	// A balanced, closest or temporary-queue address has one backlog for all its consumers. Add that backlog to the link's own.
 	var shared int
 	var sharedSince time.Time
 	if x := anycast.At(c.entry); x != nil {
@@ -165,7 +166,8 @@ func (d *durableLink) describe(i *LinkInfo) {
 	if out := uint64(i.Unsettled + i.Queued); !i.NoCreditSince.IsZero() && (i.Waiting > 0 || d.backlog > out) {
 		i.Stalled = Stall{latest(i.NoCreditSince, d.backlogSince), stallReason(i, false)}
 	}
-	// A hung consumer may have credit left, and other consumers may have emptied the backlog, so the check above can miss it.
+	// Also report a stall if the oldest delivery has long been unsettled. The check above can miss a hung consumer, which may
+	// have credit left while other consumers have emptied the backlog.
 	isSlow := !i.OldestSince.IsZero() && time.Since(i.OldestSince) >= model.SlowAck
 	if isSlow && !d.request.Browse {
 		i.Stalled = Stall{i.OldestSince, "the client has not settled its oldest delivery"}

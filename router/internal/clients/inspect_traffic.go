@@ -20,19 +20,18 @@ type Flow struct {
 type Traffic struct {
 	Connections, Links int              // current client connections and links; an edge counts as one client
 	In, Out            Flow             // from and to clients, since the node started
-	To                 map[string]Flow  // to each neighbor, on the current connections
+	To                 map[string]Flow  // to each neighboring router, since its current connection opened
 	Addresses          []AddressTraffic // busiest first
 }
 
-// AddressTraffic counts the messages on the current client links to an address. It excludes copies for edges, which
-// share one link for all addresses.
+// AddressTraffic counts the messages on the current client links to an address. It excludes direct messages sent to an edge,
+// because an edge receives those on one link for all addresses.
 type AddressTraffic struct {
-	Address                 string // empty for anonymous links; temporary addresses are grouped by owner
+	Address                 string // empty for anonymous links; one name for all temporary addresses of a router
 	Publishers, Subscribers int
 	In, Out                 uint64 // messages
 }
 
-// trafficTotals sums the traffic of client connections.
 type trafficTotals struct{ in, out Flow }
 
 func (t *trafficTotals) add(s *endpoint.Stats) {
@@ -68,8 +67,8 @@ func (srv *Server) Traffic(maxAddresses int) Traffic {
 	return t
 }
 
-// all atomically returns the open connections and the totals of the closed connections, so that each connection counts exactly
-// once.
+// The method all atomically returns the open connections and the totals of the closed connections, so that each connection counts
+// exactly once.
 func (l *connectionList) all() ([]*connectionEntry, trafficTotals) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

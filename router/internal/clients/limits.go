@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// errTooManyConnections returns the error for a connection beyond Config.MaxConnections.
 func (srv *Server) errTooManyConnections() *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 		"node %s has reached its limit of %d client connections (amqp.max-connections)", srv.cfg.Node, srv.cfg.MaxConnections)
@@ -21,12 +20,12 @@ func (srv *Server) errTooManyConnections() *amqp.Error {
 // admit charges a newly opened connection to its user, or returns the error for the client.
 func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	srv := h.server
-	// Edges and bridges need no free slot, so that a flood of clients cannot disconnect them.
+	// Edges and bridges are admitted even at Config.MaxConnections, so that a flood of clients cannot lock them out.
 	if h.edge != nil {
 		h.account = srv.ledger.Unlisted(h.memoryUser(c))
-		// An ordinary user who holds more than half of a bound may not use the last tenth. An edge serves many users, so its
-		// connection gets a system account (the name begins with $), which is exempt from that rule. The rule applies to each of
-		// the edge's users separately instead (see payer).
+		// The ledger keeps the last tenth of each bound from a user who already holds more than half. That rule would be wrong
+		// for an edge, which serves many users, so the connection gets a system account (the name begins with $), which is
+		// exempt. The rule applies to each of the edge's users separately instead (see clientConn.payer).
 		if err := c.SetAccount(srv.ledger.Unlisted("$edge")); err != nil {
 			return srv.overLimit(refusedConnections, err)
 		}
@@ -48,7 +47,7 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	return refusal
 }
 
-// admitClient does the rest of a client's admission, after admit has taken the connection slot.
+// admitClient does the remaining checks on a client's connection, after admit has counted the connection against its user.
 func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *amqp.Error) {
 	srv := h.server
 	if h.waits, refusal = parseOutageProperty(open); refusal != nil {
@@ -103,7 +102,6 @@ func (c *linkCharge) releaseSlot() {
 	}
 }
 
-// chargeLink charges a link to its user, or returns the error for the client.
 func (h *clientConn) chargeLink(l endpoint.Link) (linkCharge, *amqp.Error) {
 	if h.bridge != nil {
 		h.account.Charge(account.Links, 1)
@@ -133,7 +131,7 @@ func (h *clientConn) payer(l endpoint.Link) *account.Account {
 func linkMemory(a *amqp.Attach) uint64 {
 	const (
 		overhead = 3 << 10
-		copies   = 2 // copies of names, addresses and properties, in keys, indexes and requests
+		copies   = 2 // names, addresses and properties are also kept in keys, indexes and requests
 	)
 	return uint64(overhead + copies*a.Footprint())
 }
@@ -143,13 +141,14 @@ func (h *clientConn) selectorMemory(source *amqp.Source) uint64 {
 	if source == nil {
 		return 0
 	}
-	// An invalid selector is reported later, and is not kept.
+	// The error can be ignored. An invalid selector is refused later, and so takes no memory.
 	text, _, _ := selector.FromFilters(source.Filter)
 	if text == "" {
 		return 0
 	}
-	// Parsing takes up to 8 MiB, so many connections could exhaust the memory by parsing at the same time. A handler may block
-	// here, because the holder of the slot only computes and never waits. Without a deadline or MaxWaiting, Acquire cannot fail.
+	// Parse only one selector at a time, because parsing takes up to 8 MiB, and many connections together could exhaust the
+	// memory. Blocking here is safe, because a parse only computes and never waits. Acquire cannot fail, because neither a
+	// deadline nor a limit on waiters (MaxWaiting) is set.
 	release, _ := h.server.parsing.Acquire(context.Background(), h.account.User())
 	defer release()
 	return uint64(selector.CostOf(text).Memory)
@@ -162,7 +161,6 @@ func (srv *Server) refuseConnection(ctx context.Context, nc net.Conn, cfg endpoi
 	srv.cfg.Logger.Debug("client connection refused", "what", what, "remote", nc.RemoteAddr().String(), "error", err)
 }
 
-// refusingHandler closes a connection with an error as soon as it opens.
 type refusingHandler struct {
 	endpoint.BaseHandler
 	err *amqp.Error

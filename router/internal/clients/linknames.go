@@ -5,9 +5,10 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Link names. Only links to durable subscriptions are stolen across connections, and the store does that. Other links with equal
-// names coexist on different connections. This departs from AMQP 2.6.1, because hosts that share a configuration often share a
-// container-id and link names too. Within one connection, a name still identifies one link in each direction.
+// Link names. In AMQP, a new link steals (detaches) an existing link with the same name and container-id (2.6.1). Across
+// connections, Posthouse does that only for links to durable subscriptions, in the store. Other links with equal names coexist,
+// because hosts that share a configuration often share a container-id and link names too. Within one connection, a name still
+// identifies one link in each direction.
 
 // linkName identifies a link within its connection.
 type linkName struct {
@@ -23,7 +24,7 @@ func nameOf(l endpoint.Link) linkName {
 // claimName registers l under its name. If another link of the connection has that name, claimName detaches the other link.
 func (h *clientConn) claimName(l endpoint.Link) {
 	name := nameOf(l)
-	if old := h.named[name]; old != nil && old != l { // a consumer claims its name again when it joins a queue
+	if old := h.named[name]; old != nil && old != l { // old is l itself if l's topic has become a queue; see joinQueue
 		old.ForceDetach(amqp.Errorf(amqp.ErrCondStolen, "link %q was attached again on the same connection", l.Name()))
 	}
 	if h.named == nil {
@@ -32,7 +33,6 @@ func (h *clientConn) claimName(l endpoint.Link) {
 	h.named[name] = l
 }
 
-// releaseName frees the name of a detached link, unless another link has claimed the name.
 func (h *clientConn) releaseName(l endpoint.Link) {
 	if name := nameOf(l); h.named[name] == l {
 		delete(h.named, name)

@@ -107,7 +107,8 @@ func (srv *Server) checkCertificateOwner(chains [][]*x509.Certificate, user stri
 // revocationError returns the error that closes a connection whose login is no longer valid.
 func revocationError(reason error) *amqp.Error {
 	if errors.Is(reason, auth.ErrPasswordChanged) || errors.Is(reason, auth.ErrUnknownKey) {
-		// The client may have a new password or token by now. Clients reconnect after this condition, but not after unauthorized-access.
+		// The client may have a new password or token by now, so use connection:forced. Clients reconnect after that error, but
+		// not after unauthorized-access.
 		return amqp.Errorf(amqp.ErrCondConnectionForced, "%v", reason)
 	}
 	return wire.Unauthorized(reason)

@@ -12,12 +12,13 @@ import (
 
 const (
 	// expirySpread is the maximum random delay before an expired login is closed, so that clients whose tokens expire together do
-	// not all reconnect together. The close is never moved earlier, because the client would then present the same token again.
+	// not all reconnect together. The close never precedes the expiry, because the client would then reconnect with the same
+	// token.
 	expirySpread = time.Minute
 	// maxExpiryDrain bounds how long unfinished work keeps an expired login alive, regardless of Config.Drain.
 	maxExpiryDrain = time.Minute
-	// maxRetiredKeyDrain replaces maxExpiryDrain when the token's signing key is retired. It is shorter, because the issuer may
-	// have retired the key after a theft.
+	// maxRetiredKeyDrain replaces maxExpiryDrain when the issuer has retired (withdrawn) the token's signing key. It is shorter,
+	// because the key may have been stolen.
 	maxRetiredKeyDrain = 10 * time.Second
 )
 
@@ -41,7 +42,7 @@ func (h *clientConn) closeAtExpiry(c *endpoint.Conn) *loginExpiry {
 	finishAndClose := func(limit time.Duration, reason string) {
 		h.server.cfg.Guard.Note(h.actor(c), "closing a connection whose token "+reason)
 		h.work.drainConnection(open, min(h.server.cfg.Drain, limit))
-		// Clients reconnect after this condition, but not after unauthorized-access.
+		// Clients reconnect after connection:forced, but not after unauthorized-access.
 		c.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the token %s; connect again with a new one", reason))
 	}
 	timer := time.AfterFunc(lifetime+rand.N(expirySpread), func() { finishAndClose(maxExpiryDrain, "has expired") })

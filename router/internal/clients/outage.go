@@ -14,8 +14,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// By default, attaches, and acknowledgments in receiver settle mode second, wait for an outage to end, as publishes do
-// (forward/publisher/outage.go).
+// An outage is a time in which the store cannot serve a request, for example for lack of a quorum. By default, requests wait for
+// the outage to end. This file implements that for attaches, and for acknowledgments in receiver settle mode second, in which the
+// client waits for the router's confirmation. forward/publisher/outage.go does the same for publishes.
 
 // propOutage is the connection property with which a client asks for errors instead of waiting. Its value is a model.Outage.
 const propOutage amqp.Symbol = "posthouse:outage"
@@ -54,7 +55,8 @@ type outageWatch struct {
 
 func (w *outageWatch) tick(now time.Time) {
 	srv := w.server
-	// Some clients reconnect to this node and resend immediately. The pause between sweeps keeps such clients from spinning.
+	// Pause between sweeps over the connections. Some clients reconnect to this node and resend immediately, and would otherwise
+	// be disconnected in a tight loop.
 	if srv.store.PartitionedFor() < srv.cfg.OutageTimeout || now.Sub(w.lastSweep) < srv.cfg.OutageTimeout/3 {
 		return
 	}
@@ -74,7 +76,8 @@ func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 	links := slices.Collect(maps.Keys(h.links))
 	h.mu.Unlock()
 	for _, l := range links {
-		// On the reader goroutine, a link is pending only if its attach waits for the store.
+		// Check on the connection's reader goroutine. No attach is being handled at that moment, so a pending link must be
+		// waiting for the store.
 		l.Post(func() {
 			waiter, ok := l.Data().(interface{ WaitsForRecovery() bool })
 			if l.Pending() || (ok && waiter.WaitsForRecovery()) {

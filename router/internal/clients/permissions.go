@@ -27,9 +27,9 @@ func (srv *Server) AuthChanged() {
 	srv.forgetRemovedUsers()
 }
 
-// reauthorizeSoon calls reauthorize, which needs the connection's locks. If the call takes more than 1 ms, it finishes in the
-// background, so that a busy connection does not delay the revocation of other connections. Calls may overtake each other, which
-// is safe because each call applies the latest permissions.
+// reauthorizeSoon calls reauthorize, but waits for at most 1 ms, after which the call finishes in the background. reauthorize
+// needs the connection's locks, so a busy connection could otherwise delay the revocation of other connections. Calls may
+// overtake each other, which is safe because each call applies the latest permissions.
 func (h *clientConn) reauthorizeSoon(c *endpoint.Conn) {
 	done := make(chan struct{})
 	go func() {
@@ -50,7 +50,8 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	h.mu.Lock()
 	before := h.permissions
 	if h.edge != nil {
-		// Always check an edge's links, because the roles of the edge's clients may have changed.
+		// Clear the variable before, so that an edge's links are always checked. The roles of the edge's clients may have changed
+		// even if the edge's own permissions have not.
 		h.permissions, before = guard.Router(h.edge.Name()), nil
 	} else if h.bridge != nil {
 		// A bridge has the router's own permissions, because an administrator added the broker rule.
@@ -64,7 +65,8 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	}
 	h.mu.Unlock()
 	if errors.Is(revoked, auth.ErrUnknownKey) && h.expiry != nil {
-		// Issuers retire keys routinely, so drain first. Closing immediately would make the jobs in progress run twice.
+		// The issuer has withdrawn the signing key of the client's token. That is routine, so let the client finish its work
+		// before the close. Otherwise the messages in progress would be processed twice.
 		h.expiry.onKeyRetired()
 	} else if revoked != nil {
 		guard.Denied(h.actor(c), revoked)
@@ -112,7 +114,7 @@ func (h *clientConn) authorize(l endpoint.Link, req attachRequest) error {
 		}
 	}
 	switch {
-	case req.address == "", // an anonymous or dynamic terminus, or the lookup of the user's own subscription
+	case req.address == "", // an anonymous or dynamic terminus, or the user's own subscription found by name
 		watchesQuorum(l, req.address):
 		if !p.UsesMessaging() {
 			return fmt.Errorf("user %q may neither send nor receive: none of its roles has such a permission", p.User)

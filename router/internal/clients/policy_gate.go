@@ -8,11 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// How long a starting router lets connections wait for the cluster's policy, depending on whether the router has a persisted
-// policy or only a configured policy. After the wait, the router serves connections with the policy that it has, because direct
-// traffic must flow without a quorum (G9).
+// How long a starting router lets connections wait for the cluster's policy. The wait depends on whether the router has persisted
+// a policy in an earlier run, or has only the policy in its configuration. After the wait, the router serves connections with the
+// policy that it has, because direct traffic must flow without a quorum (G9).
 const (
-	persistedPolicyWait  = 2 * time.Second // A persisted policy is wrong only if the policy changed while the node was down.
+	// This wait is short, because a persisted policy is wrong only if the policy changed while the node was down.
+	persistedPolicyWait  = 2 * time.Second
 	configuredPolicyWait = 10 * time.Second
 )
 
@@ -61,7 +62,6 @@ func (g *policyGate) update(origin store.PolicyOrigin) (first bool) {
 	return true
 }
 
-// wait returns when connections may be served, or ctx is done.
 func (g *policyGate) wait(ctx context.Context) {
 	select {
 	case <-g.opened:

@@ -13,9 +13,11 @@ import (
 // reverse, the existing receivers are detached, so that the clients attach again as the right kind of receiver.
 
 // attachQueue attaches a receiver to the queue at its address, as a browser if the distribution-mode is copy and otherwise as a
-// consumer. direct is the topic consumer that has served the link so far, or nil for a new link.
+// consumer. The parameter direct is nil for a new link. If the address was a topic until now, direct is the consumer that has
+// served the link so far.
 func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
-	// An edge treats an anycast address like a queue, but such an address stores nothing that could be browsed or selected.
+	// An edge treats an anycast (balanced or closest) address like a queue, but such an address stores nothing, so refuse
+	// browsers and selectors.
 	if h.server.uplink != nil && h.server.uplink.IsAnycast(remote.Source.Address) {
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
@@ -23,7 +25,7 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	}
 	browse := remote.Source.DistributionMode == amqp.DistributionCopy
 	for _, f := range remote.Source.Filter {
-		// If the filter were ignored, the consumer would take messages that are meant for other consumers.
+		// Refuse an unknown filter. If it were ignored, the consumer would take messages that are meant for other consumers.
 		if !browse && !f.Is(amqp.FilterSelectorCode, amqp.FilterSelectorName) && !f.Is(amqp.FilterNoLocalCode, amqp.FilterNoLocalName) {
 			return amqp.Errorf(amqp.ErrCondNotImplemented, "queue %q does not support the filter %q; use a selector", remote.Source.Address, f.Name)
 		}
@@ -47,7 +49,9 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	d.claim = h.management.AddConsumer(source.Address)
 	d.request.Claim = d.claim.ID()
 	if h.server.uplink != nil && h.server.store.Distribution(source.Address) != store.Queue {
-		d.subscribe() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
+		// The queue was auto-created, which an edge does not track, so leave the link out of queueLinks. The interior router ends
+		// the link when the queue is gone.
+		d.subscribe()
 		return nil
 	}
 	h.server.queueLinks.Add(d)
@@ -56,7 +60,8 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	return nil
 }
 
-// joinBoundQueue moves a receiver to the bound queue that has replaced the receiver's queue. The client's link stays attached.
+// joinBoundQueue subscribes again after the receiver's queue has got its first binding to an exchange, which replaces the queue
+// with a bound queue. The client's link stays attached.
 func (d *durableLink) joinBoundQueue() {
 	d.mu.Lock()
 	d.sub = nil
@@ -66,7 +71,6 @@ func (d *durableLink) joinBoundQueue() {
 	d.subscribe()
 }
 
-// detachUnlessQueue detaches a receiver whose address is no longer a queue.
 func (d *durableLink) detachUnlessQueue() {
 	if d.server.store.Distribution(d.request.Source.Address) != store.Queue {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
@@ -74,8 +78,8 @@ func (d *durableLink) detachUnlessQueue() {
 	}
 }
 
-// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint address. isFirst is true if
-// the policy is the first that the router has received from the cluster.
+// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint address (an address routed
+// through an external broker). isFirst is true if the policy is the first that the router has received from the cluster.
 func (srv *Server) detachStaleLinks(isFirst bool) {
 	for _, d := range srv.queueLinks.List() {
 		d.detachUnlessQueue()
@@ -85,8 +89,8 @@ func (srv *Server) detachStaleLinks(isFirst bool) {
 		switch {
 		case srv.store.Distribution(a.Name) != store.Queue:
 		case isFirst:
-			// The address may have been a queue all along without this router knowing, so move the receivers instead of detaching
-			// them.
+			// The address may have been a queue all along without this router knowing, so move the receivers to the queue instead
+			// of detaching them.
 			srv.QueueCreated(a.Name)
 		default:
 			srv.detachDirectReceivers(a)

@@ -8,30 +8,32 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// quorumAddress is the source of links that stay attached only while the router can reach a quorum and is not draining. The
-// listings of addresses and links omit this address, because client libraries attach to it without the application's knowledge.
+// quorumAddress is the address at which a client watches the router's health. A receiver on this address stays attached only
+// while the router can reach a quorum and is not draining. The listings of addresses and links omit this address, because client
+// libraries attach to it without the application's knowledge.
 const quorumAddress = "$quorum"
 
-// quorumGrace is how long a router may be without a quorum before it ends the links to quorumAddress. An election takes less
-// time.
+// quorumGrace is how long a router may be without a quorum before it ends the links to quorumAddress. It is longer than an
+// election, so that a leader change ends no links.
 const quorumGrace = 3 * time.Second
 
 // quorumWatch notifies clients that the router has lost its quorum, by ending their links to quorumAddress, so that the clients
 // can look for a router that has a quorum. Without this signal, a consumer cannot distinguish a partitioned router from an empty
 // queue.
 //
-// The links carry no messages. Closing the connection instead would interrupt direct traffic, which needs no quorum, even when no
-// other router has a quorum.
+// The links carry no messages. The router ends a link rather than the connection, because closing the connection would interrupt
+// direct traffic, which needs no quorum, and the client might find no better router.
 //
-// A drain ends the links too. A node cannot take back the jobs that a client has prefetched, but a client that knows of the drain
-// can release the jobs that it has not started.
+// A drain ends the links too. A node cannot take back the messages that a client has prefetched, but a client that knows of the
+// drain can release those that it has not started to process.
 type quorumWatch struct {
 	node           string
 	partitionedFor func() time.Duration
 	links          syncutil.Set[*endpoint.Sender]
 }
 
-// attach accepts a receiver on quorumAddress, or returns the reason for a refusal. work belongs to l's connection.
+// attach accepts a receiver on quorumAddress, or returns the reason for a refusal. The parameter work is the drain state of l's
+// connection.
 func (w *quorumWatch) attach(l *endpoint.Sender, work *connWork) *amqp.Error {
 	if work.isDraining() {
 		return w.errDraining()
@@ -40,7 +42,7 @@ func (w *quorumWatch) attach(l *endpoint.Sender, work *connWork) *amqp.Error {
 		return w.errNoQuorum()
 	}
 	response := l.AttachResponse()
-	response.Source = &amqp.Source{Address: response.Source.Address} // echo only the client's spelling
+	response.Source = &amqp.Source{Address: response.Source.Address} // echo only the address, as the client spelled it
 	link := &quorumLink{watch: w, sender: l}
 	l.SetData(link)
 	if l.Accept(response) {
@@ -52,7 +54,6 @@ func (w *quorumWatch) attach(l *endpoint.Sender, work *connWork) *amqp.Error {
 	return nil
 }
 
-// tick ends all links once the router has been without a quorum for quorumGrace.
 func (w *quorumWatch) tick() {
 	if w.partitionedFor() < quorumGrace {
 		return
@@ -81,7 +82,6 @@ type quorumLink struct {
 	sender *endpoint.Sender
 }
 
-// reportDrain ends the link because its connection is being drained.
 func (l *quorumLink) reportDrain() { l.sender.ForceDetach(l.watch.errDraining()) }
 
 func (l *quorumLink) detached() { l.watch.links.Remove(l.sender) }
@@ -96,7 +96,6 @@ func (srv *Server) partitionedFor() time.Duration {
 	return srv.store.PartitionedFor()
 }
 
-// watchesQuorum reports whether a link is a receiver on quorumAddress.
 func watchesQuorum(l endpoint.Link, address string) bool {
 	_, clientReceives := l.(*endpoint.Sender)
 	return clientReceives && address == quorumAddress

@@ -13,8 +13,9 @@ const (
 	annotationRoutingKey amqp.Symbol = "x-routing-key"
 )
 
-// addRouting adds RabbitMQ's annotations for the exchange and the routing key to the head and tail that content.StoredHead
-// returned. queue is the address of the consumer's queue. A message whose annotations cannot be edited is returned unchanged.
+// addRouting adds RabbitMQ's annotations for the exchange and the routing key to an encoded message. The message is in two parts,
+// as content.StoredHead returns it: head has the rewritten first sections, if any, and tail has the remaining bytes. queue is the
+// address of the consumer's queue. A message whose annotations cannot be edited is returned unchanged.
 //
 // addRouting works on the encoded message, because that is all that an edge router has.
 func addRouting(head, tail []byte, queue string) (newHead, newTail []byte) {

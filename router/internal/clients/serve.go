@@ -25,7 +25,8 @@ func (srv *Server) ServeClient(ctx context.Context, nc net.Conn, scheme string) 
 	cfg := srv.EndpointConfig()
 	cfg.WidenWindow = true
 	cfg.SessionWindow = maxClientWindowFrames
-	cfg.BusyTimeout = cfg.IdleTimeout * 5 / 2 // by default 150 s (G16)
+	// A silent client whose host still responds may be busy with a long job, so it gets more time: 150 s by default (G16).
+	cfg.BusyTimeout = cfg.IdleTimeout * 5 / 2
 	cfg.Authenticate, cfg.TLS, cfg.Properties = srv.authentication(login), srv.cfg.ClientTLS, srv.openProperties(scheme)
 	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}
 	if srv.uplink == nil {
@@ -67,11 +68,12 @@ func (srv *Server) EndpointConfig() endpoint.Config {
 	}
 }
 
-// clientWindow bounds the bytes that a client may still send after its session is throttled, apart from the window that a busy
-// session has borrowed (see endpoint.Config.WidenWindow).
+// clientWindow is a client's session window in bytes, which bounds what the client may still send after being throttled. A busy
+// session may get a larger window while memory is free (see endpoint.Config.WidenWindow).
 const clientWindow = 1 << 20
 
-// maxClientWindowFrames is just enough for a message of 256 MiB in frames of 64 KiB, which are the default maximums.
+// maxClientWindowFrames bounds a client's session window in frames. It is just above the 4,096 frames of 64 KiB that a message of
+// 256 MiB takes. Both sizes are the default maximums.
 const maxClientWindowFrames = 4200
 
 // ServeEdge serves the connection of an edge router, which is drained like a client's.

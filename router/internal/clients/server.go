@@ -59,7 +59,7 @@ type Config struct {
 	IdleTimeout        time.Duration
 	PeerIdleTimeout    time.Duration
 	TransactionTimeout time.Duration
-	OutageTimeout      time.Duration // see outageWatch and durableLink.watchCommitLocked
+	OutageTimeout      time.Duration // how long requests wait for a quorum before their link or connection is closed
 	Drain              time.Duration
 	TimeScale          int
 
@@ -82,10 +82,12 @@ type Server struct {
 	management   *management.Service
 
 	ledger  *account.Ledger
-	parsing account.Slots // limits the concurrent parsing of selectors that are not charged yet
+	parsing account.Slots // lets one selector be parsed at a time, to bound memory; see selectorMemory
 	ratesMu sync.Mutex    // keeps setRates from applying an older policy after a newer one
 
-	drainMu sync.Mutex // keeps SetDrained from undoing the setLeaving of a shutdown
+	// drainMu keeps SetDrained(false) from telling other routers that this router stays, after Drain has told them that it is
+	// leaving.
+	drainMu sync.Mutex
 	drainer *drainer
 
 	policyGate  *policyGate

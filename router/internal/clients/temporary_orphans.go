@@ -11,10 +11,10 @@ const maxOrphanedSenders = 100
 
 // orphanedSenders holds a client's senders whose temporary addresses no longer exist.
 //
-// Such senders belong to a responder whose callers have left, which is no fault of the responder. Proton's default handlers treat
-// any link error as fatal, so the links stay attached, and messages sent on these links are released (G16). But many responders
-// keep one sender for each caller and never close it. So that these senders do not fill the connection, the oldest sender is
-// closed, without an error, when there are more than limit.
+// In request-reply, a responder is left with such a sender whenever a caller disconnects. Proton's default handlers treat any
+// link error as fatal, so the links stay attached, and messages sent on these links are released (G16). But many responders keep
+// one sender for each caller and never close it. So that these senders do not fill the connection, the oldest sender is closed,
+// without an error, when their number exceeds the field limit.
 //
 // An orphanedSenders is owned by the connection's reader goroutine.
 type orphanedSenders struct {
@@ -37,8 +37,8 @@ func (o *orphanedSenders) remove(l endpoint.Link) {
 	}
 }
 
-// orphan records that the temporary address of a client's sender does not exist. The link's memory stays charged, but the link's
-// slot is released, so that past callers do not use up the responder's max-links.
+// orphan records that the temporary address of a client's sender does not exist. The link's memory stays charged to the user, but
+// the link stops counting toward max-links, so that past callers do not use up the responder's links.
 func (h *clientConn) orphan(l endpoint.Link) {
 	h.mu.Lock()
 	charge := h.links[l]

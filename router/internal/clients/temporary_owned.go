@@ -19,7 +19,8 @@ type ownedTemporaries struct {
 	attached map[endpoint.Link]string // the address of each creating link that is attached
 }
 
-// create creates the temporary address for a dynamic terminus, like temporary.Registry.Create.
+// create creates the temporary address for a dynamic terminus. If the address is exclusive, create also records it and charges it
+// to the user.
 func (o *ownedTemporaries) create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
 	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
 	name, properties, err = o.server.fwd.Temporaries.Create(l, address, requested, capabilities)
@@ -39,7 +40,8 @@ func (o *ownedTemporaries) create(l endpoint.Link, address string, requested map
 	return name, properties, nil
 }
 
-// attach refuses a receiver on another connection's address, and recognizes a creating link that attaches again.
+// attach refuses a receiver on another connection's exclusive address. If l has the name of the link that created the address, l
+// becomes the creating link, so that closing l deletes the address.
 func (o *ownedTemporaries) attach(l endpoint.Link, address string) *amqp.Error {
 	creator, owned := o.creators[address]
 	if owned && creator == nameOf(l) {

@@ -33,7 +33,7 @@ func (h *clientConn) attachCoordinator(l *endpoint.Receiver) *amqp.Error {
 func (h *clientConn) PendingWork(_ *endpoint.Conn, txnID []byte) { h.transactions.PendingWork(txnID) }
 
 // retire offers a subscriber's disposition to the connection's transactions, and reports whether a transaction has taken the
-// disposition.
+// disposition. (Retiring is AMQP's term for applying an outcome within a transaction.)
 func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	d := txn.Delivery{Link: s}
 	var stored *durableLink
@@ -50,7 +50,8 @@ func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	}
 	taken := h.transactions.Outcome(d, o)
 	if taken && stored != nil {
-		// If the link is lost at this point, the client was processing this message, and the later messages were only prefetched.
+		// The outcome is not committed yet, so treat the message as requeued. If the link is lost now, the client was processing
+		// this message, and the later messages, which were only prefetched, must not be blamed.
 		stored.abandoned.observe(d.Handle, amqp.Released{})
 	}
 	return taken

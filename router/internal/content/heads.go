@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// MaxHeadSize bounds the bytes of the header and annotations that a client may publish, because the head is re-encoded for each
-// delivery of a stored message, and copied for each neighboring router.
+// MaxHeadSize bounds the head (the header and annotations) of a message that a client publishes, in bytes. The bound is needed
+// because the head is re-encoded for each delivery of a stored message, and copied for each neighboring router.
 const MaxHeadSize = 64 << 10
 
 // CheckHeadSize returns an error if the head of a scanned message exceeds MaxHeadSize.
@@ -23,7 +23,8 @@ func CheckHeadSize(s *amqp.Sections) *amqp.Error {
 	return err
 }
 
-// ForClient returns the message as a client gets it. head is nil unless the message had to be changed.
+// ForClient returns the message as a client gets it: head followed by tail. If the message needed no change, head is nil and tail
+// is the whole message.
 func (m *Message) ForClient() (head, tail []byte) {
 	if m.head == nil {
 		return nil, m.encoded
@@ -32,8 +33,8 @@ func (m *Message) ForClient() (head, tail []byte) {
 }
 
 // Redelivered returns the message with the header of a redelivery (G4): first-acquirer is false, and failures is added to the
-// published delivery-count. first is the head from ForClient or ForWildcard. The new head is not charged (see Charge), and is nil
-// if nothing changes.
+// published delivery-count. The parameter first is the head to edit, from ForClient or ForWildcard. The new head is nil if
+// nothing changes, and is not counted against the memory budget (see Charge).
 func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -52,8 +53,8 @@ func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte)
 	return head, m.body()
 }
 
-// WithGap returns the message with a gap annotation. first is the head from ForClient, ForWildcard or Redelivered. The new head
-// is not charged (see Charge), and is nil if the message cannot be edited.
+// WithGap returns the message with a gap annotation. The parameter first is the head to edit, from ForClient, ForWildcard or
+// Redelivered. The new head is nil if the message cannot be edited, and is not counted against the memory budget (see Charge).
 func (m *Message) WithGap(first []byte, gap amqp.Map) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -67,7 +68,8 @@ func (m *Message) WithGap(first []byte, gap amqp.Map) (head, tail []byte) {
 	return head, m.body()
 }
 
-// scanSentHead scans head into s, or the published head if head is nil. It returns false for a message in another format.
+// scanSentHead scans head into s. If head is nil, it scans the head as published. It returns false for a message that is not in
+// the standard AMQP format.
 func (m *Message) scanSentHead(s *amqp.Sections, head []byte) bool {
 	if head == nil {
 		head = m.encoded[:m.bodyAt]
@@ -75,7 +77,8 @@ func (m *Message) scanSentHead(s *amqp.Sections, head []byte) bool {
 	return m.format == wire.FormatAMQP && (len(head) == 0 || s.Scan(head) == nil)
 }
 
-// AddAddress encodes and caches the head for ForWildcard, and returns the head's size in bytes. Only the first call writes to m.
+// AddAddress encodes a head with an annotation that names address, caches that head for ForWildcard, and returns its size in
+// bytes. Only the first call writes to m.
 func (m *Message) AddAddress(address string) (size int) {
 	if m.addressedHead != nil || m.format != wire.FormatAMQP {
 		return len(m.addressedHead)
@@ -103,8 +106,8 @@ func (m *Message) ForWildcard() (head, tail []byte) {
 	return m.addressedHead, m.body()
 }
 
-// ForStore returns the message for the store, in one piece. The bytes are copied only if the message was changed or must be
-// wrapped.
+// ForStore returns the message for the store, in one piece. The bytes are copied only if the head was changed, or if the message
+// has a nonstandard format and must be wrapped in a standard message.
 func (m *Message) ForStore() []byte {
 	switch {
 	case m.format != wire.FormatAMQP:
@@ -119,14 +122,15 @@ func (m *Message) ForStore() []byte {
 // minStoreHead is the minimum size in bytes of the head that SplitForStore returns, unless the message is shorter.
 const minStoreHead = 64 << 10
 
-// SplitForStore splits a large message for the store. head is a copy of the start of the message, with every section before the
-// body. from is the offset in Buffer at which the rest begins.
+// SplitForStore splits a large message for the store. Here head is a copy of the start of the message, and includes every section
+// before the body. The result named from is the offset in Buffer at which the rest begins.
 func (m *Message) SplitForStore() (head []byte, from int) {
 	all := m.buffer.Bytes()
 	if m.format != wire.FormatAMQP {
-		start := len(all) - len(m.encoded) // after the wrapper, if the message comes from an edge
+		start := len(all) - len(m.encoded) // A message from an edge arrives in a wrapper already, so skip those bytes.
 		from = min(start+minStoreHead, len(all))
-		return append(wire.AppendWrapper(nil, m.format, 0), all[start:from]...), from // see wire.Unwrap
+		// The size 0 means that the wrapped bytes extend to the end of the message; see wire.Unwrap.
+		return append(wire.AppendWrapper(nil, m.format, 0), all[start:from]...), from
 	}
 	var s amqp.Sections
 	_, _ = s.ScanHead(all) // Scan has validated the head
@@ -141,7 +145,7 @@ func (m *Message) SplitForStore() (head []byte, from int) {
 	return append(m.head[:len(m.head):len(m.head)], all[skipped:from]...), from
 }
 
-// BundledMessageWithGap is WithGap for one message of a bundle.
+// BundledMessageWithGap is WithGap for one message of a bundle (several small messages in one buffer).
 func BundledMessageWithGap(message []byte, gap amqp.Map) (head, tail []byte) {
 	m := Message{encoded: message}
 	if m.Scan(new(amqp.Sections)) != nil {

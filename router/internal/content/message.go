@@ -40,16 +40,16 @@ import (
 type Message struct {
 	buffer   *endpoint.Message
 	format   uint32
-	priority uint8 // see Priority
+	priority uint8 // from the message's header
 	trusted  bool  // The message comes from a trusted router, which has removed the annotations that a client may not set.
 
-	site *string // see MarkForwarded; nil for other messages
+	site *string // The sender's login if another cluster forwarded the message, and otherwise nil; see MarkForwarded.
 
 	encoded []byte // the part of buffer that is the message, without another router's label or wrapper
 	head    []byte // the rewritten header and annotations; nil if the message needs no change
 	bodyAt  int    // the offset in encoded at which the annotations end
 
-	addressedHead []byte // see AddAddress
+	addressedHead []byte // the head for wildcard subscribers; nil until AddAddress
 }
 
 // New returns a message that takes over the caller's reference to buffer. Scan or KeepUnchanged must be called next.
@@ -57,8 +57,8 @@ func New(buffer *endpoint.Message, format uint32) Message {
 	return Message{buffer: buffer, format: format, priority: amqp.DefaultPriority, encoded: buffer.Bytes()}
 }
 
-// RemoveLabel decodes the label that precedes a copy from another router into label, and removes the label from m. trusted says
-// whether that router is trusted. Only a trusted router may name the site that a message comes from. RemoveLabel writes to m, and
+// RemoveLabel strips the label from a message that another router has sent, and decodes it into the parameter label. trusted says
+// whether that router is trusted to name the site that the message comes from (wire.AnnotationSite). RemoveLabel writes to m, and
 // must be called before Scan.
 func (m *Message) RemoveLabel(label *wire.Label, trusted bool) (err error) {
 	m.encoded, err = label.Decode(m.encoded)
@@ -75,7 +75,8 @@ func (m *Message) Share() Message {
 	}
 }
 
-// CopyPart copies one message of a bundle into a new buffer, which is charged like the bundle's buffer. Scan must be called next.
+// CopyPart copies one message out of the bundle m into a new buffer, which is charged to the same budget as the bundle's buffer.
+// Scan must be called next.
 func (m *Message) CopyPart(message []byte) Message {
 	part := New(m.buffer.CopyPart(message), m.format)
 	part.trusted = m.trusted
@@ -123,9 +124,9 @@ func (m *Message) Scan(s *amqp.Sections) error {
 	return nil
 }
 
-// MarkForwarded records that the message was forwarded from another cluster. The message keeps wire.AnnotationVia, and
-// wire.AnnotationSite is set to login unless login is empty. MarkForwarded writes to m, and must be called before
-// StripAnnotations.
+// MarkForwarded records that the message was forwarded from another cluster, whose bridge logged in as login. The message then
+// keeps wire.AnnotationVia, the list of the clusters that it has left. wire.AnnotationSite is set to login, unless login is
+// empty. MarkForwarded writes to m, and must be called before StripAnnotations.
 func (m *Message) MarkForwarded(login string) { m.site = &login }
 
 // reservedChanges returns the changes that remove every reserved annotation that a receiver could not trust.
@@ -155,7 +156,6 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 	// Delivery annotations are only for the next AMQP node (3.2.2), which is this router.
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: m.reservedChanges(s)}
 	if !s.Has(amqp.SectionDeliveryAnnotations) && len(edit.MessageAnnotations) == 0 {
-		// There is nothing to remove, so the message is sent unchanged.
 		return nil
 	}
 	head, err := edit.AppendHead([]byte{}, s)
@@ -170,8 +170,8 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 // KeepUnchanged writes to m.
 func (m *Message) KeepUnchanged() { m.bodyAt = 0 }
 
-// Unwrap replaces a wrapper from an edge with the wrapped message, and leaves any other message unchanged. s is the result of
-// Scan, and streamed is as in wire.Unwrap. Unwrap writes to m.
+// Unwrap extracts a message in a nonstandard format from the standard message in which an edge has wrapped it. A message without
+// such a wrapper stays unchanged. s is the result of Scan, and streamed says that the message is streamed. Unwrap writes to m.
 func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 	format, inner, wrapped, err := wire.Unwrap(s, streamed)
 	if wrapped {
@@ -191,7 +191,7 @@ func (m *Message) Sections() (s amqp.Sections) {
 	return s
 }
 
-// Size returns the length of ForStore.
+// Size returns the length of ForStore's result.
 func (m *Message) Size() int {
 	if m.format != wire.FormatAMQP {
 		return len(wire.AppendWrapper(nil, m.format, 0)) + len(m.encoded)
@@ -200,7 +200,7 @@ func (m *Message) Size() int {
 	return len(head) + len(tail)
 }
 
-// Footprint returns the bytes of memory that the result of Share keeps in use.
+// Footprint returns how many bytes of memory a copy made with Share keeps in use.
 func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
 
 // Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods that
@@ -212,8 +212,9 @@ func (m *Message) Charge(head []byte) {
 	}
 }
 
-// ScanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be able to
-// read and edit these sections. amqp.CheckMessage validates the bare message on entry to the network.
+// ScanHead scans and fully validates the header and annotations, because routers and waypoints must later be able to read and
+// edit these sections. The rest of the message (the bare message of 3.2) is validated by amqp.CheckMessage, on entry to the
+// network.
 func ScanHead(s *amqp.Sections, payload []byte) error {
 	_, err := scanHead(s, payload)
 	return err
@@ -222,7 +223,7 @@ func ScanHead(s *amqp.Sections, payload []byte) error {
 func scanHead(s *amqp.Sections, payload []byte) (amqp.Header, error) {
 	complete, err := s.ScanHead(payload)
 	if err == nil && !complete {
-		err = s.Scan(payload) // there is no body, or the head is truncated
+		err = s.Scan(payload) // ScanHead found no body. A full scan tells a message without a body from a truncated message.
 	}
 	if err != nil {
 		return amqp.Header{}, err

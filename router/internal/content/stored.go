@@ -17,13 +17,14 @@ const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 // StoredHead prepares a stored message for delivery. The client gets head followed by tail, in the returned message format. head
 // is appended to b, and consists of the message's header and annotations with these updates:
 //   - delivery-count, first-acquirer (3.2.1) and the remaining TTL
-//   - the annotations from earlier modified outcomes
+//   - the annotations that consumers have added with the outcome modified
 //   - the message's sequence number, time and address, and the gap report
 //
-// A message in another format cannot be edited, and is returned entirely in tail.
+// A message that is not in the standard AMQP format cannot be edited, and is returned entirely in tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
 	if m.Encoded && m.Stale && m.Format == wire.FormatAMQP {
-		// The interior router has made all other edits, so only mark the message as a redelivery.
+		// This is an edge, whose interior router has already made the edits listed above (Encoded). But another consumer may have
+		// received the message since then (Stale), so mark the message as a redelivery.
 		return StoredHead(b, &store.Delivery{Payload: m.Payload, Tail: m.Tail, Stale: true})
 	}
 	if m.Encoded {
@@ -44,13 +45,16 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	}
 	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
 	h.FirstAcquirer = !m.Redelivered
-	if m.Stale && m.Stamp == nil { // the target of a forwarding rule detects duplicates by the stamp instead
+	// Mark a stale message as a redelivery, unless it goes to a forwarding rule. The rule's target detects duplicates by the
+	// stamp, which numbers the message.
+	if m.Stale && m.Stamp == nil {
 		h.DeliveryCount += min(1, math.MaxUint32-h.DeliveryCount)
 		h.FirstAcquirer = false
 	}
 	if h.TTL.Value > 0 && !m.StoredAt.IsZero() {
 		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
-		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store dispatched the message before it expired
+		// Keep a TTL of at least 1 ms, because the message had not expired when the store dispatched it.
+		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1))
 	}
 	var changes [3]amqp.Change // these buffers are large enough for an ordinary delivery
 	var sequence, storedAt [9]byte
@@ -76,7 +80,8 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	}
 	head, err = edit.AppendHead(b, &s)
 	if err != nil && m.Annotations != nil {
-		// The subscriber modified an annotation that the publisher set twice. Deliver the annotations as published.
+		// The edit fails if a consumer has modified an annotation that the publisher set twice. Deliver the annotations as
+		// published instead.
 		plain := *m
 		plain.Annotations = nil
 		return StoredHead(b, &plain)

@@ -12,14 +12,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// partitionState tracks how long the edge has had no interior router, and the address statuses that interior routers have
-// reported. An outage has three phases:
+// partitionState holds what Admit needs to decide about a publish: how long the edge has had no interior router, and the status
+// of each address (see addressState). An outage has three phases:
 //  1. For disconnectTimeout (3 s) after losing the connection, the edge expects to reconnect, and publishes wait for their
-//     outcomes. On an ordinary topic, local clients still get their copies.
-//  2. The edge then counts as disconnected. Topics work among the edge's own clients unless the policy forbids that, and
-//     publishes to durable addresses keep waiting.
-//  3. After requestTimeout (30 s), Admit rejects publishes to durable addresses. Package publisher keeps a message with
-//     store.WaitForRecovery waiting nonetheless.
+//     outcomes. On an ordinary topic, the edge's own (local) clients still get their copies.
+//  2. The edge then counts as disconnected. Topics work among local clients unless the policy forbids that, and publishes to
+//     durable (stored) addresses keep waiting.
+//  3. After requestTimeout (30 s), Admit rejects publishes to durable addresses. If a message has store.WaitForRecovery, package
+//     publisher keeps the message waiting despite that rejection.
 type partitionState struct {
 	timeout      time.Duration // disconnectTimeout, except in tests; set before Run
 	disconnected atomic.Bool   // there has been no connection for timeout
@@ -28,8 +28,8 @@ type partitionState struct {
 
 	mu    sync.Mutex
 	since time.Time // when the connection was lost; zero while connected
-	// directAddresses has the addresses that were direct when the connection was lost. The map is a copy, because the entries of
-	// statuses do not outlast an outage.
+	// directAddresses has the addresses that were direct (not durable) when the connection was lost. They are copied from the
+	// field statuses, whose entries may be removed during the outage.
 	directAddresses map[string]bool
 }
 
@@ -37,7 +37,7 @@ type partitionState struct {
 type addressState struct {
 	conn    uint64 // the uplinkConn.number for which the status is valid; 0 if it must be requested again
 	durable bool
-	direct  bool // the last status was "not durable"; a refusal does not set direct
+	direct  bool // The last status said "not durable". Unlike !durable, direct is false if that status was a refusal.
 	refusal *amqp.Error
 	queueAt time.Time // when the status said that the address is a queue; otherwise zero
 }
@@ -120,7 +120,7 @@ var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 // While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other publish
 // follows the address's policy (isolated) and the partition rules of package forward.
 func (u *Uplink) Admit(address string) store.Admission {
-	// In this function, store.Durable means only that the message is passed to Publish, not that the message is stored.
+	// Here store.Durable means only that the message is passed to Uplink.Publish, not that it is stored.
 	h := u.partition.status(address)
 	if a := u.conn.Load(); a != nil && !a.quiescing.Load() {
 		switch {
@@ -131,14 +131,16 @@ func (u *Uplink) Admit(address string) store.Admission {
 		case h.conn == a.number && h.refusal != nil:
 			return store.Admission{Kind: store.Reject, Err: h.refusal}
 		case u.hasJoiningReceivers(address, h):
-			// The joining receivers would get a local copy, and a consumer of the queue would also get the stored message.
+			// The address has turned out to be a queue, but local receivers are still attached as if to a topic. Wait until they
+			// have joined the queue. Otherwise the message would be delivered twice: as a local copy, and from the queue.
 			return store.Admission{Kind: store.Wait}
 		case a.partitionedAt.Load() > 0 && (h.durable || u.state.Durable(address)):
 			// The interior router will probably reject the message for lack of a quorum, so local clients get no copy
 			// yet.
 			return store.Admission{Kind: store.Durable, Partitioned: true, Err: errInteriorPartitioned, Timeout: partitionedTimeout}
 		}
-		// No rejection is known. Either the status is current, or no local client gets a copy.
+		// No rejection is known, so pass the message on. That is safe, because either this interior router has sent the status,
+		// or no local client gets a copy.
 		return store.Admission{Kind: store.Durable}
 	}
 	// The edge has no connection, or is about to switch connections. The edge counts as disconnected only after disconnectTimeout
@@ -147,8 +149,7 @@ func (u *Uplink) Admit(address string) store.Admission {
 	rejects := u.rejectsIsolated(address)
 	switch needsInterior := u.NeedsInterior(address); {
 	case u.anycast.serves(address):
-		// The edge is disconnected, and the address is an anycast address with a local consumer.
-		// Publish passes the message to a local consumer.
+		// During the outage, Publish passes the message to a local consumer of this balanced or closest address.
 		return store.Admission{Kind: store.Durable}
 	case needsInterior && u.partition.expired.Load():
 		// The outage has lasted for requestTimeout, so further publishes fail without waiting.
@@ -167,11 +168,12 @@ func (u *Uplink) Admit(address string) store.Admission {
 		// No local client needs a copy. The publish waits for a connection, or until the edge counts as disconnected.
 		return store.Admission{Kind: store.Wait}
 	case naming.TemporaryOwner(address) != "":
-		// A temporary address has no durable subscription, so there is no loss to count.
+		// Deliver only locally. A temporary address has no durable subscription that could miss the message.
 		return store.Admission{Kind: store.Direct}
 	}
-	// The address may have a durable subscription that the edge does not know of. If a local client gets the message, the publish
-	// is counted with CountPartitioned. Otherwise the publish waits as in any outage, or is rejected if it cannot wait.
+	// Deliver only locally. An unknown durable subscription could miss the message, so the caller counts it with
+	// CountPartitioned, for a later gap report. If no local client gets the message, the publish waits, or is rejected if it
+	// cannot wait.
 	return store.Admission{Kind: store.Direct, Partitioned: true, Err: errDisconnected}
 }
 
@@ -193,7 +195,7 @@ func (u *Uplink) AdmitQueue(r store.QueueRequest) store.Admission {
 	return store.Admission{Kind: store.Wait, Err: errDisconnected, Timeout: requestTimeout}
 }
 
-// partitionedTimeout is how long a publish to a durable address waits for the interior router to regain its lease.
+// partitionedTimeout is how long a publish to a durable address waits while the interior router is partitioned (has no quorum).
 const partitionedTimeout = 10 * time.Second
 
 // NeedsInterior reports whether delivery to local clients alone is insufficient for an address, because the address is or may be
@@ -204,19 +206,19 @@ func (u *Uplink) NeedsInterior(address string) bool {
 		(!u.hasPolicies.Load() && naming.TemporaryOwner(address) == "")
 }
 
-// WasDirect implements publisher.Uplink.
+// WasDirect implements publisher.Uplink. It reports whether the address's last status before the outage said "not durable".
 func (u *Uplink) WasDirect(address string) bool {
 	u.partition.mu.Lock()
 	defer u.partition.mu.Unlock()
 	return u.partition.directAddresses[address]
 }
 
-// durable reports whether the address is known to be durable.
 func (u *Uplink) durable(address string) bool {
 	return u.partition.status(address).durable || u.state.Durable(address)
 }
 
-// CountPartitioned counts a publish that only the edge's own clients receive; see store.Store.CountPartitioned.
+// CountPartitioned counts a publish that only local clients receive, so that durable subscriptions can later report a gap. If it
+// returns false, the publish must wait. See store.Store.CountPartitioned.
 func (u *Uplink) CountPartitioned(address string) bool {
 	return naming.TemporaryOwner(address) != "" || u.state.CountPartitioned(address)
 }
@@ -238,8 +240,10 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 
 // hasJoiningReceivers reports whether the address is a queue whose local receivers have not joined the queue yet. During an
 // outage the edge cannot look up queues, so a receiver attaches as if to a topic, and joins the queue as soon as the edge learns
-// of the queue. The check applies only for disconnectTimeout after the status, because the queue may be removed later, and a
-// topic receiver is then legitimate.
+// of the queue.
+//
+// The result can be true only within disconnectTimeout of the status that reported the queue. Later, the queue may have been
+// removed, and the receivers may be ordinary topic subscribers.
 func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	if h.queueAt.IsZero() || time.Since(h.queueAt) > u.partition.timeout {
 		return false
@@ -249,9 +253,9 @@ func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	return u.interest[address]
 }
 
-// holdsUnsent reports whether unsent messages with store.WaitForRecovery keep waiting when the edge becomes disconnected, as
-// messages to a durable address do. The messages keep waiting if no local client can have received them, and the policy does not
-// reject isolated publishes.
+// holdsUnsent reports whether messages to address that have store.WaitForRecovery, and were never sent, keep waiting when the
+// edge becomes disconnected. They do if no local client can have received them, and the policy does not make a disconnected edge
+// reject them.
 func (u *Uplink) holdsUnsent(address string) bool {
 	return !u.hasLocalReceivers(address) && !u.rejectsIsolated(address)
 }
@@ -260,8 +264,8 @@ func (u *Uplink) holdsUnsent(address string) bool {
 type timeoutResult struct {
 	store.Result
 	appliesImmediately bool // the result applies immediately, without waiting for requestTimeout
-	// mustBeCounted says that the publisher may still get accepted, if a local client has received the message. CountPartitioned must
-	// count the message first.
+	// mustBeCounted says that CountPartitioned must count the message before the result is reported. The publisher may still get
+	// the outcome accepted if a local client has received the message, although durable subscriptions may have missed it.
 	mustBeCounted bool
 }
 
@@ -276,7 +280,8 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 		mustBeCounted:      u.Distribution(address) == store.Multicast,
 	}
 	if u.durable(address) {
-		// The message may also have been stored. A copy at a local client is not enough for the outcome accepted (G1).
+		// The message may or may not have been stored, so the result is unknown. On a durable address, a copy at a local client
+		// is not enough for the outcome accepted (G1).
 		ifSent.Result = store.Result{Kind: store.Unknown}
 		ifSent.mustBeCounted = false
 	}
@@ -316,8 +321,8 @@ var errDisconnected = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 	Description: "not stored: this edge is disconnected from the network",
 	Info:        map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)}}
 
-// IsDisconnection implements publisher.Uplink. It compares pointers, because a subscriber can reject with an equal
-// error.
+// IsDisconnection implements publisher.Uplink. It reports whether err is the edge's own errDisconnected. It compares pointers,
+// because a subscriber's rejection could have the same content.
 func (u *Uplink) IsDisconnection(err *amqp.Error) bool { return err == errDisconnected }
 
 var errInteriorPartitioned = &amqp.Error{Condition: amqp.ErrCondInternalError, Info: errDisconnected.Info,
@@ -365,8 +370,8 @@ func (u *Uplink) RejectsInOutage(address string) bool {
 	return p != nil && (*p).RejectsInOutage(address)
 }
 
-// Distribution implements store.Store. Anycast addresses are reported as queues, because each local consumer competes with the
-// rest of the network through a separate link to the interior router.
+// Distribution implements store.Store. It reports balanced and closest addresses as queues, because each local consumer competes
+// with the rest of the network, through a separate link to the interior router.
 func (u *Uplink) Distribution(address string) store.Distribution {
 	if p := u.policies.Load(); p != nil && (*p).Distribution(address) != store.Multicast {
 		return store.Queue
@@ -401,7 +406,7 @@ func (u *Uplink) Deduplication(address string) store.Deduplication {
 	return store.Deduplication{}
 }
 
-// PartitionedFor implements store.Store. Only a router that serves edges needs the result.
+// PartitionedFor implements store.Store. Only an interior router needs the value.
 func (u *Uplink) PartitionedFor() time.Duration { return 0 }
 
 // PolicyOrigin implements store.Store.
@@ -418,7 +423,7 @@ func (u *Uplink) PolicyOrigin() store.PolicyOrigin {
 // OnPolicy implements store.Store.
 func (u *Uplink) OnPolicy(f func()) { u.onPolicy = f }
 
-// Policies implements store.Store. Only a router that serves edges needs the result.
+// Policies implements store.Store. Only an interior router needs the value.
 func (u *Uplink) Policies() []byte { return nil }
 
 // Commit implements store.Store.

@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior router
-// chooses the consumer. localAnycast delivers to the same subscription objects instead, so consumers stay attached when the edge
-// loses or regains its connection.
+// localAnycast serves anycast (balanced and closest) addresses among the clients of a disconnected edge, by choosing the consumer
+// in place of the interior router. Messages reach a consumer through its subscription object either way, so consumers stay
+// attached when the edge loses or regains its connection.
 //
 // Large messages are not served locally, and wait for the interior router. The same holds for addresses with a broker rule, whose
 // messages must not bypass the broker.
@@ -38,7 +38,8 @@ func newLocalAnycast(u *Uplink) *localAnycast {
 	return l
 }
 
-// serves reports whether the edge is disconnected and has a consumer for an anycast address.
+// serves reports whether localAnycast handles address now: the edge is disconnected, and the address has a local anycast
+// consumer.
 func (l *localAnycast) serves(address string) bool {
 	if !l.uplink.partition.disconnected.Load() {
 		return false
@@ -48,7 +49,8 @@ func (l *localAnycast) serves(address string) bool {
 	return len(l.mu.consumers[address]) > 0
 }
 
-// publish queues a message for a local consumer and returns true, if serves is true for the message's address.
+// publish queues a message for a local consumer. It returns false, and does nothing, if localAnycast does not handle the
+// message's address now.
 func (l *localAnycast) publish(p store.Publish) bool {
 	if !l.serves(p.Address) {
 		return false
@@ -60,15 +62,16 @@ func (l *localAnycast) publish(p store.Publish) bool {
 	return true
 }
 
-// refresh finds the anycast consumers among subs, attaches new consumers, and returns the messages that no longer have a consumer
-// to the publishers. Uplink.Tick calls refresh periodically.
+// refresh finds the anycast consumers among subs, and attaches those that are new. Messages that no longer have a consumer are
+// given back to their publishers. Uplink.Tick calls refresh periodically.
 func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	consumers := map[string][]*subscription{}
 	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
 			// An edge attaches the receivers of an anycast address like the receivers of a queue, so request.Queue is set.
-			// attachLocally comes last, because it may answer the client's attach.
+			// attachLocally must be the last operand of the condition, because it has a side effect: it may answer the client's
+			// attach.
 			if x.request.Queue && l.uplink.IsAnycast(source.Address) && l.uplink.Brokered(source.Address) == "" && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}
@@ -147,7 +150,6 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 			if !ok {
 				continue
 			}
-			// Move the consumer to the back, for round-robin.
 			l.mu.consumers[address] = append(slices.Delete(consumers, i, i+1), x)
 			l.mu.pending[address] = list[1:]
 			if len(list) == 1 {
@@ -160,7 +162,8 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 			return d, p
 		}
 	}
-	// The flag is cleared under the same lock as the search, so wake cannot miss a new message.
+	// Clear running in the same critical section as the failed search. A message that is queued afterwards then makes wake start
+	// a new goroutine.
 	l.mu.running = false
 	return localDelivery{}, nil
 }
@@ -198,8 +201,9 @@ func (l *localAnycast) outcome(x *subscription, h store.Handle, state amqp.Deliv
 		state = amqp.Modified{DeliveryFailed: true}
 	}
 	state = amqp.WithoutReserved(state)
-	go p.Done(store.Result{Kind: store.Forwarded, State: state, Exclusive: true}) // the caller may hold its link's lock
+	// Report on a new goroutine, because the caller may hold the lock of the consumer's link.
+	go p.Done(store.Result{Kind: store.Forwarded, State: state, Exclusive: true})
 }
 
-// localShard is the shard in the handle of a message that a local publisher sent while the edge was disconnected.
+// localShard is a fake shard number that marks the store.Handle of a delivery made by localAnycast.
 const localShard = 1<<32 - 1

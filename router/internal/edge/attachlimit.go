@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// attachLimiter bounds the outstanding attaches of a connection to wire.MaxPendingAttaches. An interior router that is low on
-// memory refuses every attach, and ends a session that has too many refused links (endpoint.Config.MaxRefusedLinks). Without the
-// bound, the edge could lose the session that all publishers share.
+// attachLimiter limits a connection to wire.MaxPendingAttaches unanswered attaches, each of which occupies a slot. An interior
+// router that is low on memory refuses every attach, and ends a session that has too many refused links
+// (endpoint.Config.MaxRefusedLinks). Without the limit, a burst of attaches could cost the edge the session that all publishers
+// share.
 type attachLimiter struct {
 	mu      sync.Mutex
 	pending map[linkOwner]time.Time // when each attach was sent
@@ -23,8 +24,9 @@ type linkOwner interface {
 	attach()
 }
 
-// attachSlotTTL is how long an attach counts as outstanding. A refusal arrives immediately, whereas the attach of a subscription
-// may wait for the store, and must not block other attaches.
+// attachSlotTTL is how long an unanswered attach keeps its slot. The limit guards only against refusals, which arrive
+// immediately. An attach that takes longer, such as a subscription's attach that waits for the store, must not block other
+// attaches.
 const attachSlotTTL = time.Second
 
 // tryAcquire reports whether x may attach now. If not, x.attach is called when a slot is free.
@@ -45,7 +47,7 @@ func (l *attachLimiter) tryAcquire(x linkOwner) bool {
 	return true
 }
 
-// release frees the slot of x, whose attach has been answered or has failed.
+// release frees x's slot once the attach is answered or has failed.
 func (l *attachLimiter) release(x linkOwner) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

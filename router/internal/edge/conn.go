@@ -14,26 +14,29 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// uplinkConn handles one connection to an interior router.
+// uplinkConn handles one connection to an interior router. Besides the links of publishers and subscriptions, the connection has
+// control links (for state such as policies), packet links (for the waypoint's requests) and a direct link (for direct messages).
 type uplinkConn struct {
 	endpoint.BaseHandler
-	uplink        *Uplink
-	number        uint64 // unique within the Uplink
-	address       string
-	index         int // in Options.Uplinks
-	conn          *endpoint.Conn
-	ready         chan struct{}   // closed when the handshake is complete
-	done          chan struct{}   // closed when the connection has ended
-	leave         syncutil.Signal // notified when the interior router asks the edge to leave
-	finishing     atomic.Bool     // the subscriptions' credit is withdrawn; see finishDeliveries
-	quiescing     atomic.Bool     // no new publishes are sent, and no deliveries are passed on
+	uplink  *Uplink
+	number  uint64 // unique within the Uplink
+	address string
+	index   int // in Options.Uplinks
+	conn    *endpoint.Conn
+	ready   chan struct{}   // closed when the handshake is complete
+	done    chan struct{}   // closed when the connection has ended
+	leave   syncutil.Signal // notified when the interior router asks the edge to leave
+	// The edge is about to switch routers, and has withdrawn the subscriptions' credit; see finishDeliveries.
+	finishing     atomic.Bool
+	quiescing     atomic.Bool // The switch is imminent: no new publishes are sent, and no deliveries are passed on to clients.
 	closed        atomic.Bool
 	aborted       atomic.Bool       // the edge abandoned the handshake
 	session       *endpoint.Session // shared by all links that do not need a separate session
 	name          string            // of the interior router
 	view          atomic.Pointer[wire.NetworkView]
 	partitionedAt atomic.Int64 // When the interior router lost its quorum, in Unix milliseconds; 0 while the router has a quorum.
-	lastDuplicate string       // the last ToEdge.DuplicateAt; owned by the reader goroutine
+	// The last ToEdge.DuplicateAt, which warns of another edge with this edge's name. Only the reader goroutine uses the field.
+	lastDuplicate string
 
 	attaches attachLimiter
 
@@ -42,8 +45,8 @@ type uplinkConn struct {
 	packets wire.PacketQueue
 }
 
-// Opened checks the interior router's identity, and attaches the control, packet and direct links. The control receiver comes
-// last, which tells the interior router that the edge has attached all of these links.
+// Opened checks the interior router's identity, and attaches the control, packet and direct links. The control receiver must be
+// attached last, because the interior router takes that attach as the sign that all of these links exist.
 func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	local := uc.uplink.local
 	name, err := local.CheckOpen(remote)
@@ -60,7 +63,7 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 	uc.name = name
 	uc.uplink.mu.Lock()
-	// TemporaryDeleted queues updates only for connections that have an entry.
+	// Create the connection's entry now, because TemporaryDeleted queues its reports only for connections that have an entry.
 	uc.uplink.deletedUpdates[uc.key()] = map[string]bool{}
 	uc.uplink.mu.Unlock()
 	s, e := c.Begin()
@@ -115,7 +118,8 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 			}
 			uc.mu.Unlock()
 		} else {
-			l.(*endpoint.Receiver).SetStreamThreshold(0) // a control message with many users is large, and is decoded whole
+			// Disable streaming. A control message with many users is large, but must be decoded in one piece.
+			l.(*endpoint.Receiver).SetStreamThreshold(0)
 		}
 	case *uplinkPublisher:
 		x.attached(l.(*endpoint.Sender))
@@ -174,8 +178,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		u.local.Guard.LearnMembers(*msg.Members)
 	}
 	if msg.Auth != nil {
-		// A partitioned interior router may have outdated users and permissions. The state from any other router is
-		// authoritative, regardless of the edge's earlier version.
+		// Users and permissions from a router with a quorum replace the edge's copy, whatever its version. A router without a
+		// quorum may have outdated data.
 		if err := u.local.Guard.Update(msg.Auth, msg.PartitionedFor == 0); err != nil {
 			return err
 		}
@@ -200,19 +204,25 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	}
 	for address, status := range msg.Queues {
 		if status.Queue && u.partition.status(address).refusal != nil {
-			u.partition.invalidate(address) // The refusal may concern an earlier, removed queue, and the status update may arrive later.
+			// Forget the remembered refusal of publishes to this address. It may concern an earlier, removed queue, and the
+			// update may arrive later.
+			u.partition.invalidate(address)
 		}
 		u.queues.complete(address, status)
 		if status.Queue {
 			u.onQueue(address)
 		} else if status.Refusal != nil {
-			u.flush(nil) // send the lookups of other users
+			// The queue could not be created for one user. Send the requests of other users, which queueLookups.complete has
+			// queued again.
+			u.flush(nil)
 		}
 	}
 	first := false
 	u.mu.Lock()
 	for address, up := range msg.Addresses {
-		if u.publishers[primaryKey(address)] != nil { // without a publisher, the status would never be updated or removed
+		// Keep a status (how the interior router would admit a publish) only if the address has an uplinkPublisher. Without one,
+		// the status would never be updated or removed.
+		if u.publishers[primaryKey(address)] != nil {
 			first = u.partition.setStatus(address, up, uc.number) || first
 			// A partitioned interior router may not know every durable address, so the edge does not persist "not durable" from
 			// such a router.
@@ -316,7 +326,8 @@ func (uc *uplinkConn) Drained(r *endpoint.Receiver) {
 // StreamEnded handles the end of a large message.
 func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*subscription); ok {
-		// subscription.deliver sets the stream's data only if the message is passed to the client.
+		// If the message was aborted, tell the subscription whether the client already has the first part. subscription.deliver
+		// sets the stream's data only in that case.
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
 		}
@@ -328,7 +339,7 @@ func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, who
 // Detached notifies the link's linkOwner.
 func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	if x, ok := l.Data().(linkOwner); ok {
-		uc.attaches.release(x) // first, because x may attach again
+		uc.attaches.release(x) // Release the attach slot before calling x.detached, which may attach again and take a new slot.
 		defer uc.attaches.wakeWaiters()
 	}
 	switch x := l.Data().(type) {
@@ -344,7 +355,7 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *subscription:
 		x.detached(d)
 		l.Session().End(nil)
-	default: // the connection needs all other links, except for the links for large messages
+	default: // Close the connection if it has lost a control, packet or direct link. A link for large messages may end without harm.
 		in, ok := x.(*forward.Inbound)
 		if !d.Lost && !(ok && in.IsBulk()) {
 			uc.conn.Close(nil)
@@ -371,15 +382,16 @@ func (uc *uplinkConn) Closed(_ *endpoint.Conn, err error) {
 	delete(u.deletedUpdates, uc.key())
 	u.mu.Unlock()
 	u.fwd.Temporaries.MarkStale(uc.key(), time.Now())
-	// Only the end of the active connection starts an outage. uc may be a candidate that was never activated.
+	// Only the end of the active connection starts an outage. uc may instead be a connection that was dialed but never used.
 	if u.conn.CompareAndSwap(uc, nil) {
 		u.mu.Lock()
-		// An interior router that has lost the edge assumes that all of the edge's clients are gone; see sendEnded.
+		// Drop the unsent reports that a subscriber's session or connection has ended. An interior router that has lost the edge
+		// assumes anyway that all of the edge's clients are gone.
 		clear(u.endedUpdates)
 		u.mu.Unlock()
 		u.cfg.OnChange()
 		u.local.Logger.Warn("disconnected from interior router", "node", uc.name, "error", err)
 		u.partition.begin(time.Now())
-		u.onChange() // publishes may be waiting for a status
+		u.onChange() // Wake the publishes that wait for an address's status.
 	}
 }

@@ -16,12 +16,12 @@ import (
 )
 
 // An edge dials Options.Uplinks in order of preference, dialStagger (300 ms) apart, and uses the first interior router that
-// responds. Every 7.5 to 22.5 s, the edge then looks for a better router (see candidates). A planned switch has these steps,
-// which keep redeliveries and resends to a minimum:
+// responds. Every 7.5 to 22.5 s, the edge then looks for a better router (see Uplink.candidates). A planned switch has these
+// steps, which keep redeliveries and resends to a minimum:
 //  1. The edge opens the new connection, but does not use it yet.
 //  2. finishDeliveries lets the consumers settle their deliveries, for at most 10 s. This step is skipped if the old router has
 //     asked the edge to leave, or has no quorum.
-//  3. quiesce stops publishing, and waits up to 1 s for the outcomes.
+//  3. Uplink.quiesce stops publishing, and waits up to 1 s for the outcomes.
 //  4. The edge closes the old connection, and activates the new connection.
 
 const (
@@ -42,8 +42,8 @@ func (u *Uplink) Run(ctx context.Context) {
 	})
 }
 
-// keepConn waits until connection a has ended. If keepConn closed a in favor of a better connection, it returns the better
-// connection.
+// keepConn watches the active connection, and periodically looks for a better router. If it finds one, it closes the active
+// connection and returns the new connection. It returns nil if the active connection ends by itself.
 func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkConn) {
 	interval := u.failbackInterval
 	leave := a.leave // nil once the interior router has asked the edge to leave
@@ -67,7 +67,7 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 			u.wg.Go(func() {
 				select {
 				case <-a.done:
-					stop() // Run now searches among all uplinks
+					stop() // Cancel this search, because Run will search among all uplinks.
 				case <-search.Done():
 				}
 			})
@@ -75,19 +75,20 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 			stop()
 		}
 	}
-	// Waiting for deliveries is pointless in two cases. A router that asks the edge to leave has already waited, and a router
-	// without a quorum cannot commit outcomes.
+	// Let the consumers settle their deliveries, except in two cases. A router that asks the edge to leave has already given them
+	// time to do so, and a router without a quorum cannot commit their outcomes.
 	if leave != nil && a.partitionedAt.Load() == 0 {
 		u.finishDeliveries(a)
 	}
 	u.quiesce(a)
-	a.conn.Close(nil) // the new connection is activated only afterwards, so that no message arrives twice
+	a.conn.Close(nil) // Close the old connection before Run activates the new connection, so that no message arrives over both.
 	<-a.done
 	return better
 }
 
-// maxFinishTimeout bounds Config.FinishTimeout. Two interior routers claim the edge during that wait, so a longer wait would be
-// reported as two edges with the same name.
+// maxFinishTimeout bounds Config.FinishTimeout, the time that consumers get to settle before a switch. The edge is connected to
+// two interior routers during that time. If that lasted for wire.DuplicateNameTimeout, it would be reported as two edges with the
+// same name.
 const maxFinishTimeout = wire.DuplicateNameTimeout * 2 / 3
 
 // finishDeliveries stops new deliveries on a connection, and waits until the clients have settled their open deliveries. A
@@ -153,14 +154,13 @@ func (u *Uplink) awaitsOutcomes() bool {
 	return busy
 }
 
-// candidate is an uplink to dial.
 type candidate struct {
 	index       int
-	needsQuorum bool // a partitioned interior router is not acceptable
+	needsQuorum bool // accept the router only if it has a quorum
 }
 
-// candidates returns the uplinks that are better than current, best first, or all uplinks if current is nil. If
-// current's router is partitioned, any router with a quorum is better.
+// candidates returns the uplinks that are better than the connection current, best first. If current is nil, it returns all
+// uplinks. If the current router is partitioned (has no quorum), any router with a quorum is better.
 func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 	partitioned := current != nil && current.partitionedAt.Load() > 0
 	for i := range u.cfg.Uplinks {
@@ -178,8 +178,8 @@ func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 	return all
 }
 
-// dialAny returns a connection to the first candidate that becomes ready, or nil. search bounds the attempt, and ctx
-// the connection's lifetime.
+// dialAny returns a connection to the first candidate that becomes ready, or nil. Canceling the context search stops the dialing,
+// and canceling ctx also ends the returned connection.
 func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *uplinkConn {
 	search, stop := context.WithCancel(search)
 	defer stop()
@@ -281,8 +281,9 @@ func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 	}
 }
 
-// logFailure logs a failed attempt to connect, but only the first of each kind per address. kind is "" for network
-// errors, whose text varies.
+// logFailure logs a failed attempt to connect to address, unless that would repeat the previous failure. kind is the reason with
+// which the connection was closed, or "" for a network error. Network errors vary in text, so they are logged only as an
+// address's first failure.
 func (u *Uplink) logFailure(address, kind string, err error) {
 	u.mu.Lock()
 	before, failedBefore := u.failures[address]

@@ -21,13 +21,14 @@ import (
 )
 
 // uplinkPublisher sends the messages that one user of the edge publishes to one address. The messages are numbered, and are sent
-// in order on one link. Each message stays queued until its outcome arrives, and is resent if the link is lost. For example, if
-// messages 7 to 9 were sent and only 7 has an outcome at a failover, the next attach sets wire.PropEdgeResent to 9, and 8 and 9
-// are resent with the same numbers, so that duplicates can be discarded.
+// in order on one link. Each message stays queued until it has a result, which comes from the interior router's outcome or from a
+// timeout. If the link is lost, the message is resent. For example, if messages 7 to 9 were sent and only 7 has an outcome at a
+// failover, the next attach sets wire.PropEdgeResent to 9, and 8 and 9 are resent with the same numbers, so that duplicates can
+// be discarded.
 //
 // The interior router throttles a link as a whole, so users must not share a link (G15). The primary publisher of an address
-// serves the first user, and maintains the address's status. Each further user gets a secondary publisher. Most addresses
-// therefore need only one link.
+// serves the first user. Its link also keeps the address's status (how the interior router would admit a publish) up to date.
+// Each further user gets a secondary publisher. Most addresses therefore need only one link.
 type uplinkPublisher struct {
 	uplink *Uplink
 	publisherKey
@@ -46,11 +47,11 @@ type uplinkPublisher struct {
 	lostAt       time.Time                   // when the last link ended
 	retryAt      time.Time                   // earliest next attach, after the interior router detached the link
 	needsStatus  bool                        // publishes wait for the address's status
-	pinned       bool                        // the link represents local links to another router's temporary address
-	closed       bool                        // closed as idle; a new publisher may take over the key
+	// Local clients have links to this temporary address of another router, so the link stays attached even without messages.
+	pinned bool
+	closed bool // closed as idle; a new publisher may take over the key
 }
 
-// publisherKey identifies an uplinkPublisher.
 type publisherKey struct {
 	address   string
 	secondary bool
@@ -70,8 +71,8 @@ func (k publisherKey) linkName() string {
 	return wire.LinkPrefixPublish + k.address
 }
 
-// producer returns the link's wire.PropEdgeProducer. The store requires the numbers of a producer to arrive in order, so each
-// link to an address needs a different producer.
+// producer returns the ID under which the link numbers its messages (wire.PropEdgeProducer). The store requires the numbers of
+// one producer to arrive in order. Separate links cannot guarantee that, so each link to an address needs a different ID.
 func (up *uplinkPublisher) producer() []byte {
 	edge := up.uplink.producer[:]
 	if !up.secondary {
@@ -117,8 +118,8 @@ func (p *pendingPublish) Release() {
 	}
 }
 
-// Done reports the result to the publisher. The report returns ownership of the payload, so the report is deferred until no
-// connection needs the bytes.
+// Done reports the result to the client's Receipt. The report also gives the payload back to its owner, so it is deferred until
+// no connection needs the bytes.
 func (p *pendingPublish) Done(result store.Result) {
 	p.result = result
 	p.hasResult.Store(true)
@@ -134,8 +135,8 @@ func (p *pendingPublish) report() {
 }
 
 const (
-	// idleTimeout is how long an unused link stays attached. With more than manyPublishers links, idleTimeoutMany applies
-	// instead, because a responder publishes to a new reply address for each request.
+	// idleTimeout is how long an unused link stays attached. With more than manyPublishers links, the shorter idleTimeoutMany
+	// applies. Links would otherwise pile up when a client answers requests, each at a new reply address.
 	idleTimeout     = 30 * time.Second
 	idleTimeoutMany = 2 * time.Second
 	manyPublishers  = 1000
@@ -188,7 +189,6 @@ func (u *Uplink) publisherLocked(key publisherKey) *uplinkPublisher {
 	return up
 }
 
-// publisherFor returns the publisher for a user's messages to an address, creating it if necessary.
 func (u *Uplink) publisherFor(address, user string) *uplinkPublisher {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -206,13 +206,13 @@ func (u *Uplink) publisherFor(address, user string) *uplinkPublisher {
 	return primary
 }
 
-// lockPublisher returns the primary publisher of an address, locked; see lockOpen.
+// lockPublisher returns the primary publisher of an address, locked.
 func (u *Uplink) lockPublisher(address string) *uplinkPublisher {
 	return lockOpen(func() *uplinkPublisher { return u.publisher(address) })
 }
 
-// lockOpen returns the result of find, locked and with lastUsed set to now. If Tick has just closed that publisher, lockOpen
-// retries until find returns a new publisher.
+// lockOpen calls the function find, and returns the resulting publisher, locked and with lastUsed set to now. If Uplink.Tick has
+// just closed that publisher, lockOpen retries until it gets a new publisher.
 func lockOpen(find func() *uplinkPublisher) *uplinkPublisher {
 	for {
 		up := find()
@@ -238,7 +238,7 @@ func (u *Uplink) RequestStatus(address string) {
 func (up *uplinkPublisher) busyLocked() bool {
 	if up.needsStatus {
 		a := up.uplink.conn.Load()
-		// If the connection is lost, publishes that still wait request the status again on the next connection.
+		// If the connection is lost, stop needing the status. Waiting publishes request it again on the next connection.
 		up.needsStatus = a != nil && up.uplink.partition.status(up.address).conn != a.number
 	}
 	return up.needsStatus || up.pinned || up.queue.Len() > 0
@@ -268,7 +268,8 @@ func (up *uplinkPublisher) attachLocked(now time.Time) {
 	if a == nil || up.conn == a {
 		return // there is no connection, or the attach has already been sent
 	}
-	// tryAcquire comes last, because the slot that it takes must be released.
+	// tryAcquire takes one of the connection's limited slots for unanswered attaches. It must be the last operand, so that no
+	// slot is taken unless the attach is sent.
 	if !up.busyLocked() || now.Before(up.retryAt) || !a.attaches.tryAcquire(up) {
 		return
 	}
@@ -312,7 +313,6 @@ func (up *uplinkPublisher) credit(b *endpoint.Batch) {
 	up.sendLocked(b)
 }
 
-// sendLocked sends queued messages while the link has credit.
 func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 	for up.link != nil && up.next < up.queue.Len() && !up.conn.quiescing.Load() {
 		p := up.queue.All()[up.next]
@@ -320,8 +320,8 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 			return
 		}
 		up.next++
-		// The client settled the message while the message was queued, and no longer waits for an outcome. Now that the message
-		// is sent, the edge settles it too.
+		// The client abandoned (settled) the message while it was queued, and no longer waits for an outcome. Now that the
+		// message is sent, the edge settles it too.
 		if !p.completed && p.abandoned != delivery.NotAbandoned && up.forgetLocked(p) {
 			up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 		}
@@ -347,10 +347,12 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	var err error
 	p.ref, err = up.link.Send(&out, b)
 	out.Message.Release()
-	return err == nil // never too large: routers accept more than delivery.MaxInline from each other
+	// Send never fails for size, because Payload has at most delivery.MaxInline bytes, and routers accept more from each other.
+	return err == nil
 }
 
-// withDedupKey returns payload as head and tail, with k in a delivery annotation. If k is nil, head is nil.
+// withDedupKey adds the deduplication key k to a message, as a delivery annotation. The edited message is head followed by tail.
+// If k is nil, head is nil and tail is payload.
 func withDedupKey(k *store.DedupKey, payload []byte) (head, tail []byte) {
 	if k == nil {
 		return nil, payload
@@ -367,8 +369,8 @@ func withDedupKey(k *store.DedupKey, payload []byte) (head, tail []byte) {
 	return head, s.Tail()
 }
 
-// completeLocked gives messages a result. The result is reported on another goroutine, because the caller may be running inside a
-// call from the messages' publisher.
+// completeLocked gives messages a result. The result is reported on another goroutine, because the code that published the
+// messages may be further up this call stack, and must not be reentered.
 func (up *uplinkPublisher) completeLocked(all []*pendingPublish, result store.Result) {
 	if len(all) == 0 {
 		return
@@ -383,7 +385,6 @@ func (up *uplinkPublisher) completeLocked(all []*pendingPublish, result store.Re
 	}()
 }
 
-// pendingLocked returns the messages that have no result yet and satisfy match.
 func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all []*pendingPublish) {
 	for _, p := range up.queue.All() {
 		if !p.completed && match(p) {
@@ -430,13 +431,13 @@ func (up *uplinkPublisher) outcome(o *endpoint.Outcome) {
 	}
 	result := up.uplink.resultOf(up.address, o.State)
 	if wasResent && result.Kind == store.Rejected {
-		// A rejection promises that the message is not delivered, but an earlier attempt may have been stored.
+		// Report the result as unknown. A rejection would promise that the message is never delivered, but this was a resend, and
+		// the earlier attempt may have been stored.
 		result = store.Result{Kind: store.Unknown}
 	}
 	p.Done(result)
 }
 
-// resultOf converts the interior router's outcome to a store result.
 func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result {
 	switch s := state.(type) {
 	case nil:
@@ -452,7 +453,8 @@ func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result
 		if s.Error == nil || s.Error.Info[wire.InfoBySubscriber] == nil {
 			return store.Result{Kind: store.Rejected, Err: s.Error}
 		}
-		// A subscriber rejected the message, not the router. The marker is internal, so the publisher must not see it.
+		// A subscriber rejected the message, not the router. The InfoBySubscriber marker is internal, so remove it before the
+		// client sees the error.
 		delete(s.Error.Info, wire.InfoBySubscriber)
 	}
 	return store.Result{Kind: store.Forwarded, State: state, Exclusive: u.Distribution(address) != store.Multicast}
@@ -472,17 +474,17 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 		// After a lost connection, the messages stay queued for the next connection. A closed publisher has no messages.
 		return
 	}
-	// A pinned publisher keeps a link to another router's temporary address, even without messages.
 	up.pinned = up.pinned && !isAddressGone(d.Err)
 	up.invalidateStatus() // without a link, status changes are not reported
-	// The interior router finds out only after the attach that another router's temporary address is gone. Do not retry in that
-	// case, because a new link would end the same way.
+	// Attach again if the link had been accepted, or ended without an error. The exception is another router's temporary address
+	// that is gone. The interior router accepts such a link before it finds that out, so every new link would end the same way.
 	mayRetry := (wasAttached && !isAddressGone(d.Err)) || d.Err == nil
 	if mayRetry {
 		up.retryAt = now.Add(200 * time.Millisecond)
-		// The detach may report that the outcome of some message, most likely the oldest, is unknown. Messages are then resent
-		// until they are older than requestTimeout. Messages with store.WaitForRecovery are always resent, because later messages
-		// would otherwise overtake them (G3).
+		// The detach may report that the outcome of some message, most likely the oldest, is unknown. In that case, stop
+		// resending the messages that are older than requestTimeout, and report their result as unknown. Messages with
+		// store.WaitForRecovery (wait out any outage) are always resent, because later messages would otherwise overtake them
+		// (G3).
 		hasExpired := func(p *pendingPublish) bool {
 			return p.sent && p.Wait != store.WaitForRecovery && now.Sub(p.since) > requestTimeout
 		}
@@ -502,8 +504,8 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.rejectLocked(up.pendingLocked(func(*pendingPublish) bool { return true }), refusal)
 }
 
-// rejectLocked fails messages with result. A message that was sent on an earlier link may have been stored, so it gets the ifSent
-// result of timeoutResults instead.
+// rejectLocked fails messages with result. The exception is a message that was sent on an earlier link, and so may have been
+// delivered or stored. That message gets a result that leaves its fate open (ifSent of timeoutResults).
 func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Result) {
 	var sent, others []*pendingPublish
 	for _, p := range all {
@@ -518,7 +520,7 @@ func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Resu
 	up.completeLocked(others, result)
 }
 
-// resultOfDetach returns the result for messages whose link the interior router has refused.
+// resultOfDetach returns the result for a refused link.
 func resultOfDetach(err *amqp.Error) store.Result {
 	if isAddressGone(err) {
 		return store.Result{Kind: store.Forwarded, State: amqp.Released{}} // a deleted temporary address
@@ -531,20 +533,22 @@ func resultOfDetach(err *amqp.Error) store.Result {
 func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Duration {
 	switch isTemporary := naming.TemporaryOwner(up.address) != ""; {
 	case isTemporary && up.secondary:
-		return idleTimeoutMany // the link would keep the address from being deleted
+		return idleTimeoutMany // Close the link soon, because it keeps the temporary address from being deleted.
 	case shared && !up.secondary:
 		return math.MaxInt64 // the primary link maintains the address's status for the other users
 	}
 	return usual
 }
 
-// tick applies the timeouts, and closes the publisher if it has been unused for the duration idle. blocked says that publishes to
-// the address are waiting for admission, for example for the address's status.
+// tick applies the timeouts, and closes the publisher if it has been unused for as long as the parameter idle. blocked says that
+// publishes to the address are waiting for Uplink.Admit to let them through, for example because the status is missing.
 func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
 	holdsUnsent := disconnected && up.uplink.holdsUnsent(up.address) // takes other locks, so call it before locking up.mu
 	up.mu.Lock()
 	defer up.mu.Unlock()
-	if up.link == nil && up.conn == nil && !blocked { // blocked publishes must see the refusal first
+	// Without a link, forget a remembered refusal, but not while publishes are blocked. Those publishes need the refusal in order
+	// to be rejected.
+	if up.link == nil && up.conn == nil && !blocked {
 		up.invalidateStatus() // the interior router may accept the link by now
 	}
 	if up.busyLocked() {
@@ -552,8 +556,8 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 			up.expireLocked(now, disconnected, holdsUnsent)
 			up.attachLocked(now)
 		} else if now.Sub(up.lastProgress) > requestTimeout {
-			// The link is attached but makes no progress. As long as outcomes arrive, queued messages may wait beyond
-			// requestTimeout.
+			// The link is attached, but has had no outcome for requestTimeout, so fail the old unsent messages. While outcomes
+			// keep arriving, queued messages have no timeout.
 			up.expireUnsentLocked(now)
 		}
 		return false
@@ -571,8 +575,8 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 // expireUnsentLocked fails the messages that have waited too long for credit. Sent messages never time out, because consumers may
 // take arbitrarily long.
 func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
-	// While the interior router reports an outage, the edge admits no more messages, so the queue stays bounded even if messages
-	// wait indefinitely.
+	// While the interior router reports an outage, messages with store.WaitForRecovery never time out. The queue still stays
+	// bounded, because the edge admits no more messages during that outage.
 	inOutage := store.IsOutage(up.uplink.partition.status(up.address).refusal)
 	var late []*pendingPublish
 	for _, p := range up.queue.All()[up.next:] {
@@ -587,12 +591,14 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 // expireLocked fails the messages that have waited too long for a link.
 func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent bool) {
 	ifSent, ifUnsent := up.uplink.timeoutResults(up.address, disconnected)
-	// The timeout also restarts when the link ends, so that an old message gets the whole requestTimeout to find a new link.
+	// A message is late only if both its publish and the loss of the link are more than requestTimeout ago. An old message thus
+	// gets a full requestTimeout to find a new link.
 	late := func(p *pendingPublish) bool {
 		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
 	}
-	// A message that must be counted stays queued until CountPartitioned succeeds, so that the loss is always reported.
-	// CountPartitioned comes last, because counting is a side effect.
+	// If a message may have reached only local clients (mustBeCounted), CountPartitioned must count it, so that durable
+	// subscriptions later report a gap. The message stays queued until counting succeeds. CountPartitioned must be the last
+	// operand, so that only messages that have timed out are counted.
 	due := func(p *pendingPublish, f timeoutResult) bool {
 		isHeld := holdsUnsent && !p.sent && p.Wait == store.WaitForRecovery
 		hasTimedOut := late(p) || (f.appliesImmediately && !isHeld)
@@ -602,8 +608,9 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, ifUnsent) }), ifUnsent.Result)
 }
 
-// Abandon tells the interior router that the publisher of a message has settled the message. Abandon has no effect on a
-// largePublish. The result store.Unmatched ends the uplink's part of the delivery without adding an outcome.
+// Abandon tells the interior router that the client has settled a message without waiting for its outcome. The message gets the
+// result store.Unmatched, which here means only that the uplink is done and has no outcome to add. Abandon has no effect on a
+// largePublish.
 func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment) {
 	u.mu.Lock()
 	// The secondary publisher takes precedence, as in publisherFor.
@@ -617,8 +624,11 @@ func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delive
 	for i, p := range up.queue.All() {
 		if p.Receipt == receipt && !p.completed {
 			p.abandoned = how
-			// A sent message is settled on the link. If that fails, the outcome or the loss of the link is about to be reported.
-			// An unsent message is dropped only if it was canceled. Otherwise sendLocked sends and then settles the message.
+			// There are three cases:
+			//   - A sent message is settled on the link. If that fails, its outcome or the loss of the link is about to be
+			//     reported anyway.
+			//   - An unsent message that the client has canceled is dropped.
+			//   - Any other unsent message stays queued, and sendLocked sends and then settles it.
 			if sent := up.link != nil && i < up.next; sent || how == delivery.Canceled {
 				if !sent || up.forgetLocked(p) {
 					up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})

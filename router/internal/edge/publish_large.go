@@ -13,8 +13,10 @@ import (
 )
 
 // largePublish sends one large message to the interior router, on a separate link and session so that other messages are not
-// blocked. Meanwhile, package publisher delays the publisher's later messages to the address. The tail can be read only once, so
-// the message is retried only if sending has not begun.
+// blocked. Meanwhile, package publisher delays the client's later messages to the address.
+//
+// Payload is only the first part of the message. The tail (the rest, which is still arriving from the client) can be read only
+// once, so the message is retried only if sending has not begun.
 type largePublish struct {
 	store.Publish
 	uplink *Uplink
@@ -31,7 +33,9 @@ type largePublish struct {
 
 func (u *Uplink) publishLarge(p store.Publish) {
 	x := &largePublish{Publish: p, uplink: u, since: time.Now()}
-	u.lockPublisher(p.Address).mu.Unlock() // keeps the primary publisher, and so the address's status, from expiring
+	// Mark the address's primary uplinkPublisher as used. If it expired as idle, the edge would forget the address's status (how
+	// the interior router admits publishes).
+	u.lockPublisher(p.Address).mu.Unlock()
 	u.mu.Lock()
 	u.large[x] = struct{}{}
 	u.mu.Unlock()
@@ -107,10 +111,9 @@ func (lp *largePublish) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Written implements endpoint.FeedSource. The bytes are accounted for on the publisher's connection.
+// Written implements endpoint.FeedSource. It does nothing, because the bytes are accounted for on the publisher's connection.
 func (lp *largePublish) Written(int) {}
 
-// outcome reports the message's result.
 func (lp *largePublish) outcome(o *endpoint.Outcome) {
 	var result store.Result
 	switch {
@@ -137,7 +140,8 @@ func (lp *largePublish) detached(d endpoint.Detached) {
 	lp.link = nil
 	begun := lp.begun
 	lp.uplink.mu.Unlock()
-	// If sending has not begun and there is no error, the message stays pending, and tick attaches a new link.
+	// If none of these cases applies, sending has not begun and the link was not refused. The message then stays pending, and
+	// tick attaches a new link.
 	switch {
 	case lp.sent.Load() && !rulesOutDelivery(d.Err):
 		// The whole message was sent, so it may have been stored.
@@ -147,7 +151,8 @@ func (lp *largePublish) detached(d endpoint.Detached) {
 		result := resultOfDetach(d.Err)
 		lp.end(&result)
 	case begun:
-		// An incomplete message is never stored, and the tail cannot be read again.
+		// Only a part of the message was sent, and the tail cannot be read again for a retry. Rejecting is safe, because an
+		// incomplete message is never stored.
 		lp.end(&store.Result{Kind: store.Rejected, Err: errTransferInterrupted})
 	}
 }
@@ -161,7 +166,7 @@ func rulesOutDelivery(err *amqp.Error) bool {
 	return isTooLarge || isAddressGone(err)
 }
 
-// tick applies the timeouts like uplinkPublisher.tick. Once sending has begun, only the link provides a result.
+// tick applies the timeouts, and attaches a link if necessary. Once sending has begun, no timeout applies.
 func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	u := lp.uplink
 	u.mu.Lock()
@@ -177,8 +182,9 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	case linked:
 		// The link may still get credit.
 	case late || (ifUnsent.appliesImmediately && !isHeld):
-		// There is no link, and no interior router has received the message. If local clients may be the only receivers, first
-		// count the message as a gap for durable subscriptions. If counting fails, a later tick retries.
+		// The wait for a link is over, and no interior router has received the message. If the edge's own clients may have
+		// received the message, first count it, so that durable subscriptions later report a gap. If counting fails, a later tick
+		// retries.
 		if !ifUnsent.mustBeCounted || u.CountPartitioned(lp.Address) {
 			lp.end(&ifUnsent.Result)
 		}
@@ -201,7 +207,9 @@ func (lp *largePublish) end(result *store.Result) {
 		return
 	}
 	if !begun {
-		lp.Tail.Close() // otherwise the feed may be reading the tail, and will close it
+		// Close the tail here only if sending has not begun. After that, the endpoint.Feed may be reading the tail, and closes it
+		// itself.
+		lp.Tail.Close()
 	}
 	if link != nil {
 		link.Detach(true, nil)

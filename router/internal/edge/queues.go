@@ -13,20 +13,23 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// An edge router does not hold the list of auto-created queues. So the edge asks the interior router before attaching a receiver,
-// or a publisher that expects a queue or a topic. The interior router also notifies the edge when an address that the edge's
-// clients receive from becomes a queue.
+// An edge router does not hold the list of auto-created queues. So the edge sends the interior router a lookup, which asks
+// whether an address is a queue, and may ask to create the queue. A lookup precedes the attach of a receiver, and of a publisher
+// that expects a queue or a topic. The interior router also notifies the edge when an address that the edge's clients receive
+// from becomes a queue.
 
 // queueLookups holds the ResolveQueue calls of an edge router that wait for the interior router.
 type queueLookups struct {
 	mu      sync.Mutex
 	pending map[string][]queueLookup
-	unsent  map[string]string // addresses to request on the current connection; see wire.FromEdge.Resolve
+	// The addresses that are still to be looked up on the current connection. The value is the user for whom to create the queue,
+	// or empty.
+	unsent map[string]string
 }
 
 type queueLookup struct {
 	creator  string // the user who asks to create the queue, or empty
-	required bool   // see store.QueueRequest
+	required bool   // the caller cannot fall back to a topic
 	deadline time.Time
 	done     func(queue bool, err *amqp.Error)
 }
@@ -76,7 +79,6 @@ func (q *queueLookups) resendLocked(address string) {
 	}
 }
 
-// flush sends requests while the control link has credit.
 func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -89,18 +91,19 @@ func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
 	}
 }
 
-// complete finishes the lookups that status answers. A plain "not a queue" does not answer a request for creation.
+// complete finishes the lookups that status, the interior router's response, answers.
 func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 	var refusal *amqp.Error
 	if !status.Queue {
 		refusal = wire.DecodeRefusal(status.Refusal)
 	}
 	q.mu.Lock()
-	// An existing queue answers every lookup. Otherwise a request for creation needs the status for the same creator.
+	// If the queue exists, every lookup is answered. Otherwise, a lookup that asks for creation is answered only by the response
+	// for its own user.
 	answered := q.removeLocked(address, func(l queueLookup) bool { return status.Queue || l.creator == "" || l.creator == status.Creator })
 	if refusal != nil {
 		delete(q.unsent, address)
-		q.resendLocked(address) // another user may have the quota that status.Creator lacks
+		q.resendLocked(address) // Creation was refused for status.Creator. Ask again for the remaining users, who may still have quota.
 	}
 	q.mu.Unlock()
 	for _, l := range answered {
@@ -108,7 +111,8 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 	}
 }
 
-// expire fails the overdue lookups that require a queue. The other overdue lookups treat the address as a topic.
+// expire finishes the overdue lookups. A lookup that creates or requires a queue fails, and any other lookup treats the address
+// as a topic.
 func (q *queueLookups) expire(now time.Time) {
 	var overdue []queueLookup
 	q.mu.Lock()

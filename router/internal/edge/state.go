@@ -9,8 +9,8 @@ type State interface {
 	// Durable returns the last value given to SetDurable for the address.
 	Durable(address string) bool
 	SetDurable(address string, durable bool)
-	// CountPartitioned is store.Store.CountPartitioned. The function given to OnChange is called when CountPartitioned may
-	// succeed for more addresses.
+	// CountPartitioned counts a message that only the edge's own clients receive, so that durable subscriptions can later report
+	// a gap. If it returns false, the publish must wait. The function given to OnChange is called when a retry may succeed.
 	CountPartitioned(address string) bool
 	OnChange(func())
 	// Report sends the counts of CountPartitioned to the cluster. It is called periodically while the edge is

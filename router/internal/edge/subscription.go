@@ -14,9 +14,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// subscription proxies a client's receiver on a durable subscription, a queue or an anycast address. Each subscription has a
-// separate link and session to the interior router, and reattaches after a failover. Unsettled deliveries do not survive a
-// failover: the edge revokes them from the client, and the store redelivers the messages (G4).
+// subscription proxies a client's receiver on a durable subscription, a queue, or a balanced or closest address. Each
+// subscription has a separate link and session to the interior router, and reattaches after a failover. Unsettled deliveries do
+// not survive a failover: the edge revokes them (takes them back from the client), and the store redelivers the messages (G4).
 type subscription struct {
 	uplink    *Uplink
 	request   store.SubscribeRequest
@@ -24,29 +24,33 @@ type subscription struct {
 	since     time.Time
 	unwritten unwritten
 
-	mu              sync.Mutex
-	previous        *subscription      // an earlier link on the same subscription that must end first; may be nil
-	conn            *uplinkConn        // the link's connection, set when the attach is sent; may be nil
-	link            *endpoint.Receiver // nil until attached
-	unanswered      *endpoint.Receiver // the link while the attach response is outstanding
-	earlierLink     string             // see store.SubscribeRequest.EarlierLink
-	attached        bool               // consumer.Attached has been called
-	shared          bool               // the interior router has reported that the subscription is shared
-	takeoverPending bool               // Another local link arrived before the first attach response; see handleTakeover.
-	delivered       uint64             // deliveries given to the consumer
-	allowed         uint64             // the value that delivered may reach with the client's credit
+	mu         sync.Mutex
+	previous   *subscription      // an earlier link on the same subscription that must end first; may be nil
+	conn       *uplinkConn        // the link's connection, set when the attach is sent; may be nil
+	link       *endpoint.Receiver // nil until attached
+	unanswered *endpoint.Receiver // the link while the attach response is outstanding
+	// A link that the next attach may displace, normally this client's link from before a failover.
+	earlierLink string
+	attached    bool // consumer.Attached has been called
+	shared      bool // the interior router has reported that the subscription is shared
+	// Another local link wants to take over the subscription, which must wait for the first attach response; see handleTakeover.
+	takeoverPending bool
+	delivered       uint64 // deliveries passed to the client
+	allowed         uint64 // the limit on sub.delivered that the client's credit sets
 	drain           bool
-	received        uint64                         // deliveries processed on this link, including any still arriving
-	requested       uint64                         // allowed as the client set it; a drain lowers only allowed
-	drainPending    bool                           // the drain completes once the arrived deliveries are processed
-	open            map[store.Handle]*openDelivery // deliveries without an outcome, or with an uncommitted outcome
-	refs            map[endpoint.DeliveryRef]store.Handle
-	gaps            clientGaps
-	ending          *store.DetachInfo // set once the client's link has ended
-	done            func(*amqp.Error)
-	endedAt         time.Time
-	parentEnded     store.EndEvent // to be reported after the link has been detached
-	closed          bool
+	received        uint64 // deliveries processed on this link, including any still arriving
+	// The value of sub.allowed when the client last gave credit. A drain lowers sub.allowed, but not this field.
+	requested    uint64
+	drainPending bool                           // the drain completes once the arrived deliveries are processed
+	open         map[store.Handle]*openDelivery // deliveries without an outcome, or with an uncommitted outcome
+	refs         map[endpoint.DeliveryRef]store.Handle
+	gaps         clientGaps
+	ending       *store.DetachInfo // set once the client's link has ended
+	done         func(*amqp.Error)
+	endedAt      time.Time
+	// The end of the client's session or connection, to be reported to the interior router after the link has been detached.
+	parentEnded store.EndEvent
+	closed      bool
 }
 
 // openDelivery is an unsettled delivery from the interior router.
@@ -103,7 +107,8 @@ func (sub *subscription) attach() {
 	properties[wire.PropEdgeEarlierLink] = sub.earlierLink
 	attach := amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
-		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // settlement then confirms the commit
+		// With ReceiverSecond, the interior router settles a delivery only once the outcome is committed.
+		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond,
 		Properties: properties, DesiredCapabilities: sub.request.Capabilities,
 		MaxMessageSize: min(sub.request.MaxMessageSize, u.local.MaxMessageSize()),
 	}
@@ -115,7 +120,7 @@ func (sub *subscription) attach() {
 	sub.conn = a
 }
 
-// propBacklog is the size of the backlog in the attach response.
+// propBacklog is the property of the attach response that gives the size of the backlog.
 const propBacklog amqp.Symbol = "posthouse:backlog-messages"
 
 // accepted handles the interior router's attach response. The first response also answers the client's attach.
@@ -125,7 +130,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	delete(properties, wire.PropEdgeEarlierLink)
 	sub.noteSharing(properties)
 	sub.mu.Lock()
-	if sub.closed { // the attach has timed out
+	if sub.closed { // The response has come after the attach timed out, so the link is not needed.
 		sub.mu.Unlock()
 		sub.detachLink(l, store.DetachInfo{Abnormal: true, Event: store.LinkDetach})
 		return
@@ -201,11 +206,12 @@ func (sub *subscription) creditLocked() {
 	if sub.allowed > sub.delivered && !paused && !sub.conn.finishing.Load() {
 		credit = int64(sub.allowed - sub.delivered)
 	}
-	// Link credit counts from the last delivery that has arrived, so subtract the deliveries that are not processed yet.
+	// SetCredit counts from the last delivery that has arrived on the link. Deliveries that have arrived but are not processed
+	// yet will use up some of the client's credit too, so subtract them.
 	ahead := int64(sub.link.Deliveries()) - int64(sub.received)
 	sub.link.SetCredit(uint32(max(credit-ahead, 0)), nil)
 	switch {
-	case paused: // a drain continues when the credit is restored
+	case paused: // Do not drain during a pause. The drain continues when the credit is restored.
 	case !sub.drain || sub.link.Drain(nil):
 		// Either no drain is requested, or the drain has gone to the interior router, whose answer will call drained.
 	case ahead > 0:
@@ -227,7 +233,9 @@ func (sub *subscription) drained() {
 	hasNewCredit := sub.link != nil && sub.link.Credit() > 0
 	if hasNewCredit {
 		sub.mu.Unlock()
-		return // The client sent another request on receiving the last delivery, and that request gets a separate answer.
+		// The client has granted new credit on receiving the last delivery. That new request replaces the finished drain, and
+		// gets its own answer.
+		return
 	}
 	sub.allowed = sub.delivered
 	sub.drain = false
@@ -236,7 +244,6 @@ func (sub *subscription) drained() {
 	sub.consumer.Drained(limit)
 }
 
-// deliver passes a message to the client.
 func (sub *subscription) deliver(d *endpoint.Delivery) {
 	m := store.Delivery{Payload: d.Message.Bytes(), Encoded: true, Format: d.Format, ArrivedAt: time.Now()}
 	if d.Stream != nil {
@@ -250,7 +257,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	if sub.closed || sub.ending != nil || sub.conn.quiescing.Load() {
 		sub.mu.Unlock()
 		m.Discard()
-		return // the pending detach or close returns the message to the store
+		return // The link or the connection is about to end, which gives the message back to the store.
 	}
 	if d.Stream != nil {
 		d.Stream.SetData(d.Ref)
@@ -273,7 +280,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	}
 }
 
-// deliveryCount returns the delivery-count of an encoded message, or 0 if it has no valid header.
+// deliveryCount returns 0 for a message without a valid header.
 func deliveryCount(payload []byte) uint32 {
 	var sections amqp.Sections
 	if _, err := sections.ScanHead(payload); err != nil {
@@ -289,12 +296,13 @@ type streamTail struct{ *endpoint.Tap }
 // Written does nothing: the bytes are accounted for on the uplink connection.
 func (streamTail) Written(int) {}
 
-// aborted handles an aborted large message. given says that the client has received the message's head.
+// aborted handles a large message that the interior router has aborted. The parameter given says that deliver has already passed
+// the first part of the message to the client.
 func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	if given {
-		// The link does not count an aborted delivery, so sub.received must not either.
+		// sub.received is compared with the link's count of deliveries, which excludes aborted deliveries, so undo the increment.
 		sub.received--
 	}
 	if h, ok := sub.refs[ref]; ok {
@@ -316,14 +324,16 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	d := sub.open[h]
 	// The delivery is no longer open, for example because it was revoked or its link was lost.
 	if d == nil && state != nil {
-		go sub.consumer.Unconfirmed([]store.Handle{h}) // too late, but a client in mode second waits for settlement
+		// The outcome is too late to take effect, but a client with rcv-settle-mode second still waits for the edge to settle.
+		go sub.consumer.Unconfirmed([]store.Handle{h})
 	}
 	if d == nil || d.decided {
 		return
 	}
 	d.decided = true
 	if state == nil {
-		delete(sub.open, h) // settled at once; the interior router applies the default outcome
+		// The client gave no outcome, so there is no commit to wait for. The interior router applies the default outcome.
+		delete(sub.open, h)
 		delete(sub.refs, d.ref)
 	}
 	if sub.link != nil {
@@ -331,11 +341,11 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 }
 
-// LateOutcome implements store.Subscription. The delivery was lost with an earlier link, so the outcome cannot be applied, and
-// only shows that the client is making progress.
+// LateOutcome implements store.Subscription. The client has finished a delivery that was revoked, so the outcome cannot be
+// applied. The edge only reports that the client is making progress.
 func (sub *subscription) LateOutcome(h store.Handle, _ amqp.DeliveryState) { sub.Extend(h) }
 
-// Extend implements store.Subscription.
+// Extend implements store.Subscription. The client is still working on the delivery.
 func (sub *subscription) Extend(h store.Handle) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
@@ -349,8 +359,8 @@ func (sub *subscription) Extend(h store.Handle) {
 	}
 }
 
-// Oversized implements store.Subscription by leaving the message to other links. This is rarely needed, because the interior
-// router knows the link's max-message-size.
+// Oversized implements store.Subscription. The message is too large for this client, so Oversized leaves it to other consumers.
+// This is rarely needed, because the interior router knows the link's max-message-size.
 func (sub *subscription) Oversized(h store.Handle, _, _ uint64) {
 	sub.Unseen(h)
 	sub.Outcome(h, amqp.Modified{UndeliverableHere: true})

@@ -17,17 +17,19 @@ import (
 // For example, during an outage link A closes, which deletes the subscription, and link B attaches with the same name. After
 // reconnecting, the edge attaches and closes A, and only then attaches B. In the opposite order, A would delete B's subscription.
 
-// register adds x, and returns the link that x takes over from, if any. A lookup (store.SubscribeRequest.Lookup) takes over only
-// from a link that has ended.
+// register adds x to the uplink's subscriptions, and returns the link that x takes over from, if any.
 func (u *Uplink) register(x *subscription) (before *subscription) {
 	id := wire.SubscriptionID(&x.request)
 	u.mu.Lock()
 	before = u.holders[id]
 	u.mu.Unlock()
-	// A competing link shares the subscription, and never takes over. Any other link takes over from a holder that has ended. x
-	// steals the subscription from a live holder only if x is not a lookup, has the holder's address, and still has a client.
+	// Decide whether x becomes the holder:
+	//   - A link on a queue or shared subscription never does.
+	//   - Any other link does if there is no holder, or if the holder has ended.
+	//   - x steals from a live holder only if x has the same address, still has a client, and is not a lookup (an attach that
+	//     only finds an existing subscription by name).
 	//
-	// isEnding takes subscription.mu, which comes before Uplink.mu, so u.mu is not held here.
+	// u.mu is not held here, because isEnding locks subscription.mu, which must be locked before Uplink.mu.
 	steals := before != nil && !x.request.Lookup && !x.hasOtherAddressThan(before) && !x.request.ClientHasLeft()
 	takesOver := !x.request.Competes() && (before == nil || steals || before.isEnding())
 	u.mu.Lock()
@@ -69,8 +71,8 @@ func (sub *subscription) handleTakeover() {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed
 	attached := sub.attached
-	// An operator may have made a named subscription shared. Only the attach response shows that, so the takeover stays pending
-	// until resolveTakeover.
+	// An operator may have made a named subscription shared, in which case both links can stay. Only the attach response shows
+	// that. If sub has no response yet, postpone the decision until resolveTakeover.
 	sub.takeoverPending = !attached && sub.request.Properties[wire.PropSubscription] != nil
 	stays := sub.shared || sub.takeoverPending
 	sub.mu.Unlock()
@@ -152,15 +154,16 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.done = done
 	sub.endedAt = time.Now()
 	link := sub.link
-	// Detach even a link whose attach is unanswered, because that attach could otherwise take over the subscription after the
-	// client has left. The exception is a close that may delete the subscription. If the subscription is shared or the client has
-	// been using it, such a close needs a fully attached link.
+	// If the attach is still unanswered, detach that link anyway, because the attach could otherwise take over the subscription
+	// after the client has left. But wait for the attach response if the client's close may delete a subscription that is shared
+	// or that the client has been using. Only a fully attached link can delete such a subscription.
 	needsAttachedLink := (sub.request.Shared || sub.attached) && !sub.nothingToReportLocked()
 	if link == nil && !needsAttachedLink {
 		link = sub.unanswered
 	}
 	needless := sub.conn == nil && sub.nothingToReportLocked()
-	// If there is no link but the detach is needed, accepted sends the detach on the next link, or tick times out.
+	// If neither case below applies, the detach must wait for a link. subscription.accepted then sends it, unless
+	// subscription.tick times out first.
 	sub.mu.Unlock()
 	switch {
 	case link != nil:
@@ -173,8 +176,8 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 // nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
 // router.
 func (sub *subscription) nothingToReportLocked() bool {
-	// Only a deliberate close deletes a subscription, and only an interior router can perform the deletion. Any other end of the
-	// link needs no report, because the interior router infers that end from the lost connection.
+	// Only a deliberate close that deletes the subscription must be reported, because only an interior router can perform the
+	// deletion. If the client's link ends in any other way, the interior router infers that from the lost connection.
 	closes := sub.ending.Closed && !sub.ending.Abnormal
 	deletable := !sub.request.Competes() || (sub.request.Shared && !sub.request.Volatile)
 	return !closes || !deletable
@@ -188,7 +191,8 @@ func (sub *subscription) detachLink(l *endpoint.Receiver, e store.DetachInfo) {
 	l.Detach(e.Closed, err)
 }
 
-// ParentEnded implements store.Subscription. The event is sent once the link has been detached.
+// ParentEnded implements store.Subscription. It reports that the client's session or connection has ended. The report goes to the
+// interior router only after the link has been detached.
 func (sub *subscription) ParentEnded(e store.EndEvent) {
 	sub.mu.Lock()
 	sub.parentEnded = max(sub.parentEnded, e)
@@ -210,9 +214,9 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 	u.flush(nil)
 }
 
-// confirmTakeover reports whether err refuses a takeover that the client still wants. If so, the next attach may displace the
-// link that err names. The confirmation is needed because the refused attach may be old: an attach can wait for a quorum, or in a
-// frozen edge, while the client attaches elsewhere (G16).
+// confirmTakeover handles the refusal of an attach that would displace another link. The interior router asks for confirmation
+// because the attach may be outdated: it can wait for a quorum, or in a frozen edge, while the client attaches elsewhere (G16).
+// If the client is still here, confirmTakeover returns true, and lets the next attach displace the link that err names.
 func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 	if err == nil {
 		return false
@@ -227,9 +231,9 @@ func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 	return true
 }
 
-// detached handles the end of the link to the interior router.
 func (sub *subscription) detached(d endpoint.Detached) {
-	if d.Lost && sub.request.Browse && !sub.isEnding() { // a new link would browse from the first message again
+	// End a browsing receiver instead of reattaching it, because a new link would start at the first message again.
+	if d.Lost && sub.request.Browse && !sub.isEnding() {
 		d = endpoint.Detached{Err: amqp.Errorf(amqp.ErrCondDetachForced, "the edge has lost its interior router; browse again")}
 		sub.end(d)
 	}
@@ -242,7 +246,7 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	clear(sub.refs)
 	var answered, revoked []store.Handle
 	for h, o := range sub.open {
-		// The store redelivers the message, unless the interior router has read the outcome.
+		// The store redelivers the message, unless the client's outcome reached the interior router in time.
 		if o.decided {
 			answered = append(answered, h)
 		} else {
@@ -250,15 +254,16 @@ func (sub *subscription) detached(d endpoint.Detached) {
 		}
 	}
 	clear(sub.open)
-	// If the client has ended its link, reattach only to pass on a close that may delete the subscription.
+	// After a lost connection, reattach if the client's link is still open. If the client has ended its link, reattach only to
+	// pass on a close that may delete the subscription.
 	reattach := d.Lost && (sub.ending == nil || !sub.nothingToReportLocked()) // at the next interior router
 	closed := sub.closed
 	sub.mu.Unlock()
 	if !closed && len(answered) > 0 {
 		sub.consumer.Unconfirmed(answered)
 	}
-	// Overdue revokes the deliveries from the client, whose link stays attached. Otherwise two consumers would process the same
-	// messages.
+	// The client's link stays attached, so Overdue must take back the deliveries that have no outcome. The store redelivers those
+	// messages, and two consumers would otherwise process them at once.
 	if !closed && reattach && len(revoked) > 0 {
 		sub.consumer.Overdue(revoked)
 	}
@@ -302,7 +307,8 @@ func (sub *subscription) end(d endpoint.Detached) {
 	}
 	u.mu.Unlock()
 	if next != nil && next != sub {
-		// The successor may be waiting for this link. Attach the successor last, after the end has been reported.
+		// The successor may be waiting for this link to end. Defer the successor's attach, so that the interior router first
+		// learns of this link's end.
 		defer next.attach()
 	}
 	// The client's session or connection has ended too. ParentEnded has deferred that report until after the detach.
@@ -313,7 +319,9 @@ func (sub *subscription) end(d endpoint.Detached) {
 	switch {
 	// done is set if Detach was called, because the client ended the link or another local link stole the subscription.
 	case done != nil && isAddressGone(err):
-		done(nil) // the subscription was deleted, but the response was lost
+		// The subscription is gone, so the close has succeeded. An earlier attempt deleted the subscription, but its response was
+		// lost.
+		done(nil)
 	case done != nil:
 		done(err)
 	case !attached:
@@ -330,8 +338,8 @@ func errOrDetachForced(err *amqp.Error) *amqp.Error {
 	return err
 }
 
-// Close marks all subscriptions as closed, and returns the messages in localAnycast to their publishers, which frees the
-// messages. Close must be called after Run has returned.
+// Close marks all subscriptions as closed. It also gives the messages that localAnycast still holds back to their publishers, so
+// that their memory is freed. Close must be called after Run has returned.
 func (u *Uplink) Close() {
 	_, subs, _ := u.snapshot()
 	for _, x := range subs {
@@ -349,7 +357,8 @@ func (sub *subscription) tick(now time.Time) {
 	attachOverdue := !sub.attached && !sub.request.WaitsInOutage && now.Sub(sub.since) > requestTimeout
 	detachOverdue := sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout
 	sub.mu.Unlock()
-	// A client whose link is attached never times out, and keeps the link through any outage.
+	// Only the client's first attach and its detach can time out. A client whose link is attached keeps the link through any
+	// outage.
 	if (attachOverdue || detachOverdue) && !connected {
 		sub.end(endpoint.Detached{Err: errDisconnected})
 		return

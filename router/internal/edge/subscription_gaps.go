@@ -5,9 +5,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// clientGaps remembers which gaps have been reported to the client, so that the next interior router does not repeat the reports.
-// A report counts only once the delivery that carries it has an outcome, because until then the delivery may turn out not to have
-// reached the client (see Unseen). Every delivery gets an outcome when the uplink is lost. subscription.mu guards clientGaps.
+// clientGaps remembers which gaps have been reported to the client, so that the next interior router does not repeat the reports
+// after a failover. A gap counts as reported only once the delivery that carries the report has an outcome. Until then, the
+// delivery may turn out not to have reached the client (see Unseen). No report stays undecided after the uplink is lost, because
+// every delivery then gets an outcome. subscription.mu guards clientGaps.
 type clientGaps struct {
 	reported         store.ReportedGaps
 	unsettledReports map[store.Handle]store.GapMark // the deliveries that carry a gap report and have no outcome yet
@@ -31,7 +32,7 @@ func (g *clientGaps) settled(h store.Handle) {
 	}
 }
 
-// Unseen implements store.Subscription.
+// Unseen implements store.Subscription. The delivery may not have reached the client, so its gap must not count as reported.
 func (sub *subscription) Unseen(h store.Handle) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()

@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// The edge must bound the memory that a slow receiver uses. Pausing the uplink would stop all users, and a client's credit counts
-// messages, not bytes. So the edge withdraws a subscription's credit while too many bytes wait for the client. Further messages
-// then wait at the interior router, which charges the same user.
+// The edge must bound the memory that a slow receiver uses. Pausing the uplink would stop all users, and the client's credit is
+// no bound, because it counts messages and not bytes. So while too many bytes wait for a client, the edge pauses that
+// subscription's link to the interior router by withdrawing its credit. Further messages then wait at the interior router, and
+// count against the same user's memory there.
 //
 // For example, with 384 MiB of message memory, a link pauses when 4 MiB (maxUnwritten) wait for the client. Once 12 MiB (1/32 of
 // the memory) wait on all links of a user together, each of that user's links pauses as soon as a single message waits on that
@@ -26,7 +27,7 @@ const (
 // unwritten counts the bytes of the messages that a subscription's client has not read yet.
 type unwritten struct {
 	budget *endpoint.Budget // of the client's user
-	ofUser *atomic.Int64    // the sum of bytes over the user's links
+	ofUser *atomic.Int64    // the sum of unwritten.bytes over all of the user's links
 	bytes  atomic.Int64
 	paused atomic.Bool // the credit is withdrawn; written under subscription.mu
 }
@@ -45,8 +46,9 @@ func (w *unwritten) add(n int) int64 {
 	return w.bytes.Add(int64(n))
 }
 
-// userHasLargeBacklog reports whether the user's receivers hold at least 1/32 of the message memory. The user's publishes must
-// not count, because they may be waiting for these same receivers.
+// userHasLargeBacklog reports whether the messages that wait for the user's receivers take at least 1/32 of the message memory.
+// Memory held by the user's publishes must not count. Those publishes may be waiting for these same receivers, so pausing the
+// receivers would deadlock.
 func (w *unwritten) userHasLargeBacklog() bool { return w.ofUser.Load() >= w.budget.Limit()/32 }
 
 func (w *unwritten) userIsLowOnMemory() bool {
@@ -55,8 +57,10 @@ func (w *unwritten) userIsLowOnMemory() bool {
 
 func (w *unwritten) mustPause() bool {
 	bytes := w.bytes.Load()
-	// A link always pauses at maxUnwritten. While the user has a large backlog, a link pauses as soon as it holds any message, so
-	// that the user's other links keep receiving. If memory is low as well, all of the user's links pause.
+	// A link pauses in any of these cases:
+	//   - The link holds maxUnwritten bytes.
+	//   - The user has a large backlog, and this link holds any message. The user's links that keep up still receive.
+	//   - The user has a large backlog, and memory is low. All of the user's links then pause.
 	return bytes >= maxUnwritten || (bytes > 0 && w.userHasLargeBacklog()) || w.userIsLowOnMemory()
 }
 
@@ -100,7 +104,6 @@ func (h *heldMessage) Release() {
 	}
 }
 
-// updatePause withdraws or restores the credit, according to mustPause.
 func (sub *subscription) updatePause() {
 	w := &sub.unwritten
 	if w.mustPause() == w.paused.Load() {
@@ -108,7 +111,7 @@ func (sub *subscription) updatePause() {
 	}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	// Call mustPause again, because the check above ran without the lock and may be stale.
+	// Check again, because the check above ran without the lock.
 	w.paused.Store(w.mustPause())
 	sub.creditLocked()
 }

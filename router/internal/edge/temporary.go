@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// The lifetime of a temporary address depends on the links to the address (3.5.10 to 3.5.13), so those links must be tracked
-// across the uplink. One publisher link to the interior router represents all links that local clients have to another router's
-// temporary address. In the other direction, the interior router represents all remote links to a temporary address of this edge.
+// The lifetime of a temporary address depends on the links to the address (3.5.10 to 3.5.13), so the router that owns the address
+// must learn of links at other routers. If this edge's clients have links to another router's temporary address, the edge keeps
+// one publisher link to the interior router attached on behalf of them all. For a temporary address of this edge, the interior
+// router reports whether any other router has links to it.
 
 // SetTemporaryLinked keeps a link to the interior router attached for as long as local clients have links to another router's
 // temporary address.
@@ -29,15 +30,15 @@ func isAddressGone(err *amqp.Error) bool {
 	return err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted)
 }
 
-// key returns the name of the interior router in temporary.Registry. Each connection has a different key, because during a switch
-// both connections report links.
+// key returns the name under which temporary.Registry records the links that this connection reports. Each connection has a
+// different key, because the old and the new connection both report links while the edge switches routers.
 func (uc *uplinkConn) key() string { return strconv.FormatUint(uc.number, 10) }
 
-// TemporaryDeleted implements forward.Upstream. connKey is an uplinkConn.key. If that connection is not active yet, the update is
-// sent on activation.
+// TemporaryDeleted implements forward.Upstream. It reports the deletion of one of the edge's temporary addresses on the
+// connection whose uplinkConn.key is connKey. If that connection is not active yet, the report is sent on activation.
 func (u *Uplink) TemporaryDeleted(connKey, address string) {
 	u.mu.Lock()
-	if gone := u.deletedUpdates[connKey]; gone != nil { // otherwise the connection has closed
+	if gone := u.deletedUpdates[connKey]; gone != nil { // a closed connection has no entry, and needs no report
 		gone[address] = true
 	}
 	u.mu.Unlock()

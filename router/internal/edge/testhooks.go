@@ -44,7 +44,8 @@ func (h TestHooks) ConnCount() uint64 { return h.u.connSeq.Load() }
 // KnowsDurable reports whether an interior router has said that an address is durable.
 func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.status(address).durable }
 
-// RequestStatus requests an address's status from the interior router, and keeps its publisher from expiring as idle.
+// RequestStatus asks the interior router how it would admit a publish to address, and keeps the address's uplinkPublisher from
+// expiring as idle.
 func (h TestHooks) RequestStatus(address string) {
 	h.u.RequestStatus(address)
 	p := h.u.publisher(address)
@@ -108,8 +109,8 @@ func (sub *subscription) TestingState() SubscriptionState {
 	return s
 }
 
-// TestingLocked calls f with sub locked, so that arriving deliveries are not processed. grant recomputes the link's credit
-// as if the client allowed that many deliveries in total.
+// TestingLocked calls f with sub locked, so that arriving deliveries are not processed. f may call grant to recompute the link's
+// credit, as if the client's credit permitted a total of allowed deliveries.
 func (sub *subscription) TestingLocked(f func(link *endpoint.Receiver, grant func(allowed uint64, drain bool))) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()

@@ -44,7 +44,8 @@ type Config struct {
 	FinishTimeout time.Duration
 }
 
-// Policies are the address policies that an edge applies locally. The methods without a comment are as in store.Store.
+// Policies are the address policies that an edge applies locally. Except for RejectsIsolated, each method means the same as the
+// store.Store method of that name.
 type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
@@ -58,18 +59,19 @@ type Policies interface {
 	RejectsIsolated(address string) bool
 }
 
-// Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and publisher.Uplink.
-// uplinkPublisher.mu and subscription.mu are taken before Uplink.mu.
+// Uplink connects an edge router to the network, which the rest of the edge uses as its store. It implements store.Store,
+// forward.Upstream and publisher.Uplink. uplinkPublisher.mu and subscription.mu are taken before Uplink.mu.
 type Uplink struct {
-	cfg         Config
-	local       *wire.Local
-	fwd         *forward.Forwarder
-	producer    [16]byte
-	conn        atomic.Pointer[uplinkConn]                       // the active connection, or nil
-	policies    atomic.Pointer[Policies]                         // nil until received or loaded
-	number      atomic.Uint64                                    // sequence number of the last publish
-	connSeq     atomic.Uint64                                    // counts connections
-	unwritten   account.Registry[*endpoint.Budget, atomic.Int64] // see unwritten.ofUser
+	cfg      Config
+	local    *wire.Local
+	fwd      *forward.Forwarder
+	producer [16]byte
+	conn     atomic.Pointer[uplinkConn] // the active connection, or nil
+	policies atomic.Pointer[Policies]   // nil until received or loaded
+	number   atomic.Uint64              // sequence number of the last publish
+	connSeq  atomic.Uint64
+	// For each user, the bytes that wait to be written to that user's receivers.
+	unwritten   account.Registry[*endpoint.Budget, atomic.Int64]
 	partition   partitionState
 	state       State
 	anycast     *localAnycast
@@ -84,10 +86,10 @@ type Uplink struct {
 
 	mu              sync.Mutex
 	interest        map[string]bool   // the addresses that local clients receive from
-	interestUpdates map[string]bool   // unsent changes of interest
+	interestUpdates map[string]bool   // changes to Uplink.interest that are not sent yet
 	failures        map[string]string // the last kind of failure by uplink address; see logFailure
 	endedUpdates    map[wire.Digest]store.EndEvent
-	deletedUpdates  map[string]map[string]bool // unsent deleted temporary addresses, by uplinkConn.key
+	deletedUpdates  map[string]map[string]bool // The deletions of temporary addresses that are not reported yet, by uplinkConn.key.
 	publishers      map[publisherKey]*uplinkPublisher
 	large           map[*largePublish]struct{}
 	subs            map[*subscription]struct{}
@@ -113,7 +115,7 @@ func New(cfg Config) *Uplink {
 }
 
 // SendPacket queues a copy of a waypoint packet for another node. It returns false if there is no connection or the queue is
-// full. An edge sends only administrative requests, so all Raft groups share one link.
+// full. An edge sends only administrative requests and no Raft traffic, so it needs no separate link for each Raft group.
 func (u *Uplink) SendPacket(to string, content []byte) bool {
 	a := u.conn.Load()
 	if a == nil {
@@ -134,9 +136,9 @@ func (u *Uplink) view() *wire.NetworkView {
 	return &wire.NetworkView{}
 }
 
-// setPolicies applies a policy document, which is empty in a network without a store. current is false if the interior router is
-// partitioned. Such a router may have old policies, or only the policies from its configuration file. The edge never persists
-// such a document, and uses it only in the absence of the cluster's policies.
+// setPolicies applies a policy document, which is empty in a network without a store. The parameter current is false if the
+// interior router is partitioned (has no quorum). Such a router may have old policies, or only the policies from its
+// configuration file. The edge never persists such a document, and uses it only in the absence of the cluster's policies.
 func (u *Uplink) setPolicies(document []byte, current bool) error {
 	if len(document) == 0 {
 		u.received.Store(true)
@@ -163,11 +165,12 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 	return u.state.SetPolicies(document)
 }
 
-// activate makes a the active connection, and attaches all publishers and subscriptions on that connection.
+// activate puts a new connection into use, and attaches all publishers and subscriptions on that connection.
 func (u *Uplink) activate(a *uplinkConn) {
 	u.local.Logger.Info("connected to interior router", "node", a.name, "address", a.address)
 	u.mu.Lock()
-	// The new interior router does not know the edge's interest, so send the full set instead of the unsent changes.
+	// The new interior router does not know which addresses local clients receive from, so send all of them instead of only the
+	// unsent changes.
 	clear(u.interestUpdates)
 	maps.Copy(u.interestUpdates, u.interest)
 	u.mu.Unlock()
@@ -186,14 +189,14 @@ func (u *Uplink) activate(a *uplinkConn) {
 		x.attach()
 	}
 	u.partition.end()
-	u.onChange()         // blocked publishes may proceed
-	if a.closed.Load() { // the connection may have closed before u.conn.Store
+	u.onChange() // blocked publishes may proceed
+	// If the connection closed before u.conn.Store above, uplinkConn.Closed did not start the outage, so start it here.
+	if a.closed.Load() {
 		u.conn.CompareAndSwap(a, nil)
 		u.partition.begin(time.Now())
 	}
 }
 
-// snapshot returns the current publishers, subscriptions and large publishes.
 func (u *Uplink) snapshot() ([]*uplinkPublisher, []*subscription, []*largePublish) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -210,7 +213,8 @@ func (u *Uplink) SetInterest(name string, clients uint64) {
 	} else {
 		delete(u.interest, name)
 		if u.conn.Load() == nil {
-			delete(u.interestUpdates, name) // the next interior router starts with no interest
+			// No update is needed, because the next interior router starts without any of the edge's addresses.
+			delete(u.interestUpdates, name)
 		}
 	}
 	u.mu.Unlock()
@@ -231,7 +235,7 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates), Ended: wire.Chunk(u.endedUpdates),
 			Deleted: wire.Chunk(gone)}
 		if !a.sendControl(&c, b) {
-			// The updates stay queued. uplinkConn.Credit calls flush again.
+			// uplinkConn.Credit calls flush again.
 			return
 		}
 		wire.DeleteChunk(u.interestUpdates, c.Interest)
@@ -258,7 +262,7 @@ func (u *Uplink) Tick(now time.Time) {
 		idle = idleTimeoutMany
 	}
 	blocked := u.fwd.Publishers.BlockedAddresses()
-	shared := map[string]bool{} // the addresses that have a secondary publisher
+	shared := map[string]bool{} // The addresses with a secondary publisher, which is the link for a user other than the first.
 	for _, up := range publishers {
 		if up.secondary {
 			shared[up.address] = true
@@ -269,7 +273,8 @@ func (u *Uplink) Tick(now time.Time) {
 			u.mu.Lock()
 			delete(u.publishers, up.publisherKey)
 			if !up.secondary {
-				// Only the primary publisher's link keeps the status up to date.
+				// Forget how the interior router admits publishes to the address, because only the primary publisher's link kept
+				// that status up to date.
 				u.partition.statuses.Delete(up.address)
 			}
 			u.mu.Unlock()
@@ -297,7 +302,8 @@ func (u *Uplink) Drain() {
 		// endedUpdates holds the unsent reports that a subscriber's session or connection has ended.
 		busy := len(subs) > 0 || len(large) > 0 || len(u.endedUpdates) > 0
 		u.mu.Unlock()
-		busy = busy || u.fwd.Publishers.BlockedRoutes() > 0 // presettled messages outlive their publishers
+		// Publishes may still wait for admission, because a presettled message is kept after its client has left.
+		busy = busy || u.fwd.Publishers.BlockedRoutes() > 0
 		for _, up := range publishers {
 			up.mu.Lock()
 			busy = busy || up.queue.Len() > 0

@@ -13,18 +13,22 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Conn handles the connection of one edge. Conn serves the edge's standard links (control, packet and direct), and passes all
-// other events to the embedded client handler.
+// Conn handles the connection of one edge. Conn itself serves the standard links, which every edge attaches first:
+//   - the control links, on which the two routers exchange state (wire.FromEdge and wire.ToEdge);
+//   - the packet links, for messages between waypoints;
+//   - the direct link, on which the edge gets copies of direct messages.
+//
+// All other events go to the client handler, which is the embedded Handler.
 type Conn struct {
 	endpoint.Handler // serves the links of the edge's clients
 
 	server      *Server
 	name        string
-	grant       *auth.Grant    // the edge's grant when the connection opened; nil if the edge was trusted
-	incarnation uint64         // from wire.PropEdgeIncarnation
+	grant       *auth.Grant    // the edge's grant when the connection opened; nil if the edge was trusted (needed no grant)
+	incarnation uint64         // increases with each start of the edge
 	out         *neighbor.Link // direct messages for the edge's clients
-	// registered is set once the edge has attached its standard links. Until then the edge may do nothing else, because the edge
-	// is not in Server.all, and so would not be disconnected if its grant changed. Owned by the reader goroutine.
+	// registered is set once the edge has attached its standard links and is listed in Server.all. Until then the edge may do
+	// nothing else, because only a listed edge is disconnected when its grant changes. Owned by the reader goroutine.
 	registered bool
 
 	conn *endpoint.Conn
@@ -48,16 +52,18 @@ type Conn struct {
 	duplicateAt    string    // the names of such routers; set after wire.DuplicateNameTimeout
 	duplicateSent  string    // the last duplicateAt sent
 
-	allowanceSent int64 // the last Server.allowance sent
+	allowanceSent int64 // the last Server.allowance (a per-user limit on subscribed addresses) sent
 
 	interestMu sync.Mutex      // guards interest and stopped, and is held while the table is updated
 	interest   map[string]bool // the addresses that the edge's clients receive from
 	stopped    bool            // the edge gets no more direct messages
 
-	detached map[wire.Digest]store.Subscription // see SubscriberDetached; owned by the reader goroutine
+	// detached holds the subscriptions whose link has ended, until the client's connection ends too. Owned by the reader
+	// goroutine.
+	detached map[wire.Digest]store.Subscription
 
-	memory int64                  // from wire.PropEdgeMemory; 0 if unknown
-	bounds map[string]*userBounds // by user; owned by the reader goroutine
+	memory int64                  // the edge's message memory in bytes; 0 if unknown
+	bounds map[string]*userBounds // limits on unsettled deliveries, by user; owned by the reader goroutine
 }
 
 // update calls change with mu held, and then sends the pending updates to the edge.
@@ -85,7 +91,8 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 	needsQuorum, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool)
 	if needsQuorum && err == nil && ec.server.store.PartitionedFor() > 0 {
-		// The edge is connected to another interior router, and would gain nothing by moving to a router without a quorum.
+		// An edge sets needsQuorum only while it is connected to another interior router. Refuse the edge, which would gain
+		// nothing by moving to a router without a quorum.
 		c.Close(errPartitioned)
 		return
 	}
@@ -121,7 +128,8 @@ func (ec *Conn) Attached(l endpoint.Link) {
 	if _, receives := l.(*endpoint.Sender); !ec.registered {
 		ec.attachStandard(l)
 	} else if _, identified := l.Remote().Properties[wire.PropEdgeOwner]; receives && !identified {
-		l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, // the properties did not fit into the attach
+		// The edge omits the properties that identify its client if they do not fit into the attach frame.
+		l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall,
 			"the subscriber cannot be identified: the link's properties, source and unsettled deliveries exceed the frame size"))
 	} else {
 		ec.Handler.Attached(l)
@@ -207,7 +215,7 @@ func (ec *Conn) handleControl(c *wire.FromEdge) {
 		if s := ec.detached[key]; s != nil {
 			s.ParentEnded(event)
 			if event == store.ConnectionClose {
-				// The connection is the widest scope, so no further event follows.
+				// A session end may still be followed by a connection close, but no event follows a connection close.
 				delete(ec.detached, key)
 			}
 		}
@@ -225,17 +233,18 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 			delete(ec.interest, name)
 			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, false)
 		case ec.check(auth.Receive, name) != nil:
-			// The edge's grant does not cover the address. check has recorded the denial.
+			// The edge's grant does not cover the address, so ignore the request. Conn.check has recorded the denial.
 		case naming.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
-			// An edge gets direct copies only for multicast addresses. An edge that asks for another kind of address has stale
-			// policies, and is about to receive the current policies.
+			// An edge gets direct copies only for multicast addresses (topics). A request for another kind of address is ignored:
+			// the edge has stale policies, and is about to receive the current policies.
 			ec.interest[name] = true
 			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, true)
 		}
 	}
 }
 
-// stopCopies removes the edge from all addresses and closes the direct link. It is idempotent.
+// stopCopies stops sending direct messages to the edge: it withdraws the edge's interest from the address table, and closes the
+// direct link. It is idempotent.
 func (ec *Conn) stopCopies() {
 	ec.interestMu.Lock()
 	defer ec.interestMu.Unlock()
@@ -346,14 +355,14 @@ func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 // flushLocked sends the pending packets and control updates while the links have credit.
 func (ec *Conn) flushLocked(b *endpoint.Batch) {
 	ec.packets.Flush(ec.server.local, b)
-	// A control message holds one wire.Chunk of each map, so a large update takes several messages.
+	// A control message holds only a bounded part of each map (wire.Chunk), so a large update takes several messages.
 	for ec.control != nil && ec.hasUpdatesLocked() {
 		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates), Linked: wire.Chunk(ec.linkedUpdates),
 			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt,
 			InterestAllowance: ec.server.allowance.Load()}
 		if ec.partitioned {
-			// The quorum may have returned since the last poll, but do not report that by sending zero. Only pollStore may report
-			// the end of a partition, because pollStore also resends the policies.
+			// Send at least 1, even if the quorum has just returned, because zero tells the edge that the partition is over. Only
+			// Server.pollStore may announce that, because the policies must be resent at the same time.
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
 		if ec.policiesDirty {

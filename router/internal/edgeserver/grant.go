@@ -23,7 +23,7 @@ func (ec *Conn) check(action auth.Action, address string) error {
 	return err
 }
 
-// AuthChanged makes Run apply the guard's new state. It does not block.
+// AuthChanged tells Run that the auth state (the users, roles and grants) has changed. It does not block.
 func (srv *Server) AuthChanged() { srv.authChanged.Notify() }
 
 // Run applies changes of the auth state until ctx is done: it sends each edge the current users, and disconnects the edges whose
@@ -43,7 +43,8 @@ func (srv *Server) Run(ctx context.Context) {
 }
 
 // checkGrant closes the connection if the edge is no longer admitted, or if the addresses in the edge's grant have changed. In
-// the second case the edge reconnects and declares its interest again, and the interest is checked against the new grant.
+// the second case the edge reconnects and again lists the addresses that its clients receive from, which are then checked against
+// the new grant.
 func (ec *Conn) checkGrant() {
 	guard := ec.server.local.Guard
 	if err := guard.Admit(ec.name, false); err != nil {
@@ -51,7 +52,7 @@ func (ec *Conn) checkGrant() {
 		return
 	}
 	if ec.grant == nil {
-		return // the edge is trusted
+		return // the edge was trusted when it connected, so there is no grant to compare
 	}
 	grant := guard.Grant(ec.name) // nil if the edge has become trusted since Opened
 	if grant == nil || !slices.Equal(ec.grant.Addresses, grant.Addresses) {

@@ -25,8 +25,9 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
-	// Only the edge can tell whether the client is still connected. Report that the client has left, so that the store refuses a
-	// takeover of another link. If the client is still connected, the edge then attaches again to confirm the takeover.
+	// A request may displace another link of the subscription only if the client is still connected, which only the edge can
+	// tell. So always report that the client has left, which makes the store refuse such a takeover. If the client is in fact
+	// connected, the edge confirms the takeover by attaching again.
 	r.HasLeft = func() bool { return true }
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
@@ -37,15 +38,16 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	} {
 		delete(r.Properties, p)
 	}
-	// The subscription is being attached again, so the end of the previous session or connection no longer matters.
+	// The subscription is being attached again, so the end of the client's previous session or connection must not start the
+	// subscription's expiry.
 	delete(ec.detached, wire.SubscriptionID(r))
 	if bounds := ec.boundsOf(r.Owner); bounds != nil {
 		r.UnsettledBound = &bounds.stored
 	}
 }
 
-// DirectBound returns the bound on the unsettled deliveries of a client's receiver on an anycast address. It returns nil
-// on a nil *Conn.
+// DirectBound returns the bound on the unsettled deliveries of a client's receiver on an anycast (balanced or closest) address.
+// It returns nil on a nil *Conn.
 func (ec *Conn) DirectBound(attach *amqp.Attach) *store.UnsettledBound {
 	if ec == nil {
 		return nil
@@ -58,7 +60,7 @@ func (ec *Conn) DirectBound(attach *amqp.Attach) *store.UnsettledBound {
 }
 
 // userBounds limits the unsettled deliveries that one user has at the edge. Stored and direct deliveries are counted separately,
-// because the store must learn of every change to the bound that it uses.
+// because the store must learn of every change to its count, and takes no part in direct deliveries.
 type userBounds struct{ stored, direct store.UnsettledBound }
 
 // memoryPerUnsettled is the divisor that converts an edge's message memory to a bound on unsettled deliveries. A delivery takes
@@ -66,8 +68,8 @@ type userBounds struct{ stored, direct store.UnsettledBound }
 // gets a bound of 32,768 deliveries.
 const memoryPerUnsettled = 2 << 10
 
-// boundsOf returns the bounds of the user who is charged for owner (see auth.Grant.Payer), or nil if the edge's memory is
-// unknown.
+// boundsOf returns the bounds of the user named owner, or nil if the edge's memory is unknown. An owner that the edge's grant
+// does not allow counts as the anonymous user.
 func (ec *Conn) boundsOf(owner string) *userBounds {
 	if ec.memory <= 0 {
 		return nil
@@ -83,7 +85,8 @@ func (ec *Conn) boundsOf(owner string) *userBounds {
 	return bounds
 }
 
-// ReportAdmission implements publisher.EdgeConn.
+// ReportAdmission implements publisher.EdgeConn. It sends the edge the status of an address: whether publishes to the address are
+// stored, direct or rejected.
 func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 	w := wire.AddressStatus{Durable: a.Kind == store.Durable, Queue: a.Queue}
 	if a.Kind == store.Reject {
@@ -110,7 +113,7 @@ type publishedAddress struct {
 	wire.AddressStatus
 	unreported bool // a link has attached since the last report, so the edge may be waiting for a status
 	links      int
-	lastKind   atomic.Uint32 // the last store.AdmissionKind reported; shared by the links (see AddPublisher)
+	lastKind   atomic.Uint32 // the last store.AdmissionKind reported; shared by all links to the address
 }
 
 // AddPublisher implements publisher.EdgeConn.
@@ -140,7 +143,8 @@ func (ec *Conn) RemovePublisher(address string) {
 	}
 }
 
-// resolveQueues answers the edge's lookups in c.Resolve, and reports which of the new addresses in c.Interest are queues.
+// resolveQueues tells the edge which addresses are queues. It covers the addresses that the edge asks about (c.Resolve), and
+// those that the edge's clients have started to receive from (c.Interest).
 func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 	st := ec.server.store
 	for address, wanted := range c.Interest {
@@ -153,7 +157,7 @@ func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 	}
 }
 
-// resolveQueue answers one entry of wire.FromEdge.Resolve.
+// resolveQueue tells the edge whether address is a queue. If creator is not empty, a missing queue is created for that user.
 func (ec *Conn) resolveQueue(address, creator string) {
 	st := ec.server.store
 	respond := func(queue bool, err *amqp.Error) {
@@ -171,13 +175,15 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	} else if request.AutoCreate {
 		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.Publishers.CheckNewQueue(address))
 	}
-	// Only a lease proves that the list of queues is complete, so check for a partition before reading the list.
+	// While this router is partitioned, its list of queues may be incomplete, so a missing entry proves nothing. Check for a
+	// partition first, so that the result covers the list that is read below.
 	mayNotKnow := st.PartitionedFor() > 0
 	switch {
 	case refusal != nil:
 		respond(false, refusal)
 	case st.Distribution(address) != store.Multicast:
-		// Anycast addresses count as queues too, because to the edge "queue" only means that each message goes to one receiver.
+		// Balanced and closest addresses count as queues too, because to the edge "queue" only means that each message goes to
+		// one receiver.
 		respond(true, nil)
 	case st.ResolveQueue(request, respond):
 	case mayNotKnow:

@@ -18,7 +18,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// The network knows an edge only through the edge's interior router. The interest, publishes and subscriptions of the edge's
+// The network knows an edge only through the edge's interior router. The receivers, publishes and subscriptions of the edge's
 // clients all appear to belong to that interior router. As a result, thousands of edges cost the other routers almost nothing,
 // and an edge can fail over to another interior router and continue.
 
@@ -59,7 +59,8 @@ type Server struct {
 	// registration of a new connection. registerMu is taken before all other locks.
 	registerMu sync.Mutex
 
-	allowance atomic.Int64 // see shareAllowance
+	// allowance limits the bytes of interest (subscribed addresses) that one user may hold at an edge. 0 means unlimited.
+	allowance atomic.Int64
 
 	mu  sync.Mutex
 	all map[string]*Conn // by name
@@ -73,7 +74,7 @@ func New(cfg Config) *Server {
 	}
 }
 
-// SetStore sets the store that supplies the policies and admissions for the edges.
+// SetStore sets the store, which supplies the policies for the edges and decides how their publishes are admitted.
 func (srv *Server) SetStore(s store.Store) { srv.store = s }
 
 // PolicyChanged sends the store's policies to all edges.
@@ -95,9 +96,9 @@ func (srv *Server) Tick(now time.Time) {
 	srv.shareAllowance(true)
 }
 
-// shareAllowance sends table.Table.InterestAllowance to the edges if the value has changed. An allowance of 0 means unlimited.
-// Between ticks, shareAllowance only sends the change from unlimited to a limit. All other changes wait for the next tick, so
-// that a client at the bound cannot cause a broadcast with each attach.
+// shareAllowance copies the address table's current allowance to srv.allowance, and sends the value to the edges if it has
+// changed. Unless the caller is Tick, only a change from unlimited to a limit is sent. Otherwise, once the network's interest is
+// near its bound, a client could cause a broadcast with each attach.
 func (srv *Server) shareAllowance(isTick bool) {
 	if !isTick && srv.allowance.Load() > 0 {
 		return
@@ -189,8 +190,9 @@ func (srv *Server) NotifyQueue(edge, address string) {
 	}
 }
 
-// pollStore tells the edges whether this router has a quorum. It also refreshes the address statuses that are rejections or are
-// still unreported. A status is normally updated when a message arrives, but an edge sends no messages to such addresses.
+// pollStore tells the edges whether this router has a quorum. It also refreshes the status (stored, direct or rejected) of the
+// addresses that the edges publish to. A status is normally refreshed when a message arrives. But an edge sends no messages to an
+// address that is rejected or still has no status, so those addresses are polled.
 func (srv *Server) pollStore() {
 	partitioned := srv.store.PartitionedFor() > 0
 	for _, ec := range srv.list() {
@@ -210,11 +212,13 @@ func (srv *Server) pollStore() {
 			}
 		}
 		ec.mu.Unlock()
-		// ReportAdmission takes ec.mu, so the lock is released first.
+		// ReportAdmission takes ec.mu, so this loop runs without the lock.
 		for _, address := range due {
 			a := srv.store.Admit(address)
 			if a.MissingQueue {
-				a.Kind = store.Durable // the edge's next message creates the queue
+				// The queue is declared in the policy but does not exist yet. Let the edge send, because the next message creates
+				// the queue.
+				a.Kind = store.Durable
 			}
 			if a.Kind != store.Wait {
 				ec.ReportAdmission(address, a)
@@ -239,7 +243,7 @@ func (ec *Conn) register() bool {
 	server.mu.Unlock()
 	if before != nil {
 		if before.incarnation != ec.incarnation { // the edge has restarted, or two edges have this name
-			// Give a live edge a second to read the reason. Then abort, because a dead edge would never complete the close.
+			// Give the replaced edge a second to read the error. Then abort, because a dead edge would never complete the close.
 			before.conn.Close(ec.errSuperseded())
 			time.AfterFunc(time.Second, before.conn.Abort)
 		} else {
@@ -248,7 +252,7 @@ func (ec *Conn) register() bool {
 		before.stopCopies()
 	}
 	since, _ := ec.conn.Remote().Properties[wire.PropEdgeSince].(uint64)
-	since = max(since, 1) // 0 would withdraw the announcement
+	since = max(since, 1) // AdvertiseEdge treats 0 as "not attached"
 	ec.server.fwd.Table.SetEdgeLink(ec.name, ec.out, since)
 	ec.server.fwd.Temporaries.EdgeAttached(ec.name)
 	ec.server.peers.AdvertiseEdge(ec.name, since)

@@ -40,12 +40,13 @@ type Config struct {
 	LinkCredit int
 	// Memory bounds the payloads of all connections, and AddressMemory bounds the address table. Both are in bytes.
 	Memory, AddressMemory int64
-	// SubscriberWindow bounds the copies that wait for one client, and NodeWindow the copies that wait for one other router.
+	// SubscriberWindow bounds the copies that wait for one client. NodeWindow bounds the copies that wait for one other router.
 	SubscriberWindow, NodeWindow buffer.Window
-	// ActiveTicks is for how many ticks a subscriber counts as active after taking or settling a message. It is normally
-	// subscriber.ActiveTicks.
+	// ActiveTicks is the number of ticks for which a subscriber counts as active after being sent or settling a message. Only
+	// active subscribers can slow a publisher down. The value is normally subscriber.ActiveTicks.
 	ActiveTicks int64
-	// FlushTimeout is normally multicast.FlushTimeout.
+	// FlushTimeout is how long a switch to a new multicast path waits for an old path that makes no progress. It is normally
+	// multicast.FlushTimeout.
 	FlushTimeout time.Duration
 
 	Guard      *auth.Guard
@@ -58,16 +59,17 @@ type Hooks struct {
 	Network  multicast.Network
 	Upstream Upstream
 	Edges    temporary.Edges
-	// Uplink is nil at an interior router.
+	// Uplink is an edge's connection to its interior router. It is nil at an interior router.
 	Uplink publisher.Uplink
-	// NewBalancer is table.Hooks.NewBalancer.
+	// NewBalancer returns a new balancer, which chooses the receiver of each message to a balanced or closest address. It returns
+	// nil for any other address.
 	NewBalancer func(*table.Address) table.Balancer
 }
 
 // Upstream announces local state to the network. An interior router announces to its peers, and an edge to its interior router.
 type Upstream interface {
 	temporary.Upstream
-	// SetInterest is table.Hooks.SetInterest.
+	// SetInterest announces the approximate number of local consumers of an address. A count of 0 withdraws the announcement.
 	SetInterest(address string, consumers uint64)
 }
 
@@ -82,7 +84,7 @@ type Forwarder struct {
 	Subscribers *subscriber.Set
 	// Budget accounts for the payloads of all connections.
 	Budget *endpoint.Budget
-	// Memory derives the pressure level from Budget.
+	// Memory derives the pressure level (how close the payloads are to the memory limit) from Budget.
 	Memory *buffer.MemoryMonitor
 
 	guard *auth.Guard

@@ -13,8 +13,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Inbound is a link on which another router sends copies of direct messages. It is the receiving end of one lane of that router's
-// neighbor.Link.
+// Inbound is a link on which another router sends copies of direct messages. The sending router's neighbor.Link consists of
+// several such AMQP links, called lanes. Each copy starts with a label, which gives the address and the routers that get the
+// copy.
 type Inbound struct {
 	table *table.Table
 	guard *auth.Guard
@@ -24,18 +25,19 @@ type Inbound struct {
 	open  delivery.Index
 
 	// Owned by the connection's reader goroutine.
-	label   wire.Label // the last label, reused because consecutive copies mostly have the same strings
+	label   wire.Label // the last label parsed, kept to reuse its strings, which consecutive copies mostly share
 	denials publisher.DenialLog
 }
 
-// NewInbound returns the state of a link on which the router named from sends copies. from is empty if the sender is this edge's
-// interior router. bulk is set if the link carries large messages.
+// NewInbound returns the state of a link on which another router sends copies. The parameter from names that router, and is empty
+// if this router is an edge and the sender is its interior router. The parameter bulk is set if the link carries large messages.
 func (f *Forwarder) NewInbound(link *endpoint.Receiver, from string, bulk bool) *Inbound {
 	if bulk {
 		link.SetStreamThreshold(delivery.MaxInline)
 		link.JoinStreams()
 	} else {
-		// Do not stream on this link, because a stream would close the window of a session that all publishers share.
+		// Receive each message whole on this link, instead of streaming it (forwarding it while its bytes still arrive). A slow
+		// stream would close the window of the AMQP session, and so block all publishers that share the session.
 		link.SetStreamThreshold(0)
 	}
 	return &Inbound{table: f.Table, guard: f.guard, link: link, from: from, bulk: bulk}
@@ -57,8 +59,8 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d.Unpin()
 }
 
-// distribute authorizes a copy and passes it to the address table. A bundle from an untrusted router is first split into its
-// messages.
+// distribute authorizes a copy and passes it to the address table. If the copy is a bundle (several small messages in one
+// delivery) from an untrusted router (a router that is limited by a grant), the bundle is first split into its messages.
 func (in *Inbound) distribute(d *delivery.Delivery, b *endpoint.Batch) {
 	if d.IsBundle() && !in.isTrusted() {
 		// Each message from an untrusted router must be authorized, and no later router checks the messages, so split the bundle
@@ -96,7 +98,9 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 	d.Priority = label.Priority
 	d.ToQueue = label.ToQueue
 	if label.OnEnqueue {
-		// Pacing decides the settled flag of such a copy, so only the label tells whether the publisher presettled the message.
+		// The message is accepted as soon as a copy is queued, without waiting for a subscriber's outcome. Routers use the
+		// settled flag of such a copy for pacing: an unsettled copy holds its publisher's credit until a subscriber takes the
+		// message. So only the label tells whether the publisher presettled the message.
 		d.OnEnqueue = true
 		d.Presettled = label.Presettled
 	}
@@ -119,8 +123,8 @@ func parseBundle(d *delivery.Delivery, label *wire.Label) (err error) {
 
 func (in *Inbound) isTrusted() bool { return in.from == "" || in.guard.Trusts(in.from) }
 
-// authorize checks a copy against the sending router's grant, unless that router is trusted. A flush marker needs no check,
-// because no client receives it.
+// authorize checks a copy against the sending router's grant, unless that router is trusted. A flush marker (a copy without an
+// address, which only confirms that earlier copies have arrived) needs no check, because no client receives it.
 func (in *Inbound) authorize(d *delivery.Delivery) error {
 	if in.isTrusted() || d.Marker {
 		return nil
@@ -137,15 +141,18 @@ func (in *Inbound) Settle(result delivery.Result, b *endpoint.Batch) {
 	var state amqp.DeliveryState
 	switch {
 	case result.Kind == delivery.Aborted:
-		return // aborting has settled the copy
+		return // an aborted copy is already settled
 	case result.Interim:
 		state = amqp.Received{}
 	case result.Buffered:
-		state = wire.StateBuffered // accepted would end the pacing for the subscribers at other routers
+		// The copy is only buffered here, and no subscriber has taken it. The outcome accepted would claim that one has, and so
+		// would end the pacing for the subscribers at other routers too.
+		state = wire.StateBuffered
 	case result.Kind == delivery.NoReceiver && result.Unselected:
 		state = wire.StateNotSelected
 	case result.Kind == delivery.NoReceiver:
-		// Settle without a state, so that the sending router can distinguish this case from a consumer's outcome.
+		// No receiver got the copy. Settle without a state, so that the sending router does not mistake the result for a
+		// consumer's outcome.
 	default:
 		state = result.State()
 	}
@@ -158,10 +165,12 @@ func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliverySt
 	case d == nil:
 		// This router has settled the copy already.
 	case d.OnEnqueue:
-		// The sender settles a paced copy when a subscriber elsewhere has taken the message.
+		// The copy was paced, and the sending router settles it to report that a subscriber elsewhere has taken the message. So
+		// the pacing ends here too.
 		d.MarkTaken(b)
 	default:
-		// The publisher has settled an end-to-end message.
+		// The message was waiting for a receiver's outcome (end to end), but the publisher has settled the message first, and so
+		// no longer waits.
 		d.Abandon(delivery.AbandonmentOf(state), b)
 	}
 }

@@ -39,7 +39,7 @@ func parseDeclaration(body any) (d declaration, _ *amqp.Error) {
 	if err != nil {
 		return d, err
 	}
-	// The durable field is ignored. Every queue is durable, and the reply says so.
+	// The durable field is ignored, because every queue is durable. The reply always has durable set to true.
 	d.exclusive = isSet(fields["exclusive"])
 	d.autoDelete = isSet(fields["auto_delete"])
 	if d.autoDelete && !d.exclusive {

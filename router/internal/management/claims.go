@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// Claim makes a queue exclusive to a connection. The queue is deleted when the claim ends. The methods accept a nil Claim, which
-// stands for a queue that is not exclusive.
+// Claim is a connection's ownership of an exclusive queue, from which only that connection may consume. The queue is deleted when
+// the claim ends. The methods accept a nil Claim, which stands for a queue that is not exclusive.
 type Claim struct {
 	id         uint64
 	address    string
@@ -31,7 +31,7 @@ type Claim struct {
 // claimMemory is the number of bytes that a user is charged for a claim, including the goroutine that deletes the queue.
 const claimMemory = 8 << 10
 
-// ID returns the value for store.SubscribeRequest.Claim.
+// ID returns the number that identifies the claim to the store, or 0 for a nil Claim.
 func (c *Claim) ID() uint64 {
 	if c == nil {
 		return 0
@@ -74,7 +74,8 @@ func (cs *claims) add(address string, autoDelete bool) (c *Claim, isNew bool, er
 	return c, true, nil
 }
 
-// end ends a claim, and deletes the claim's queue, if any, in the background. The deletion is retried through any outage.
+// end ends a claim, and deletes the claim's queue, if any, in the background. The deletion is retried for as long as an outage
+// lasts.
 func (cs *claims) end(c *Claim) {
 	if c.ended.Swap(true) {
 		return
@@ -85,7 +86,8 @@ func (cs *claims) end(c *Claim) {
 	cfg := &cs.service.cfg
 	go func() {
 		defer cs.account.Release(account.ConnectionMemory, claimMemory)
-		// Release retries internally, and fails only when the node stops. In that case the cluster deletes the queue.
+		// Queues.Release deletes the queue. It retries internally, and fails only when this node stops. In that case the cluster
+		// deletes the queue.
 		ctx := context.Background()
 		backlog, err := cfg.Queues.Release(ctx, store.QueueRequest{Address: c.address, User: cs.actor.User, Claim: c.id})
 		if err != nil {

@@ -17,8 +17,8 @@ const (
 	address = "/management"
 	// maxRequestSize is in bytes, and has room for the longest percent-encoded address.
 	maxRequestSize = 8 << 10
-	// requestMemory estimates the bytes used by a request, its goroutine and the reply. The reply repeats the request's
-	// message-id.
+	// requestMemory estimates the bytes used by a request, its goroutine and the reply. The reply can be as large as the request,
+	// because it repeats the request's message-id.
 	requestMemory = 4 * maxRequestSize
 )
 
@@ -32,9 +32,10 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 	}
 }
 
-// MustDeclare reports whether the client of an open connection must declare queues, instead of having links auto-create the
-// queues. RabbitMQ's clients expect that, and an auto-created queue without arguments would conflict with a later declaration.
-// The result is false on a node that is not a member, because clients cannot declare queues there.
+// MustDeclare reports whether the client must declare a queue before using it, because attaching a link will not create the
+// queue. This applies to RabbitMQ's clients, which expect that behavior, and whose later declaration would conflict with an
+// auto-created queue that lacks the declared arguments. The result is false on a node that is not a member, because clients
+// cannot declare queues there.
 func (s *Service) MustDeclare(c *endpoint.Conn) bool {
 	return IsRabbitMQClient(c.Remote()) && s.cfg.isMember()
 }
@@ -42,11 +43,11 @@ func (s *Service) MustDeclare(c *endpoint.Conn) bool {
 // IsRabbitMQClient reports whether an open frame comes from a RabbitMQ client. These clients put a virtual host in the hostname.
 func IsRabbitMQClient(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
 
-// CapabilityDirectReply on a dynamic source requests RabbitMQ's direct reply-to. Posthouse provides a temporary address, which
-// clients expect in the format of QueuePath.
+// CapabilityDirectReply on a dynamic source requests RabbitMQ's direct reply-to. Posthouse responds with a temporary address,
+// which must be formatted with QueuePath, as the clients expect.
 const CapabilityDirectReply amqp.Symbol = "rabbitmq:volatile-queue"
 
-// QueuePath returns RabbitMQ's spelling of the queue at an address.
+// QueuePath returns the address of a queue as RabbitMQ's clients write it: /queues/NAME.
 func QueuePath(address string) string { return queuesPath + url.PathEscape(address) }
 
 // Serves reports whether a client's link is to or from /management.
@@ -109,8 +110,8 @@ func (c *Conn) Attach(s *Service, l endpoint.Link, actor auth.Actor) *amqp.Error
 	return nil
 }
 
-// Delivered starts a request. If the request cannot get a reply, Delivered detaches the link with an error. Rejecting the
-// delivery would not inform the client, because requests are usually presettled.
+// Delivered starts a request. If the request cannot start or cannot get a reply, Delivered detaches the link with an error. It
+// does not reject the delivery, because requests are usually presettled, so the client would never see the rejection.
 func (p *Pair) Delivered(d *endpoint.Delivery) {
 	link := p.requests
 	link.Conn().CountRequest()
@@ -158,7 +159,8 @@ func (p *Pair) errNoReplyLink() *amqp.Error {
 		"there is no link for the reply; attach a receiver named %.200q to %s", p.requests.Name(), address)
 }
 
-// Credit sends a waiting reply, and completes a drain.
+// Credit sends the reply that is waiting for credit, if any. If the client has asked to drain the link, Credit then completes the
+// drain.
 func (p *Pair) Credit() {
 	if p.replies == nil {
 		return
@@ -172,7 +174,7 @@ func (p *Pair) Credit() {
 			p.replies.ForceDetach(amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 				"the reply has %d bytes; raise the link's max-message-size", len(p.reply)))
 		}
-		// After any other error, the endpoint calls either Credit or Detached later.
+		// Any other error needs no handling here: the endpoint later calls either Credit, which retries, or Detached.
 	}
 	p.replies.Drained(nil)
 }

@@ -58,9 +58,9 @@ func (r *request) onExchange(ctx context.Context, encoded string) *amqp.Error {
 	return err
 }
 
-// declareExchange creates an exchange, or checks the type of an existing exchange. denial is the result of the permission check
-// for creating the exchange. Declaring an existing exchange needs no particular permission, because publishers and consumers all
-// declare the exchanges that they use.
+// declareExchange creates an exchange, or checks the type of an existing exchange. denial is non-nil if the user may not create
+// the exchange. Such a user may still declare an exchange that exists, because publishers and consumers all declare the exchanges
+// that they use.
 func (r *request) declareExchange(ctx context.Context, name string, denial *amqp.Error) *amqp.Error {
 	if denial != nil && !r.cfg.Guard.User(r.actor.User).UsesMessaging() {
 		return denial
@@ -84,7 +84,8 @@ func (r *request) declareExchange(ctx context.Context, name string, denial *amqp
 	return err
 }
 
-// exchangeType is like store.QueueAdmin.Exchange, but also knows the predeclared exchanges.
+// exchangeType returns the type of a predeclared or stored exchange. If the exchange is missing and the parameter create is not
+// empty, the exchange is created with that type.
 func (r *request) exchangeType(ctx context.Context, name string, create model.ExchangeType) (model.ExchangeType, *amqp.Error) {
 	if t := predeclared[name]; t != "" {
 		return t, nil
@@ -154,7 +155,7 @@ func (r *request) changeBinding(ctx context.Context, b model.Binding, binds bool
 	action, execute := "unbind", r.cfg.Queues.Unbind
 	if binds {
 		action, execute = "bind", r.cfg.Queues.Bind
-		// A binding is a durable subscription to these addresses.
+		// A binding is a durable subscription to the addresses in elements, so it needs the same permissions.
 		list := model.JoinList(elements)
 		if err := cmp.Or(r.checkOn(auth.Receive, list), r.checkOn(auth.Create, list)); err != nil {
 			return err

@@ -19,7 +19,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxRunning limits the requests that a router executes concurrently. A single user may use a quarter of the slots.
+// maxRunning is the number of slots. A request holds a slot while the router executes it. A single user may hold a quarter of the
+// slots.
 const maxRunning = 32
 
 // Config holds the parts of the router that a Service uses.
@@ -35,8 +36,9 @@ type Config struct {
 
 // Service executes the requests of a router's clients. It is safe for concurrent use.
 type Service struct {
-	cfg       Config
-	slots     account.Slots // the waiting list needs no limit, because each request is charged requestMemory
+	cfg Config
+	// The list of requests that wait for a slot needs no limit, because each request is charged to its user's memory.
+	slots     account.Slots
 	lastClaim atomic.Uint64
 }
 
@@ -45,7 +47,8 @@ func NewService(cfg Config) *Service {
 	return &Service{cfg: cfg, slots: account.Slots{Count: maxRunning, PerName: maxRunning / 4}}
 }
 
-// statuses maps error conditions to HTTP statuses. Any other condition gets the status 503, unless the request has timed out.
+// statuses maps the error conditions that are definite refusals to HTTP statuses. Any other condition gets the status 503, or
+// closes the connection if the request has timed out.
 var statuses = map[amqp.Symbol]string{
 	amqp.ErrCondInvalidField:          "400",
 	amqp.ErrCondNotAllowed:            "400",
@@ -95,8 +98,8 @@ func (s *Service) serve(ctx context.Context, from caller, encoded []byte) ([]byt
 	}
 	status, isRefusal := statuses[refusal.Condition]
 	if !isRefusal && errors.Is(limited.Err(), context.DeadlineExceeded) {
-		// Close the connection, because clients treat any status as final but recover from a close. Another node may have a
-		// quorum.
+		// The request has timed out in an outage. Clients never retry after an error status, but do reconnect after a close,
+		// perhaps to a node that has a quorum. So close the connection.
 		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "%s; connect again, and repeat %.200q", refusal.Description, r)
 	}
 	if refusal.Condition == amqp.ErrCondUnauthorizedAccess {
@@ -222,7 +225,8 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	r.queue.AutoCreate = denial == nil
 	var newClaim *Claim
 	if wanted.exclusive {
-		// An exclusive queue locks all other consumers out of the address, and the messages are deleted when the claim ends.
+		// Require both create-queue and receive, because an exclusive queue locks all other consumers out of the address, and its
+		// messages are deleted when the connection's claim (its ownership of the queue) ends.
 		if err := cmp.Or(denial, r.check(auth.Receive)); err != nil {
 			return nil, err
 		}
@@ -237,7 +241,7 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	}
 	info, err := r.cfg.Queues.Declare(ctx, r.queue, wanted.limits)
 	if err != nil && newClaim != nil {
-		r.claims.end(newClaim) // the queue may have been created despite the error
+		r.claims.end(newClaim) // Ending the claim deletes the queue, which may have been created despite the error.
 	}
 	if info.Created {
 		r.status = "201" // without 201, the Java client assumes that the name it generated was already in use
@@ -281,9 +285,9 @@ func (r *request) delete(ctx context.Context) (amqp.Map, *amqp.Error) {
 	return amqp.Map{{Key: "message_count", Value: messages}}, err
 }
 
-// audit records a change to a queue or an exchange. attrs describe the change with decoded names, because a client can
-// percent-encode any character of the path. If the user exceeds the audit rate limit, audit blocks while the request keeps its
-// slot, which throttles the user.
+// audit records a change to a queue or an exchange. attrs must give the decoded names, because a client could disguise a name in
+// the path by percent-encoding it. If the user exceeds the audit rate limit, audit blocks while the request keeps its slot, which
+// throttles the user.
 func (r *request) audit(err *amqp.Error, attrs ...any) {
 	attrs = append([]any{"request", r.String()}, attrs...)
 	ctx := context.Background() // not the request's context, which a client could cancel by detaching

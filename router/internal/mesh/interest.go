@@ -6,16 +6,17 @@ import (
 	"slices"
 )
 
-// interestSet is one router's interest. The set records when each address last changed, so that a lagging neighbor can be sent
-// only the missed changes. A withdrawn address stays in changed as a tombstone until the set is compacted.
+// interestSet is one router's interest: the addresses that the router consumes or serves, each with an opaque nonzero value. The
+// set records when each address last changed, so that a lagging neighbor can be sent only the missed changes. A withdrawn address
+// stays in interestSet.changed as a tombstone, until a compaction removes all tombstones.
 //
 // For example, update 1 adds x and y, update 2 adds z, and update 3 withdraws x. A neighbor that has only update 1 is sent z and
 // the withdrawal of x. If x's tombstone has been compacted, the neighbor is sent the whole set instead: y and z.
 type interestSet struct {
 	seq       uint64            // the sequence number of the last update
-	live      map[string]uint64 // value by address
+	live      map[string]uint64 // the current addresses and their values
 	changed   map[string]uint64 // sequence number of each address's last change, including withdrawals
-	compacted uint64            // tombstones up to this sequence number were removed from changed
+	compacted uint64            // the tombstones up to this sequence number have been removed
 	withdrawn int               // total length of the addresses withdrawn since the last compaction
 }
 
@@ -52,7 +53,7 @@ func (w *interestSet) set(values map[string]uint64) (all []InterestUpdate) {
 	return all
 }
 
-// apply applies an update that starts at or before w.seq, and calls fn for each changed value.
+// apply applies an update, and calls fn for each changed value. The update must leave no gap: change.From must be at most w.seq.
 func (w *interestSet) apply(change *InterestUpdate, fn func(address string, value uint64)) {
 	if w.live == nil {
 		w.live = map[string]uint64{}
@@ -112,8 +113,8 @@ func (w *interestSet) since(seq uint64) (all []InterestUpdate) {
 	size := 0
 	last := from
 	for _, address := range changed {
-		// An update must hold all changes up to its Seq, so split only between two sequence numbers. The first update must end
-		// after seq, or the receiver would ignore the update.
+		// An update must hold all changes up to its Seq, so split only between two sequence numbers. Also, the first update's Seq
+		// must exceed seq, which the neighbor already has, or the neighbor would ignore the update as old.
 		if at := w.changed[address]; size > maxUpdateBytes && at != last && last > seq {
 			part.Seq = last
 			all = append(all, part)

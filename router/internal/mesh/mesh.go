@@ -9,15 +9,17 @@ import (
 
 // Config identifies the router that a Mesh belongs to.
 type Config struct {
-	Router      string // this router's name, unique in the network
-	Incarnation uint64 // should increase at each start; otherwise convergence takes one more round
-
+	Router string // this router's name, unique in the network
+	// Incarnation should increase at each start. Otherwise the router must first learn its old version from a neighbor, which
+	// delays convergence.
+	Incarnation uint64
 }
 
 const (
 	helloInterval = 5 * time.Second
 	deadInterval  = 4 * helloInterval // a neighbor that is silent this long is down
-	interestGrace = 30 * time.Second  // how long an unreachable router's interest still counts
+	// interestGrace is how long an unreachable router's interest (the addresses that it consumes or serves) stays in effect.
+	interestGrace = 30 * time.Second
 
 	// ForgetAfter is how long an unreachable router is remembered.
 	ForgetAfter = 10 * time.Minute
@@ -32,7 +34,7 @@ type Mesh struct {
 	links    map[Link]*link
 	routers  map[string]*router // by name, including this router
 	own      *router
-	bumps    int       // recent incarnation increases; see maxBumps
+	bumps    int       // how often this router has recently raised its own incarnation; at most maxBumps
 	lastBump time.Time // time of the last increase
 
 	pending map[string]uint64 // changes from Set, flooded by the next Take
@@ -49,8 +51,9 @@ type link struct {
 	helloReceived time.Time // when the last Hello arrived
 	helloSent     time.Time // when the last Hello was sent
 
-	// withheld lists the routers that were left out of the response to the peer's last Hello because they were unreachable, each
-	// with the version that the peer has. When such a router becomes reachable, sendWithheld sends the missing updates.
+	// withheld lists the routers whose updates this router has not sent in response to the neighbor's last Hello, because those
+	// routers were unreachable. Each entry is the version that the neighbor has. When such a router becomes reachable,
+	// sendWithheld sends the missing updates.
 	withheld map[string]Digest
 }
 
@@ -58,7 +61,7 @@ type link struct {
 type router struct {
 	state    State
 	interest interestSet
-	reported bool      // the router's interest has been reported in Changes
+	reported bool      // the caller has been given this interest in Changes, and no withdrawal since
 	lost     time.Time // when the router became unreachable; zero while reachable
 }
 
@@ -129,7 +132,7 @@ func (m *Mesh) Receive(l Link, msg *Message, now time.Time) {
 	}
 }
 
-// MarkAlive restarts the timeouts of an unreachable router that the caller knows to be running.
+// MarkAlive restarts the timeouts interestGrace and ForgetAfter for an unreachable router that the caller knows to be running.
 func (m *Mesh) MarkAlive(name string, now time.Time) {
 	if r := m.routers[name]; r != nil && !r.lost.IsZero() {
 		r.lost = now
@@ -159,7 +162,7 @@ func (m *Mesh) Tick(now time.Time) {
 		case now.Sub(r.lost) > ForgetAfter:
 			m.reportInterest(name, r, false)
 			delete(m.routers, name)
-			m.stale = true // the table contains the name
+			m.stale = true // the table still lists the deleted router
 			m.changes.Forgotten = append(m.changes.Forgotten, name)
 		case now.Sub(r.lost) > interestGrace:
 			// The outage is not a short one, so report the interest as withdrawn. Keep r.interest in case the router returns.
@@ -190,8 +193,8 @@ func (m *Mesh) Table() *Table {
 	return m.table
 }
 
-// hello sends a Hello with this router's name and known versions. Unreachable routers are omitted, so that the whole network
-// eventually forgets a dead router.
+// hello sends a Hello with this router's name, and the version that this router has of each router's state and interest.
+// Unreachable routers are omitted, so that the whole network eventually forgets a dead router.
 func (m *Mesh) hello(l Link, now time.Time) {
 	m.refresh()
 	h := &Hello{Router: m.cfg.Router, Peer: m.links[l].peer, Has: map[string]Digest{}}
@@ -204,7 +207,8 @@ func (m *Mesh) hello(l Link, now time.Time) {
 	m.send(l, &Message{Hello: h})
 }
 
-// handleHello processes a Hello and sends the updates that the peer lacks. It returns false if the peer's name is invalid.
+// handleHello processes a Hello and sends the updates that the neighbor lacks. It returns false if the neighbor's name is
+// invalid.
 func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 	if h.Router == m.cfg.Router || h.Router == "" {
 		m.changes.Conflicts = append(m.changes.Conflicts, fmt.Sprintf("the other end of connection %d", l))
@@ -214,12 +218,13 @@ func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 	if k.peer != h.Router {
 		k.peer = h.Router
 		m.updateNeighbors()
-		m.hello(l, now) // the peer may have missed the first Hello
+		m.hello(l, now) // the neighbor may have missed this router's first Hello
 	} else if h.Peer != m.cfg.Router {
-		m.hello(l, now) // the peer has reset its end of the link
+		m.hello(l, now) // The neighbor does not know this router's name, for example after a timeout, so send the name again.
 	}
 	m.refresh()
-	// Mark every router as withheld. sendWithheld handles the reachable routers at once, and the rest when they become reachable.
+	// Record the neighbor's version of every router. sendWithheld sends the missing updates of the reachable routers at once, and
+	// leaves the other routers in k.withheld until they become reachable.
 	k.withheld = map[string]Digest{}
 	for name := range m.routers {
 		k.withheld[name] = h.Has[name]
@@ -228,7 +233,7 @@ func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 	return true
 }
 
-// sendWithheld sends a peer the missing state and interest of each withheld router that has become reachable.
+// sendWithheld sends a neighbor the missing state and interest of each router in link.withheld that has become reachable.
 func (m *Mesh) sendWithheld(l Link) {
 	withheld := m.links[l].withheld
 	var states Message
@@ -256,7 +261,7 @@ func (m *Mesh) sendWithheld(l Link) {
 			}
 		}
 	}
-	// Send the states first, because the peer ignores interest updates for an unknown incarnation.
+	// Send the states first, because the neighbor ignores interest updates for an unknown incarnation.
 	if len(states.States) > 0 {
 		m.send(l, &states)
 	}
@@ -310,9 +315,10 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 	m.flood(from, &Message{States: []State{*s}})
 }
 
-// maxBumps limits how often a router raises its incarnation above an incarnation that the network remembers. Such a bump is
-// needed after the router's clock was set back. If higher incarnations keep appearing, another live router has the same name. The
-// other router may stop, so the count resets after interestGrace.
+// maxBumps limits the bumps of a router. In a bump, the router raises its own incarnation above a higher one that the network
+// remembers for its name, as is needed after the router's clock was set back. If higher incarnations keep appearing, another live
+// router has the same name, and bumping cannot help. That other router may later stop, so the count resets after interestGrace
+// without a bump.
 const maxBumps = 3
 
 // handleOwnState handles a received state that carries this router's name. If the received version is newer than the current
@@ -323,7 +329,8 @@ func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
 	}
 	switch own := &m.own.state; {
 	case v.Incarnation > own.Version.Incarnation && m.bumps == maxBumps:
-		// Higher incarnations keep appearing, so a live router has the same name. The two routers would keep bumping forever.
+		// Higher incarnations keep appearing, so a live router has the same name. Report the conflict, because otherwise the two
+		// routers would keep bumping forever.
 		m.changes.Conflicts = append(m.changes.Conflicts, m.links[from].peer)
 	case v.Incarnation > own.Version.Incarnation:
 		// The network remembers an earlier process with a higher incarnation. The other routers drop a router's interest when the
@@ -364,14 +371,17 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 		return // only Set changes this router's own interest
 	}
 	if r == nil || r.state.Version.Incarnation < w.Incarnation {
-		return // the response to the next Hello brings the state and the interest together
+		// The router's current state has not arrived yet, so drop the update. The response to this router's next Hello brings
+		// both.
+		return
 	}
 	if r.state.Version.Incarnation > w.Incarnation || w.Seq <= r.interest.seq {
 		// The update comes from an earlier process, or has already arrived on another path.
 		return
 	}
 	if w.From > r.interest.seq {
-		// An earlier update is missing. Applying w would advance the sequence number past the gap.
+		// An earlier update is missing, so drop w. Applying w would advance the sequence number past the gap, and the missing
+		// update would never be requested.
 		if now.Sub(m.links[from].helloSent) > resyncInterval {
 			m.hello(from, now) // request the missing updates
 		}
@@ -386,8 +396,8 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 	m.flood(from, &Message{Interest: []InterestUpdate{*w}})
 }
 
-// flood sends msg on every link except from. If there are several links to one peer, flood uses all of the links, because a link
-// may be a dead connection to the peer's previous process.
+// flood sends msg on every link except the link from, on which msg arrived (0 for none). If there are several links to one
+// neighbor, flood uses all of the links, because a link may be a dead connection to the neighbor's previous process.
 func (m *Mesh) flood(from Link, msg *Message) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		if l != from && m.links[l].peer != "" {

@@ -9,8 +9,9 @@ type Message struct {
 	Interest []InterestUpdate `json:"interest,omitempty"`
 }
 
-// Hello names the sender and lists the sender's known versions, so that the receiver can respond with anything newer. Hello is
-// the first message on a connection, and is repeated every helloInterval.
+// Hello names the sender and lists which version of each router's state and interest the sender has, so that the receiver can
+// respond with anything newer. A router's state lists its neighbors, and its interest lists the addresses that it consumes or
+// serves. Hello is the first message on a connection, and is repeated every helloInterval.
 type Hello struct {
 	Router string            `json:"router"`
 	Peer   string            `json:"peer,omitempty"` // the receiver's name, if known to the sender

@@ -14,7 +14,7 @@ type Table struct {
 	names []string // sorted
 	index map[string]int
 	edges [][]edge
-	trees []atomic.Pointer[tree] // by root; computed on demand
+	trees []atomic.Pointer[tree] // by the index of the root router in names; computed on demand
 }
 
 type edge struct {
@@ -22,11 +22,11 @@ type edge struct {
 	cost uint32
 }
 
-// tree holds the shortest paths from one router.
+// tree holds the shortest paths from one router, the root. The slices are indexed like Table.names.
 type tree struct {
 	parent []int // -1 for the root and for unreachable routers
 	cost   []uint64
-	next   []int // the next hop from this router, by destination; -1 if this router is not on the path
+	next   []int // the next hop from the local router, by destination; -1 if the local router is not on the path
 }
 
 func newTable(self string, routers map[string]*router) *Table {
@@ -188,8 +188,8 @@ func (t *Table) newTree(root int) *tree {
 			continue
 		}
 		done[at.router] = true
-		// A child of this router is reached directly, so the next hop is the child. Any other router inherits the parent's next
-		// hop.
+		// Find the local router's next hop to at.router. If at.router is a child of the local router in the tree, the next hop is
+		// at.router itself. Otherwise the next hop is the same as for the parent.
 		switch parent := x.parent[at.router]; {
 		case parent == t.self:
 			x.next[at.router] = at.router
@@ -199,7 +199,8 @@ func (t *Table) newTree(root int) *tree {
 		for _, e := range t.edges[at.router] {
 			cost := at.cost + uint64(e.cost)
 			shorter := cost < x.cost[e.to]
-			// Indexes are in order of name, so every router breaks a tie in the same way.
+			// Of two equally short paths, choose the parent with the lower index. Indexes are in order of name, so every router
+			// makes the same choice.
 			winsTie := cost == x.cost[e.to] && at.router < x.parent[e.to]
 			if shorter || winsTie {
 				if shorter {

@@ -11,8 +11,8 @@ import (
 // ParseSource is like ParseAddress, but for a source address. isSubscription is true if the link asks for a durable or shared
 // subscription on a topic. Only such a subscription can have a comma-separated list of addresses.
 //
-// The result must not depend on whether a queue with that name exists. Otherwise, creating the queue would change the meaning of
-// another user's subscription.
+// A queue's name may also contain a comma, but whether "a,b" is a list must not depend on whether such a queue exists. Otherwise,
+// creating the queue would change the meaning of another user's subscription.
 func ParseSource(spelling string, isSubscription bool) (ClientAddress, *amqp.Error) {
 	whole, _ := parseSpelling(spelling) // the parsers below report any error
 	mayBeList := (isSubscription || whole.Subscription != "") && whole.Type != store.QueueType
@@ -38,7 +38,8 @@ func isListSyntax(spelling string) bool {
 	return model.IsList(addresses)
 }
 
-// parseList implements ParseSource for a list. Each element can have any spelling, and a final ::NAME applies to the whole list.
+// parseList implements ParseSource for a list. Each element may be written in any form that ParseAddress accepts. A final ::NAME
+// names the subscription for the whole list.
 func parseList(spelling string) (ClientAddress, *amqp.Error) {
 	if err := model.CheckListSize(spelling); err != nil {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err)
@@ -52,8 +53,8 @@ func parseList(spelling string) (ClientAddress, *amqp.Error) {
 		a, err := ParseAddress(strings.TrimSpace(element))
 		inheritsPrefix := err == nil && a.Type == store.AnyType && list.Type == store.TopicType
 		if inheritsPrefix {
-			// ActiveMQ writes the prefix only once, as in topic://a,b.>. Parse again with the prefix, because some spellings are
-			// refused only after a prefix.
+			// ActiveMQ writes the prefix topic:// only once, as in topic://a,b, but the prefix applies to all elements. Parse the
+			// element again with the prefix, because some names, such as b?x, are refused only after a prefix.
 			a, err = ParseAddress("topic://" + a.Name)
 		}
 		if err != nil {

@@ -29,7 +29,8 @@ func CheckAddress(a string) *amqp.Error {
 	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
 		return amqp.Errorf(amqp.ErrCondNotFound, "address %q is reserved: client addresses cannot begin with $", a)
 	case model.IsUnbound(a):
-		// Receiving from this address needs no permission, so the address must have neither links nor messages.
+		// This address is a placeholder in the address list of a bound queue that has no bindings left. Receiving from the
+		// placeholder needs no permission, so clients must neither attach nor publish to it.
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "address %.200q is reserved for queues without bindings; use another routing key", a)
 	case len(a) > maxAddress:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)

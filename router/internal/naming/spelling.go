@@ -20,7 +20,8 @@ import (
 type ClientAddress struct {
 	// Name is the canonical address. The caller must still validate Name with CheckAddress, and must not parse Name again.
 	Name string
-	// Type is the type that the spelling asks for. Any type other than store.AnyType overrides capabilities and annotations.
+	// Type says whether the spelling (the address as the client wrote it) asks for a queue or a topic. Unless Type is
+	// store.AnyType, it overrides a type that is requested through capabilities or annotations.
 	Type store.AddressType
 	// Subscription names a shared durable subscription on Name. It is empty for most addresses.
 	Subscription string
@@ -42,8 +43,8 @@ var rabbitPrefixes = [...]struct {
 	{"/topic/", store.TopicType},
 }
 
-// ParseAddress returns the meaning of a target address, or of the to field of a relayed message. It does not allocate for a
-// plain address.
+// ParseAddress returns the meaning of a link's target address, or of the "to" field of a message sent on an anonymous link. It
+// does not allocate for a plain address.
 func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
 	a, err := parseSpelling(spelling)
 	if err != nil || !model.IsList(a.Name) {
@@ -138,7 +139,8 @@ func parseActiveMQ(spelling string) (ClientAddress, *amqp.Error) {
 // also applies to names without queue:// or topic://, because JMS clients give the type as a capability.
 func foreignSyntax(a ClientAddress) (problem string) {
 	name, options, hasOptions := strings.Cut(a.Name, "?")
-	// In a plain address, a question mark alone does not indicate ActiveMQ's options.
+	// ActiveMQ's options follow a question mark. But an address without queue:// or topic:// may contain a question mark, so such
+	// an address is refused only if "consumer." follows.
 	if hasOptions && (a.Type != store.AnyType || strings.HasPrefix(options, "consumer.")) {
 		return fmt.Sprintf("has ActiveMQ's destination options; write %.200q, and use the limit max-active-consumers for an exclusive "+
 			"consumer, link credit for prefetch, and the link property posthouse:start for a retroactive consumer", name)

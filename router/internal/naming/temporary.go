@@ -30,8 +30,9 @@ func TemporaryOwner(name string) string {
 	return node
 }
 
-// ListingName returns the name under which an address appears in listings. All temporary addresses of a router share one listing
-// name, because there are many, and because anyone who knows a full name may send to that address.
+// ListingName returns the name under which an address appears in listings. All temporary addresses of a router appear as
+// _temp/<node>, because they are numerous, and because the full name must stay secret: anyone who knows it may send to the
+// address.
 func ListingName(name string) string {
 	if node := TemporaryOwner(name); node != "" {
 		return name[:len(TemporaryPrefix)+len(node)]
@@ -39,8 +40,8 @@ func ListingName(name string) string {
 	return name
 }
 
-// exclusiveMarker precedes the random part of an exclusive address, so that any router can tell from the name to refuse
-// receivers.
+// exclusiveMarker precedes the random part of an exclusive address, from which only the creating connection may receive. The
+// marker lets any router refuse other receivers by looking at the name alone.
 const exclusiveMarker = "exclusive-"
 
 // NewTemporary returns a new name for a temporary address of a router. The name cannot be guessed.

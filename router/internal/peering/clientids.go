@@ -35,14 +35,15 @@ type Holder interface {
 
 // ClientIDs ensures that each client ID belongs to one connection, among the routers that can reach each other.
 //
-// A router grants an ID if it knows of no claim to the ID, and then announces the new claim. Connecting therefore needs neither a
-// round trip nor a quorum, but two routers can grant the same ID, at the same moment or during a partition. To resolve that, each
-// claim has a timestamp, and a router that learns of a later claim closes the local connection. Both routers compare the same two
-// timestamps, so exactly one connection remains even if the clocks disagree. The later claim wins because the earlier connection
-// has usually been abandoned by a client that failed over.
+// A claim is a router's announcement that one of its connections holds an ID. A router grants an ID if it knows of no claim to
+// the ID, and then announces the new claim. Connecting therefore needs neither a round trip nor a quorum, but two routers can
+// grant the same ID, at the same moment or during a partition. To resolve that, each claim has a timestamp, and a router that
+// learns of a later claim closes the local connection. Both routers compare the same two timestamps, so exactly one connection
+// remains even if the clocks disagree. The later claim wins because the earlier connection has usually been abandoned by a client
+// that failed over.
 //
 // For example, during a partition router a grants an ID at time 100, and router b grants the same ID at time 105. When the
-// routers reconnect and exchange claims, a closes its client's connection.
+// routers reconnect and exchange claims, router a closes its client's connection.
 type ClientIDs struct {
 	peers *Peers
 
@@ -126,8 +127,8 @@ func (c *ClientIDs) probe(id ClientID) {
 	}
 }
 
-// dropClientIDs is called when an inbound connection has lost its control link. If that connection is p.source, the peer's claims
-// are forgotten.
+// dropClientIDs is called when an inbound connection has lost its control link. If the peer's claims arrived on that connection
+// (p.source), they are forgotten.
 func (p *peer) dropClientIDs(in *inbound) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -136,7 +137,8 @@ func (p *peer) dropClientIDs(in *inbound) {
 	}
 }
 
-// announceLocked queues a claim, or a release if time is 0, unless the peer's grant excludes the ID's user.
+// announceLocked queues a claim for the peer, or a release if time is 0. Nothing is queued if the peer's permissions (its
+// auth.Grant) exclude the ID's user.
 func (p *peer) announceLocked(id ClientID, time int64) {
 	if p.peers.local.Guard.Grant(p.name).AllowsUser(id.user()) {
 		p.clientIDUpdates[id] = time
@@ -144,7 +146,7 @@ func (p *peer) announceLocked(id ClientID, time int64) {
 }
 
 // resend queues all local claims for a peer, to replace the claims sent earlier. It is called for a new control link, and after
-// the grants have changed.
+// the routers' permissions have changed.
 func (c *ClientIDs) resend(p *peer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -158,7 +160,7 @@ func (c *ClientIDs) resend(p *peer) {
 }
 
 // handleControl applies the claims and probes in a control message from a peer's inbound connection. Claims and probes for users
-// outside the peer's grant are ignored (G13).
+// outside the peer's auth.Grant are ignored, so that a router cannot disconnect users that it may not serve (G13).
 func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 	if len(m.ClientIDs) == 0 && len(m.Probes) == 0 && !m.ResetClientIDs {
 		return

@@ -9,18 +9,19 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 )
 
-// A peer can have several inbound connections at once, during a handover or after a reconnect.
+// This file applies the state that a peer (another interior router) sends in control messages. The first message on a connection
+// is "full": it holds the whole state. Later messages hold changes.
 //
+// A peer can have several inbound connections at once, after a reconnect or while the peer replaces a connection (handover.go).
 // Invariants:
-//
 //   - Only one connection, called the source, supplies the peer's state. An older connection never replaces a newer source.
 //   - The state is dropped when the source closes. Closing any other connection does not affect the state.
 //   - The links of a connection are accepted only after the earlier connections have drained or fallen silent, which keeps
 //     messages in order (G3).
 
-// handleControl applies a control message that arrived on the connection from. It ignores the message and returns false unless
-// that connection is the source, or becomes the source with this message. If the peer has been removed, a full message also
-// aborts the connection.
+// handleControl applies a control message. The parameter from is the connection on which the message arrived. handleControl
+// ignores the message and returns false unless that connection is the source, or becomes the source with this message. If the
+// peer has been removed, a full message also aborts the connection.
 func (p *peer) handleControl(from *inbound, c *control) bool {
 	p.mu.Lock()
 	// A connection becomes the source with its first, full message, unless a newer connection is the source already.
@@ -30,8 +31,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		from.conn.Abort()
 		return false
 	}
-	// Apply the member list first, so that the Guard has the list before this node follows the leaders that the sender
-	// advertises.
+	// Apply the member list before c.Serve, which advertises the Raft groups that the peer leads. The Guard then knows the
+	// current members before this node follows any of those leaders.
 	if guard := p.peers.local.Guard; c.Members != nil && guard.Trusts(p.name) {
 		guard.LearnMembers(*c.Members)
 	}
@@ -46,8 +47,9 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.clientAddresses = nil
 		clear(p.clientIDs)
 	}
-	// Accept these fields only from trusted routers. Only members lead Raft groups, and an untrusted router must not be able to
-	// attract clients, and their passwords, by advertising a failover address.
+	// Accept Serve and ClientAddresses only from trusted routers, which are those that need no grant. Only members lead Raft
+	// groups, and an untrusted router must not be able to attract clients, and their passwords, by advertising a failover
+	// address.
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if c.Serve != nil && trusted {
 		p.services = maps.Clone(c.Serve)
@@ -62,7 +64,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	}
 	p.mu.Unlock()
 	if hasMesh {
-		// Apply new interest before the messages that follow on this connection. Sync must run without a lock.
+		// Process the routing messages at once, so that a new subscription is known before the messages that follow on this
+		// connection. Sync must run without a lock.
 		p.peers.Sync()
 	}
 	if c.Full || c.Serve != nil {
@@ -78,7 +81,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 func (p *peer) handleTemporaries(c *control) {
 	t := p.peers.fwd.Temporaries
 	if c.Full {
-		// The peer is about to report all its links again. The links that are not reported will expire.
+		// The peer is about to report again all its links to this router's temporary addresses. Mark the known links as stale, so
+		// that any link that is not reported expires.
 		t.MarkStale(p.name, time.Now())
 	}
 	for name, linked := range c.Linked {
@@ -89,7 +93,8 @@ func (p *peer) handleTemporaries(c *control) {
 	}
 }
 
-// handleAnycast passes credit requests and grants to the balancers.
+// handleAnycast passes the peer's credit requests and credit grants to the balancers of the anycast (balanced and closest)
+// addresses.
 func (p *peer) handleAnycast(c *control) {
 	if len(c.CreditRequests) == 0 && len(c.CreditGrants) == 0 {
 		return
@@ -126,8 +131,8 @@ func (p *peer) addInbound(in *inbound) {
 // connection cannot overtake older messages. An earlier connection that delivers nothing for multicast.FlushTimeout counts as
 // ended.
 //
-// That timeout does not apply to an earlier connection with a different start time. In that case, either the peer has restarted
-// and the old connection will close soon, or two routers have the same name (duplicate.go).
+// That timeout does not apply to an earlier connection from a different process, as shown by inbound.start. In that case, either
+// the peer has restarted and the old connection will close soon, or two routers have the same name (duplicate.go).
 func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
 	p.mu.Lock()
 	first := in.unblocked
@@ -143,10 +148,11 @@ func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
 	}
 }
 
-// waitLocked makes an inbound connection wait multicast.FlushTimeout for the earlier connections. received is the current result
-// of earlierBytesLocked. If that count has grown when the timer fires, the wait continues. Otherwise the connection is unblocked,
-// unless two routers may have the peer's name. In that case the wait continues too, and the connection is refused after
-// Peers.duplicateTimeout.
+// waitLocked makes an inbound connection wait multicast.FlushTimeout for the earlier connections. received is the number of bytes
+// that those connections have delivered so far. When the timer fires:
+//   - If two routers may have the peer's name, the wait continues, and the connection is refused after Peers.duplicateTimeout.
+//   - If the earlier connections have delivered more bytes, the wait continues.
+//   - Otherwise the connection's links are accepted.
 func (p *peer) waitLocked(in *inbound, received uint64) {
 	time.AfterFunc(multicast.FlushTimeout, func() {
 		p.mu.Lock()
@@ -193,8 +199,9 @@ func (p *peer) unblock(in *inbound) {
 	}
 }
 
-// removeInbound removes a connection from p.inbounds, so that later connections no longer wait for it. The removed connection is
-// unblocked too, because the peer may still attach a link for a large message there.
+// removeInbound removes a connection from p.inbounds, so that later connections no longer wait for it. After a handover the
+// removed connection stays open, and the peer may still attach a link for a large message there. So the removed connection is
+// marked as unblocked, which lets such a link be accepted at once.
 func (p *peer) removeInbound(in *inbound) {
 	p.mu.Lock()
 	in.unblocked = true
@@ -219,7 +226,7 @@ func (p *peer) setSource(in *inbound) bool {
 	p.source = in
 	p.mu.Unlock()
 	p.updateNeighbor()
-	p.redial() // the router is evidently up
+	p.redial() // the peer is evidently up, so skip any backoff in dialing it
 	return true
 }
 
@@ -241,14 +248,14 @@ func (p *peer) sourceClosed(in *inbound) {
 	p.peers.changed()
 }
 
-// updateRoute sets the router's current link in the address table.
+// updateRoute stores the link that carries direct messages to the peer, or nil, in the address table.
 func (p *peer) updateRoute() {
 	p.peers.routeMu.Lock()
 	defer p.peers.routeMu.Unlock()
 	p.mu.Lock()
 	direct, removed := p.direct, p.removed
 	p.mu.Unlock()
-	if !removed { // after a removal, a new peer may have the same name
+	if !removed { // A removed peer must not write to the table, because the entry may belong to a new peer with the same name.
 
 		p.peers.fwd.Table.SetPeerLink(p.name, direct)
 	}
@@ -264,7 +271,8 @@ func (p *peer) tryRemove() bool {
 	removed := p.removed
 	p.mu.Unlock()
 	if removed {
-		p.peers.fwd.Table.SetPeerLink(p.name, nil) // updateRoute may not have run yet for the last connection
+		// The table may still hold the last connection's link, and updateRoute does nothing for a removed peer.
+		p.peers.fwd.Table.SetPeerLink(p.name, nil)
 	}
 	return removed
 }

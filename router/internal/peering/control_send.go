@@ -14,7 +14,8 @@ import (
 func (p *peer) resetControl(control *endpoint.Sender) {
 	p.mu.Lock()
 	if !p.removed {
-		// Drop the updates for the previous link. The claims are queued again below, and credit requests are repeated anyway.
+		// Drop the updates that were queued for the previous link. Nothing is lost: ClientIDs.resend, below, queues the client
+		// IDs again, and credit requests are repeated anyway.
 		p.control = control
 		p.sentFull = false
 		clear(p.clientIDUpdates)
@@ -57,8 +58,8 @@ func (ps *Peers) broadcast(change func(*peer)) {
 	}
 }
 
-// sendDeleted tells the peer that a temporary address to which the peer has links was deleted. The notification may be lost in a
-// disconnect, but the peer then reports its links again after reconnecting.
+// sendDeleted tells the peer that a temporary address to which the peer has links was deleted. Losing the notification in a
+// disconnect is harmless, because the peer reports its links again after reconnecting.
 func (p *peer) sendDeleted(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -66,8 +67,8 @@ func (p *peer) sendDeleted(name string) {
 	p.flushLocked(nil)
 }
 
-// maxMeshMessages limits the queued routing messages. A neighbor that misses messages catches up after sending the next
-// mesh.Hello.
+// maxMeshMessages limits the queued routing messages. Further messages are dropped. That is safe, because the neighbor's next
+// mesh.Hello shows which updates the neighbor lacks, and those are sent again.
 const maxMeshMessages = 1 << 10
 
 // meshBatch returns the prefix of messages to put in one control message. The batch is small, so that the receiver has time to
@@ -126,7 +127,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		_, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b)
 		// A message that exceeds the other router's size limit is logged and counts as sent.
 		if !p.peers.local.SentOrDropped(p.control, err) {
-			// Nothing has been removed yet, so the next flush sends these updates.
+			// The send failed. The updates are still in their maps, so the next flush retries.
 			break
 		}
 		wire.DeleteChunk(p.clientIDUpdates, c.ClientIDs)

@@ -12,14 +12,14 @@ import (
 // apart. The router that connected first stays, and the other router is refused with an explanation. Package edgeserver handles
 // duplicate edges.
 
-// hasDuplicateLocked reports whether a connection older than in has a different start time. If so, either the peer has restarted,
-// or two routers have the same name.
+// hasDuplicateLocked reports whether any older inbound connection has a different start time than the given connection. If so,
+// either the peer has restarted, or two routers have the same name.
 func (p *peer) hasDuplicateLocked(in *inbound) bool {
 	return slices.ContainsFunc(p.inbounds, func(x *inbound) bool { return x.seq < in.seq && x.start != in.start })
 }
 
-// matchesInbound reports whether start, the start time of the router that accepted an outbound connection, matches the oldest
-// inbound connection. The result is true if there is no inbound connection.
+// matchesInbound reports whether a new outbound connection leads to the same process as the oldest inbound connection. start is
+// the start time that the peer sent on the outbound connection. The result is true if there is no inbound connection.
 func (p *peer) matchesInbound(start uint64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

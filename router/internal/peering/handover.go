@@ -18,6 +18,9 @@ import (
 //	old  last copies of each priority, last packets | detach control link | outcomes, streams | close
 //	new  open, attach                               |                     | copies ...
 //
+// A copy is a direct message sent to another router, and a stream is a large copy sent in pieces. A lane is the AMQP link and the
+// queue for the copies of one priority. Packets are messages between waypoints.
+//
 //  1. This router pauses the lanes of the neighbor.Link, and waits for each lane to write its last copies. New messages wait in
 //     the lanes. The lanes are paused from the lowest priority to the highest, so that high-priority messages wait least.
 //  2. This router pauses the waypoint packets in the same way, and then detaches the control link.
@@ -71,14 +74,16 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 		if nc == nil {
 			continue
 		}
-		// A proxy may accept connections and then stay silent, so the working path is kept until the router responds.
+		// A successful dial proves little, because a proxy may accept connections and then stay silent. So keep using x until the
+		// peer has identified itself on the new connection.
 		next := p.startOutbound(ctx, nc, cost, conns)
 		select {
 		case <-next.identified:
 		case <-next.done:
-		case <-x.done: // stop waiting: another tunneled path may be available
+		case <-x.done: // Stop waiting, so that the dial loop can try another tunneled path.
 		}
-		// If several cases were ready, the select above chose at random. An identified connection is usable even if x has ended.
+		// Check next.identified again, because the select above chooses at random if several cases are ready. An identified
+		// connection is usable even if x has ended.
 		select {
 		case <-next.identified:
 			return next
@@ -105,7 +110,8 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 	return nil, 0
 }
 
-// handOver drains x and lets next take over. It returns false, and keeps using x, if next ends first.
+// handOver drains the old connection x, and switches to the new connection, next. It returns false, and keeps using x, if the new
+// connection ends first.
 func (p *peer) handOver(x, next *outbound) bool {
 	p.mu.Lock()
 	control := x.control
@@ -122,7 +128,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 		progressing = progressing && x.wait(next, written(lane))
 	}
 	p.mu.Lock()
-	p.packets.SetPaused(p.out == x && !x.detached) // if x is already out of use, nothing would end the pause
+	// Pause the packets only if x is still in use. Otherwise the switch that ends the pause may already have happened.
+	p.packets.SetPaused(p.out == x && !x.detached)
 	p.mu.Unlock()
 	progressing = progressing && x.wait(next, func() bool {
 		p.mu.Lock()
@@ -149,7 +156,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 		return x.detached
 	})
 	if !progressing {
-		x.conn.Abort() // otherwise data still in flight on x could arrive after data on next
+		// The drain has timed out. Abort x, so that data still in flight on x cannot arrive after data on the new connection.
+		x.conn.Abort()
 	}
 	return true
 }
@@ -157,8 +165,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 // handoverPoll is how often a draining connection is checked.
 const handoverPoll = 5 * time.Millisecond
 
-// wait polls until done returns true or either connection ends. It returns false if out makes no progress for
-// Config.DrainTimeout.
+// wait polls until done returns true, or until the old connection (out) or the new connection (next) ends. It returns false if
+// the old connection makes no progress for Config.DrainTimeout.
 func (out *outbound) wait(next *outbound, done func() bool) bool {
 	acked := uint64(0)
 	since := time.Now()

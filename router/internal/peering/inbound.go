@@ -18,13 +18,15 @@ type inbound struct {
 	expected *peer // the router that dialed a tunneled connection; nil without a tunnel
 	from     *peer
 	conn     *endpoint.Conn
-	start    uint64 // the router's wire.PropStart
+	start    uint64 // the peer's start time, which tells apart two processes with the same name
 	openedAt time.Time
 
 	// Guarded by from.mu.
-	seq       uint64   // orders the peer's inbound connections; higher is newer
-	deferred  []func() // functions that accept links once the earlier connections have drained
-	unblocked bool     // no earlier connection is left to wait for
+	seq uint64 // orders the peer's inbound connections; higher is newer
+	// deferred holds the functions that accept this connection's links. They run once the peer's earlier connections have
+	// drained, which keeps messages in order.
+	deferred  []func()
+	unblocked bool // no earlier connection is left to wait for
 }
 
 // Opened identifies and admits the router.
@@ -35,8 +37,8 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	case in.expected == nil && !in.peers.local.Guard.Trusts(n.name):
 		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.name)
 	case in.expected == nil:
-		// A trusted router has dialed the listener directly. (All routers are trusted in a network where routers do not prove
-		// their names.) Admit checks the certificate and the limit on file descriptors.
+		// A trusted router, which needs no grant, has dialed the listener without a tunnel. (All routers are trusted in a network
+		// where routers do not prove their names.) Admit checks the certificate and the limit on file descriptors.
 		err = in.peers.Admit(c.NetConn(), n.name)
 	case in.expected != n:
 		// The open frame must name the router that the tunnel has reported as the dialer.
@@ -46,7 +48,8 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		err = in.peers.verifyName(c.NetConn(), n.name)
 	}
 	if err != nil {
-		if in.peers.refusalLog.Allow(err.Error(), time.Now()) { // a node that waits to be added keeps dialing
+		// Rate-limit the log, because a node that waits to be added to the cluster keeps dialing.
+		if in.peers.refusalLog.Allow(err.Error(), time.Now()) {
 			in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
 		}
 		c.Close(err)
@@ -68,7 +71,7 @@ func (in *inbound) Attached(l endpoint.Link) {
 	}
 	name := l.Remote().Target.Address
 	if wire.IsPacketLink(name) {
-		// The links of all Raft groups are handled alike.
+		// A Raft group may have its own link for waypoint packets. Treat every such link like wire.LinkWaypoint.
 		name = wire.LinkWaypoint
 	}
 	switch name {
@@ -113,23 +116,25 @@ func (in *inbound) message(link string, d *endpoint.Delivery, c *endpoint.Conn) 
 	}
 }
 
-// SenderState handles a copy that the sending node has settled.
+// SenderState handles the peer's settlement of a direct message that the peer has sent.
 func (in *inbound) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
 	if x, ok := r.Data().(*forward.Inbound); ok && settled {
 		x.SenderSettled(ref, state, r.Conn().Batch())
 	}
 }
 
-// Detached handles the end of the control link. Unless the link was lost, the detach completes a handover, because all earlier
-// frames have been processed.
+// Detached handles the end of the control link. The link is either lost, or detached by the peer to move to a new connection
+// (handover.go).
 func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	switch {
 	case l.Data() != wire.LinkControl:
 	case d.Lost:
-		// Do not wait for Closed, which after an idle timeout is delayed until the wait for the peer's close frame has ended too.
+		// Free the peer's client IDs at once. Closed would free them too, but after an idle timeout, Closed is called only after
+		// a further wait for the peer's close frame.
 		in.from.dropClientIDs(in)
 	default:
-		// The peer is handing over, so the peer's next connection may be read.
+		// The peer is handing over, and all frames before the detach have been processed, so the peer's next connection may be
+		// read.
 		in.from.removeInbound(in)
 	}
 }
@@ -142,7 +147,7 @@ func (in *inbound) Closed(*endpoint.Conn, error) {
 	}
 }
 
-// StreamEnded handles the end of a streamed copy.
+// StreamEnded handles the end of a large message that has arrived in pieces.
 func (in *inbound) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	delivery.StreamEnded(st, whole, r.Conn().Batch())
 }

@@ -45,8 +45,9 @@ func (p *peer) disconnect() {
 	}
 }
 
-// applyTrust disconnects the peer if the result of auth.Guard.Trusts has changed. Disconnecting drops the leaderships and client
-// addresses of a former member. It also makes a new member resend that state, which was ignored while the peer was untrusted.
+// applyTrust disconnects the peer if it has become trusted (needs no grant) or has stopped being trusted. Only a trusted peer may
+// advertise its Raft leaderships and its client addresses. Disconnecting drops that state for a former member, and makes a new
+// member resend that state, which was ignored before.
 func (p *peer) applyTrust() {
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if p.trusted.Swap(trusted) != trusted {

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// outbound handles a connection that this router has dialed. A peer normally has one outbound, and has two during a handover
-// (handover.go).
+// outbound handles a connection that this router has dialed. A peer normally has one outbound, and has two during a handover, in
+// which a direct connection replaces a connection through other routers (handover.go).
 type outbound struct {
 	endpoint.BaseHandler
 	peer       *peer
@@ -63,8 +63,8 @@ func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		return
 	}
 	if start, _ := remote.Properties[wire.PropStart].(uint64); !n.matchesInbound(start) {
-		// The outbound and inbound connections would lead to different processes with the same name. If the peer has merely
-		// restarted, a later dial succeeds once the old inbound connection has ended.
+		// Close the connection, because the outbound and inbound connections would lead to different processes with the same
+		// name. If the peer has merely restarted, a later dial succeeds once the old inbound connection has ended.
 		c.Close(errDuplicateName(n.name))
 		return
 	}
@@ -75,7 +75,7 @@ func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	close(out.identified)
 }
 
-// attach requests the links, and makes out the peer's next connection.
+// attach requests the links, and records the connection in peer.next, where it waits to be activated.
 func (out *outbound) attach(c *endpoint.Conn) error {
 	n := out.peer
 	n.mu.Lock()
@@ -112,11 +112,12 @@ func (out *outbound) Attached(l endpoint.Link) {
 		return
 	}
 	if neighbor.IsBulk(l) {
-		// Activation does not wait for bulk lanes, so unattachedLinks does not count this link.
+		// Activation does not wait for bulk lanes (the separate links for large messages), so unattachedLinks does not count this
+		// link.
 		return
 	}
 	if name, _ := l.Data().(string); name != wire.LinkWaypoint && wire.IsPacketLink(name) {
-		return // a Raft group's link, which wire.PacketQueue attaches on demand
+		return // Nor does activation wait for a Raft group's own packet link, which wire.PacketQueue attaches on demand.
 	}
 	out.peer.mu.Lock()
 	switch l.Data() {
@@ -144,7 +145,7 @@ func (out *outbound) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome passes the outcome of a copy to the neighbor.Link.
+// Outcome passes the outcome of a copy (a direct message sent to the peer) to the neighbor.Link.
 func (out *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	if q, ok := s.Data().(*neighbor.Link); ok {
 		q.Outcome(o, s.Conn().Batch())
@@ -192,8 +193,8 @@ func (p *peer) switchOutbound() {
 	next := p.next
 	// activate and deactivate lock p.mu, so p.mu is released before each call. switchMu keeps the calls in order.
 	switch {
-	case out != nil && !out.detached: // still in use
-	case next != nil && next.unattachedLinks > 0: // messages wait until next is ready
+	case out != nil && !out.detached: // the current connection is still in use
+	case next != nil && next.unattachedLinks > 0: // messages wait until p.next has attached its links
 	case next != nil:
 		p.out = next
 		p.next = nil
@@ -229,7 +230,7 @@ func (p *peer) activate(x *outbound) {
 		// Move the messages that waited in the old connection's queues to the new connection, in order (G3).
 		before.HandOver(x.direct)
 	}
-	p.updateRoute() // must precede updateNeighbor, which lets the routing protocol use the link as a hop
+	p.updateRoute() // The address table must have the link before updateNeighbor lets the routing protocol choose paths through the peer.
 	p.updateNeighbor()
 	p.peers.local.Logger.Info("node is connected", "node", p.name)
 	p.peers.changed()

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// SendPacket routes a waypoint packet from this router or an attached edge. The packet is copied. SendPacket returns false if
-// there is no path.
+// SendPacket routes a packet (a message between two waypoints) from this router or an attached edge. The packet is copied.
+// SendPacket returns false if there is no path.
 func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	if to == ps.local.Node {
 		ps.cfg.Deliver(from, bytes.Clone(packet))
@@ -46,7 +46,7 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 		// The packet has no header, so it is from the sender itself and for this router.
 		ps.cfg.Deliver(sender, packet)
 	case from != sender && !ps.mayRelay(sender, from):
-		// The packet is well formed, so it is dropped without closing the connection.
+		// The sender may not relay for that node. Drop the packet, but keep the connection, because the packet is well formed.
 		ps.local.Guard.Denied(auth.Actor{Via: auth.ViaRouter, Router: sender},
 			fmt.Errorf("router %s may not send packets in the name of %.100q, which is not an edge", sender, from))
 	case to == ps.local.Node:
@@ -57,15 +57,16 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 	return nil
 }
 
-// mayRelay reports whether the router sender may relay packets from another node. A router that is restricted by a grant could
-// forge such packets, so it may relay only for edges. That is safe because members trust an edge's packets less than the router's
-// own.
+// mayRelay reports whether the router named sender may relay packets that claim to originate at another node (the parameter
+// from). A router that is restricted by a grant could forge such packets, so it may relay only for edges. Posing as an edge gains
+// that router nothing, because members trust an edge's packets less than the router's own.
 func (ps *Peers) mayRelay(sender, from string) bool {
 	grant := ps.local.Guard.Grant(from)
 	return ps.local.Guard.Trusts(sender) || (grant != nil && !grant.Interior)
 }
 
-// Advertise announces that this router serves an address in the given term. Term 0 withdraws the announcement.
+// Advertise announces that this router serves an address in the given Raft term. If several routers advertise an address, the
+// highest term wins. Term 0 withdraws the announcement.
 func (ps *Peers) Advertise(address string, term uint64) {
 	ps.mu.Lock()
 	if term == 0 {
@@ -85,7 +86,7 @@ func (ps *Peers) served() map[string]uint64 {
 	return maps.Clone(ps.serves)
 }
 
-// services returns the result of Resolve for every advertised address.
+// services maps every advertised address to the router that serves it.
 func (ps *Peers) services() map[string]string {
 	all := ps.served()
 	for _, n := range ps.all() {

@@ -24,22 +24,23 @@ import (
 type peer struct {
 	peers   *Peers
 	name    string
-	addr    atomic.Pointer[string] // see address
-	trusted atomic.Bool            // see applyTrust
-	stop    context.CancelFunc     // ends dial; guarded by Peers.mu
+	addr    atomic.Pointer[string] // a member's host:port; "" for any other router
+	trusted atomic.Bool            // whether the peer needed no grant when applyTrust last checked
+	stop    context.CancelFunc     // ends peer.dial; guarded by Peers.mu
 	wake    syncutil.Signal        // signals that a new or better path may exist
 	addedAt time.Time
-	guards  multicast.OrderGuards // for copies that originate at this peer
+	guards  multicast.OrderGuards // detect reordered direct messages that originate at this peer
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 
-	draining *outbound // the last replaced connection; owned by dial
+	draining *outbound // the last connection that a handover has replaced; owned by peer.dial
 
 	mu      sync.Mutex
 	removed bool // the peer has been forgotten, and never connects again
-	// The outbound side. out, control and direct are nil while there is no outbound connection.
+	// The outbound side: the connection in use (out), its control link, and its link for direct messages. All three are nil while
+	// there is no outbound connection.
 	out             *outbound
-	next            *outbound // will take over from out
+	next            *outbound // the connection that will replace peer.out
 	control         *endpoint.Sender
 	direct          *neighbor.Link
 	sentFull        bool                             // the full state has been sent on control
@@ -62,8 +63,8 @@ type peer struct {
 	inboundSeq      uint64             // counts inbound connections
 	source          *inbound           // source is the newest connection that has sent the full state. The fields below hold that state.
 	services        map[string]uint64  // advertised address -> term
-	clientIDs       map[ClientID]int64 // the timestamps of the peer's claims
-	clientAddresses map[string]string  // by scheme
+	clientIDs       map[ClientID]int64 // when the peer claimed each client ID that it holds
+	clientAddresses map[string]string  // the peer's host:port for clients, by URL scheme
 }
 
 func newPeer(m *Peers, cfg Peer) *peer {
@@ -162,9 +163,12 @@ func (p *peer) isAlive() bool {
 	return p.source != nil || p.upLocked()
 }
 
-// traffic returns the traffic sent to a neighbor. bytes counts everything on the connections with the neighbor, including
-// tunneled data for other routers. messages counts the direct messages for the neighbor to deliver or forward. A message on a
-// tunneled connection counts for the router at which that connection ends, and not for the neighbor that relays the bytes.
+// traffic returns the traffic sent to the peer:
+//   - messages counts the direct messages for the peer to deliver or forward, even if they pass through other routers.
+//   - bytes counts everything written to the peer as a neighbor, including tunneled data for other routers.
+//
+// So a message on a tunneled connection counts for the router at which that connection ends, while its bytes count for the
+// neighbor that relays them.
 func (p *peer) traffic() (messages, bytes uint64) {
 	p.mu.Lock()
 	out, control, direct := p.out, p.control, p.direct
@@ -172,11 +176,12 @@ func (p *peer) traffic() (messages, bytes uint64) {
 	tunneled := p.cost == 0
 	p.mu.Unlock()
 	bytes = p.peers.tunnels.Written(p.name)
-	if control != nil && p.address() != "" && !tunneled { // a tunneled connection counts for the neighbor that carries it
+	if control != nil && p.address() != "" && !tunneled { // The bytes of a tunneled connection count for the neighbor that relays them.
 		bytes += control.Conn().Stats().BytesOut
 	}
 	if source != nil && source.expected == nil {
-		// This router also writes to a direct inbound connection: outcomes and credit.
+		// This router also writes outcomes and credit to the inbound connection. Count those bytes unless the connection uses a
+		// tunnel.
 		bytes += source.conn.Stats().BytesOut
 	}
 	if direct != nil && out != nil {

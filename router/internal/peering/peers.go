@@ -18,21 +18,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// control is a message on a control link. The first message on each link is Full, and later messages hold only changes.
+// control is a message on a control link, on which a router sends its state to another router. The first message on each link
+// holds the whole state, and later messages hold only changes.
 type control struct {
 	Full bool `json:"full,omitempty"` // replaces the sender's earlier state
-	// Serve maps every address that the sender advertises to its term, or is nil if unchanged.
+	// Serve maps every address that the sender serves as a Raft leader to the leader's term, or is nil if unchanged.
 	Serve map[string]uint64 `json:"serve"`
 	// Linked reports, for temporary addresses of the receiver, whether the sender has links to the address.
 	Linked         map[string]bool                  `json:"linked,omitempty"`
 	Deleted        map[string]bool                  `json:"deleted,omitempty"`         // the sender's temporary addresses that are gone
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
 	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
-	// ClientIDs holds the timestamps of the sender's claims, or 0 for a released claim.
+	// ClientIDs holds the sender's claims: the time at which each client ID was given to a connection there, or 0 for a released
+	// ID.
 	ClientIDs map[ClientID]int64 `json:"client_ids,omitempty"`
 	// ResetClientIDs withdraws the sender's earlier claims.
 	ResetClientIDs bool `json:"reset_client_ids,omitempty"`
-	// Probes asks the receiver to probe the holders of these client IDs, because a client at the sender is waiting for each ID.
+	// Probes asks the receiver to check that the connections that hold these client IDs are alive, because a client at the sender
+	// is waiting for each ID.
 	Probes map[ClientID]bool `json:"probes,omitempty"`
 	// ClientAddresses is the sender's Config.ClientAddresses, or nil if unchanged.
 	ClientAddresses map[string]string `json:"client_addresses"`
@@ -52,7 +55,7 @@ type Config struct {
 	Connectors []Connector
 	// ClientAddresses is this router's host:port by URL scheme. Other routers offer these addresses to clients for failover.
 	ClientAddresses map[string]string
-	// DrainTimeout is how long the old connection in a handover may make no progress before being aborted.
+	// DrainTimeout is how long a connection that is being replaced (handover.go) may make no progress before being aborted.
 	DrainTimeout time.Duration
 
 	// Dial connects to another router.
@@ -99,13 +102,13 @@ type Peers struct {
 	tunnels          *tunnel.Manager
 	routing          *routing
 	known            atomic.Pointer[map[string]*peer] // copy-on-write, under mu
-	duplicateTimeout time.Duration                    // set before Run
+	duplicateTimeout time.Duration                    // the wait before refusing a second router with a peer's name; set before Run
 
 	mu       sync.Mutex
 	running  context.Context // set while Run is running
 	dials    sync.WaitGroup
 	serves   map[string]uint64 // advertised address -> term
-	draining bool              // see SetDraining
+	draining bool              // this router is withdrawn from the clients' failover lists
 
 }
 
@@ -123,7 +126,7 @@ func New(cfg Config) *Peers {
 	return m
 }
 
-// Connect sets the components that depend on ps, and therefore cannot be passed to New.
+// Connect sets the components that need the Peers for their own construction, and therefore cannot be passed to New.
 func (ps *Peers) Connect(group *anycast.Group, edges Edges) {
 	ps.anycast = group
 	ps.edges = edges
@@ -161,7 +164,8 @@ func (ps *Peers) add(cfg Peer) *peer {
 	known := maps.Clone(ps.all())
 	known[name] = n
 	ps.known.Store(&known)
-	if cfg.Address == "" { // a configured peer may be down, so adding that peer is not logged as a join
+	// Log a join only for a discovered router, which has no configured address. A configured peer is added even if it is down.
+	if cfg.Address == "" {
 		ps.local.Logger.Info("node joined the network", "node", name)
 	}
 	ps.edges.Evict(name)
@@ -192,18 +196,21 @@ func (ps *Peers) forgetLocked(name string) {
 		n.stop()
 	}
 	ps.mu.Unlock()
-	if ps.tunnels.Cost(name) > 0 { // a tunnel came up in the meantime, and notified the removed peer
+	// A tunnel to the router came up during the removal, and its notification went to the removed peer. Add the router again, so
+	// that it is dialed.
+	if ps.tunnels.Cost(name) > 0 {
 		ps.findOrAdd(name)
 	}
 }
 
-// forgetUnknown removes the peers that are older than mesh.ForgetAfter and not in the topology, and the former members that are
-// unreachable. A peer that has a configured address or a connection stays (see forget).
+// forgetUnknown removes two kinds of peers: those that were added more than mesh.ForgetAfter ago and are not in the topology, and
+// former members that are unreachable. A peer that has a configured address or a connection always stays.
 func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 	for name, n := range ps.all() {
 		removed := ps.local.Guard.Removed(name)
 		if removed && !ps.local.Guard.TrustsAll() {
-			n.disconnect() // applyTrust misses a connection that was still opening
+			// applyTrust has already disconnected the former member, but misses a connection that was still opening at that time.
+			n.disconnect()
 		}
 		formerMemberGone := removed && !known.Reaches(name)
 		// A new peer gets time to appear in the topology.

@@ -12,8 +12,11 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// routing runs the link-state protocol of package mesh, and applies the results to the peers and the address table. Events may be
-// posted from any goroutine, with any lock held. The events are processed in order by run, or earlier by a caller of Peers.Sync.
+// routing runs the link-state protocol of package mesh, and applies the results to the peers and the address table. The protocol
+// spreads the topology and each router's interest, which is the addresses that the router consumes or serves.
+//
+// mesh.Mesh is not safe for concurrent use, so calls to it are queued as events. Events may be posted from any goroutine, with
+// any lock held. The events are processed in order by routing.run, or earlier by a caller of Peers.Sync.
 type routing struct {
 	peers *Peers
 	table atomic.Pointer[mesh.Table]
@@ -61,9 +64,9 @@ func (r *routing) next(node string) (neighbor string, ok bool) {
 
 // Sync processes all posted events. The caller must hold no lock.
 //
-// Sync is called so that a subscription is sent to the neighbors before the client gets the attach response, and so that a
-// neighbor's update is applied before the messages that follow the update. As a result, a client that subscribes and then sends a
-// request gets the reply, at any router.
+// Sync is called on both sides, so that a client that subscribes and then sends a request gets the reply, at any router:
+//   - At the subscriber's router, so that the new interest is sent to the neighbors before the client gets the attach response.
+//   - At a router that receives the update, so that the update is applied before the messages that follow it.
 func (ps *Peers) Sync() { ps.routing.step(time.Now(), false) }
 
 // post queues an event.
@@ -168,7 +171,8 @@ func (r *routing) applyOutput() {
 	if changes.Table {
 		table := r.core.Table()
 		r.table.Store(table)
-		// Every reachable router needs a connection, and the new topology may have a path where the last dial failed.
+		// Dial every reachable router at once. Each needs a connection, and the new topology may have a path to a router whose
+		// last dial failed.
 		for _, name := range table.Reachable() {
 			r.peers.findOrAdd(name).redial()
 		}
@@ -176,8 +180,9 @@ func (r *routing) applyOutput() {
 	}
 	for _, x := range changes.Interest {
 		if edge, ok := strings.CutPrefix(x.Address, edgePrefix); ok {
-			// x.Router has announced or withdrawn an edge. Either can change the edge's parent (its interior router), so the
-			// links to the edge's temporary addresses are reported again.
+			// x.Router has announced or withdrawn an edge. Either can change the edge's parent (its interior router). A new
+			// parent does not know of this router's links to the edge's temporary addresses, so EdgeAttached reports those links
+			// again.
 			r.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
 			r.peers.fwd.Temporaries.EdgeAttached(edge)
 			continue

@@ -24,7 +24,7 @@ func (h TestHooks) Add(name string) { h.m.findOrAdd(name) }
 // Forget removes a router that is neither configured nor connected.
 func (h TestHooks) Forget(name string) { h.m.forget(name) }
 
-// ForgetUnknown removes the routers that have not joined the topology by now.
+// ForgetUnknown removes the routers that have been missing from the topology for too long, as of the given time.
 func (h TestHooks) ForgetUnknown(now time.Time) { h.m.forgetUnknown(h.m.routing.table.Load(), now) }
 
 // TickRouting runs the periodic step of the routing protocol as of now.
@@ -51,7 +51,8 @@ type PeerState struct {
 	MeshLink  mesh.Link
 	// Synced is true if the full state and all links to temporary addresses have been sent.
 	Synced bool
-	// HasInboundState is true if an inbound connection has sent the router's state. Start comes from the oldest inbound connection.
+	// HasInboundState is true if an inbound connection has sent the router's state. Start is the router's start time, as sent on
+	// the oldest inbound connection.
 	HasInboundState bool
 	Start           uint64
 }

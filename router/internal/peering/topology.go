@@ -12,7 +12,8 @@ type NodeInfo struct {
 	Edges     []string          // the edges attached to Name
 }
 
-// Nodes returns all interior routers, including the local router, sorted by name. connected is the result of Connected.
+// Nodes returns all interior routers, including the local router, sorted by name. The caller passes the result of
+// Peers.Connected.
 func (ps *Peers) Nodes(connected map[string]bool) []NodeInfo {
 	table := ps.routing.table.Load()
 	edges := ps.fwd.Table.EdgesByParent()

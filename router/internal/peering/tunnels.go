@@ -56,7 +56,8 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 }
 
 // needsGrant reports whether a neighbor must be admitted by a grant. The check is skipped if this router is not a member and has
-// dialed the neighbor, because that neighbor may be the only way to obtain the grants. A removed member is always checked.
+// dialed the neighbor, because this router may have no other way to learn the cluster's grants. A neighbor that was removed from
+// the cluster is always checked.
 func (ps *Peers) needsGrant(name string, dialed bool) bool {
 	return !dialed || ps.local.Guard.Trusts(ps.local.Node) || ps.local.Guard.Removed(name)
 }
@@ -68,7 +69,8 @@ func (ps *Peers) GrantsChanged() {
 		for _, p := range ps.all() {
 			p.applyTrust()
 			ps.ClientIDs.resend(p)
-			// An empty change flushes the claims and any new member list.
+			// The function is empty because only the flush is needed: it sends the client IDs queued above, and any new member
+			// list.
 			p.update(func() {})
 		}
 	}
@@ -93,9 +95,11 @@ func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 		if ctx.Err() != nil {
 			return
 		}
-		// Logging every retry would flood the log. So log only the first failure, and the end of a connection that was stable.
-		// Also log the first refusal after either event, because a peer that was down may come up with another version or
-		// certificate.
+		// Logging every retry would flood the log, so log only:
+		//   - the first failure;
+		//   - the end of a connection that was stable;
+		//   - the first refusal after either event, because a router that was down may come back with another version or
+		//     certificate.
 		lasted := time.Since(start) > syncutil.StableAfter
 		refused := !lasted && !isNetworkError(err)
 		if !loggedFailure || lasted || (refused && !loggedRefusal) {
@@ -109,13 +113,13 @@ func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 // isNetworkError reports whether a connection has failed without either end giving a reason.
 func isNetworkError(err error) bool {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
-		return op.Op != "remote error" // a TLS alert
+		return op.Op != "remote error" // a "remote error" is a TLS alert, which does give a reason
 	}
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, context.DeadlineExceeded)
 }
 
-// Accept serves a connection to the listener for routers until the connection ends. The preface distinguishes a tunnel
-// connection, an edge, and a plain inbound connection. cost is the minimum routing cost of a tunnel connection.
+// Accept serves a connection to the listener for routers until the connection ends. The first bytes (the preface) distinguish a
+// tunnel connection, an edge, and a plain inbound connection. cost is the minimum routing cost of a tunnel connection.
 func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
 	first, ok := ps.readPreface(ctx, nc)
 	if !ok {
@@ -165,9 +169,9 @@ func (ps *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok
 	return first, true
 }
 
-// tunneledConfig returns the configuration of a tunneled connection. The timeouts are long, because heartbeats can queue behind
-// other traffic on a slow link. Failures are still detected, because the tunnel ends the connection when any router on the path
-// fails.
+// tunneledConfig returns the configuration of an AMQP connection that runs inside a tunnel. The timeouts are long, because
+// heartbeats can queue behind other traffic on a slow link. Failures are still detected, because the tunnel ends the connection
+// when any router on the path fails.
 func (ps *Peers) tunneledConfig() endpoint.Config {
 	cfg := ps.local.PeerConfig()
 	cfg.IdleTimeout *= 20

@@ -77,7 +77,8 @@ func Receive(t testing.TB, r *goamqp.Receiver) *goamqp.Message {
 // Is reports whether a delivery state has the type T.
 func Is[T goamqp.DeliveryState](s goamqp.DeliveryState) bool { _, ok := s.(T); return ok }
 
-// PublishJobs publishes one job for each number in [from, to), without waiting for the outcomes.
+// PublishJobs publishes one message for each number in [from, to), with the number as the body. It does not wait for the
+// outcomes.
 func PublishJobs(t *testing.T, s *goamqp.Sender, from, to int) (receipts []goamqp.SendReceipt) {
 	t.Helper()
 	for i := from; i < to; i++ {
@@ -115,7 +116,8 @@ func (w *JobWorker) Count() int {
 	return len(w.Got)
 }
 
-// StartWorker accepts the messages of a receiver until the test ends. Each job takes the given time.
+// StartWorker accepts the messages of a receiver until the test ends. The worker sleeps for the given time before accepting each
+// message.
 func StartWorker(t *testing.T, rcv *goamqp.Receiver, each time.Duration) *JobWorker {
 	ctx, cancel := context.WithCancel(context.Background())
 	w := &JobWorker{Stop: cancel, done: make(chan struct{})}

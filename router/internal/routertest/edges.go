@@ -58,7 +58,8 @@ func DecodeFakePolicies(b []byte) (router.Policies, error) {
 	return p, err
 }
 
-// StartEdge runs an edge until the test ends. The edge prefers parents[0]. c may be nil.
+// StartEdge runs an edge until the test ends. parents are the interior routers that the edge may connect to, and the edge prefers
+// the first. If c is not nil, c can cut the edge's connections.
 func StartEdge(t testing.TB, name string, c *Cutter, parents ...*Router) *Router {
 	t.Helper()
 	r := BuildEdge(t, name, c, parents...)
@@ -97,8 +98,8 @@ func BuildEdgeWith(t testing.TB, name string, c *Cutter, change func(*router.Con
 // dialing the first uplink fails.
 func RunEdge(t testing.TB, r *Router) {
 	t.Helper()
-	// An edge also dials the next uplink if the first is slow to answer, which can happen on a busy machine. Block those other
-	// dials until a dial has failed or the edge is connected.
+	// An edge also dials the next uplink if the first is slow to answer, which can happen on a busy machine. To make the choice
+	// predictable, block the dials to the other uplinks until a dial has failed or the edge is connected.
 	held, release := context.WithCancel(context.Background())
 	defer release()
 	dial := r.Config.DialNode
@@ -126,7 +127,8 @@ func RunEdge(t testing.TB, r *Router) {
 	t.Cleanup(func() {
 		cancel()
 		wg.Wait()
-		// The uplink answers publishers, and thereby releases message memory, on goroutines that Run does not wait for.
+		// Wait for the edge to release its message memory. The edge does so when it answers publishers, on goroutines that can
+		// outlive Run.
 		if n := r.Forwarder.Budget.Used(); n != 0 {
 			what := fmt.Sprintf("edge %s releases the %d bytes left in its budget", r.Config.Node, n)
 			Eventually(t, what, func() bool { return r.Forwarder.Budget.Used() == 0 })

@@ -39,7 +39,7 @@ const AnnotationGap amqp.Symbol = "x-opt-posthouse-gap"
 // Limits of package forward that clients can observe.
 const (
 	MaxUnsettledLowMemory = 1024             // unsettled deliveries of one subscriber when memory is low
-	TempQueueFactor       = 10               // how many subscriber windows a temporary queue buffers
+	TempQueueFactor       = 10               // a temporary queue buffers this many times as many messages as a subscriber
 	StuckTimeout          = 2 * time.Second  // how long one address may block an anonymous link
 	StaleLinkTimeout      = 10 * time.Second // how long an unreachable router's links keep a temporary address alive
 )
@@ -65,7 +65,7 @@ func Metric(t testing.TB, r *Router, name string, labels ...string) float64 {
 	for _, family := range families {
 		for _, m := range family.Metric {
 			if family.GetName() == "posthouse_router_"+name && slices.EqualFunc(m.Label, labels, hasValue) {
-				return m.GetCounter().GetValue() + m.GetGauge().GetValue() // the other kind reads as 0
+				return m.GetCounter().GetValue() + m.GetGauge().GetValue() // the getter for the other kind of metric returns 0
 			}
 		}
 	}
@@ -102,8 +102,8 @@ func WantStallReason(t testing.TB, r *Router, address, reason string) {
 	})
 }
 
-// CopiesSent waits until the routers have counted atLeast or more copies, and returns the count. The wait is needed because a
-// router counts a copy after sending, so the receiver can get the copy before the count changes.
+// CopiesSent waits until the routers have counted atLeast or more deliveries of direct messages, and returns the count. The wait
+// is needed because a router counts a delivery after sending, so the receiver can get the message before the count changes.
 func CopiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 	t.Helper()
 	Eventually(t, fmt.Sprint(atLeast, " copies are counted"), func() bool {

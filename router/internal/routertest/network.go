@@ -42,12 +42,12 @@ var (
 // goroutine spins or waits for a mutex.
 func Simulate(t *testing.T, test func(*testing.T)) {
 	testenv.Synctest(t, func(t *testing.T) {
-		leakChecked.Store(t, true) // Synctest finds leaks itself
+		leakChecked.Store(t, true) // Synctest finds goroutine leaks itself, so Build must not add its own check.
 		defer leakChecked.Delete(t)
 		simulatedTests.Store(t, true)
 		defer simulatedTests.Delete(t)
-		// The clock stops after the last cleanup, and a goroutine that is still sleeping then counts as leaked. Let such sleeps
-		// finish.
+		// The virtual clock stops after the last cleanup, and a goroutine that is still sleeping then counts as leaked. Sleep for
+		// a second, so that such goroutines can finish.
 		t.Cleanup(func() { time.Sleep(time.Second) })
 		test(t)
 	})

@@ -85,7 +85,7 @@ func DialRawAttach(t *testing.T, r *Router, a *amqp.Attach, window uint32) *RawC
 	return DialRawContainer(t, r, func(address net.Addr) string { return fmt.Sprint("wire", address) }, a, window)
 }
 
-// DialRawContainer is like DialRawAttach, with a container-id derived from the client's local address.
+// DialRawContainer is like DialRawAttach, but calls container with the client's local address to choose the container-id.
 func DialRawContainer(t *testing.T, r *Router, container func(net.Addr) string, a *amqp.Attach, window uint32) *RawConn {
 	t.Helper()
 	nc, err := DialPort(t, r.Config.Clients)
@@ -226,7 +226,7 @@ func OutcomeOf(t *testing.T, s *endpointtest.Sender, payload []byte) amqp.Delive
 	return state
 }
 
-// AwaitReleased waits until messages to an address are released. The link must stay attached.
+// AwaitReleased sends messages to an address until one gets the outcome released. The test fails if the sender's link ends.
 func AwaitReleased(t *testing.T, s *goamqp.Sender, address string) {
 	t.Helper()
 	Eventually(t, "a reply is released", func() bool {

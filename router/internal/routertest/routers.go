@@ -35,7 +35,7 @@ func NewRouter(cfg router.Config) (*Router, error) {
 	return &Router{Router: r, TestingParts: r.TestingParts()}, nil
 }
 
-// Ledger returns the ledger that charges the router's clients.
+// Ledger returns the ledger that records the resources, such as memory, that the router's clients hold.
 func (r *Router) Ledger() *account.Ledger { return r.Clients.Testing().Ledger() }
 
 // Start runs a fully connected network with one router for each function in change. Each function adjusts the configuration of
@@ -53,8 +53,8 @@ var leakChecked sync.Map
 // Build is like Start, but does not run the routers.
 func Build(t testing.TB, change ...func(*router.Config)) []*Router {
 	t.Helper()
-	// Check for leaks only once per test. The routers that a test builds first are stopped last, and may still be starting
-	// goroutines when later routers are built.
+	// Register the leak check only in a test's first call of Build. Cleanups run in reverse order, so the check of a later call
+	// would run while the earlier routers are still running, and would report their new goroutines as leaks.
 	if _, known := leakChecked.LoadOrStore(t, true); !known {
 		t.Cleanup(func() { leakChecked.Delete(t) }) // a reference to t would keep the test's routers on the heap
 		before := goleak.IgnoreCurrent()
@@ -115,9 +115,9 @@ func Run(t testing.TB, routers []*Router) {
 	Eventually(t, "the routers have converged", func() bool { return Converged(routers) })
 }
 
-// Converged reports whether, for every pair of routers, the first has a route to the second, has received a control message from
-// the second, and knows the second's current neighbors. Router.Connected is not enough, because it covers only the outbound
-// connection, and is true before that connection is in the routing table.
+// Converged reports whether every router has a route to every other router, has received a control message from it, and knows its
+// current neighbors. Router.Connected is not enough, because it covers only the outbound connection, and is true before that
+// connection is in the routing table.
 func Converged(routers []*Router) bool {
 	for _, r := range routers {
 		for _, other := range routers {
@@ -157,7 +157,7 @@ func Topology(r *Router) *mesh.Table { return r.Peers.Testing().Topology() }
 // Plain leaves a configuration unchanged.
 func Plain(*router.Config) {}
 
-// WithJobs sets the distribution of the address "jobs".
+// WithJobs sets the distribution, such as store.Balanced, of the address "jobs".
 func WithJobs(d store.Distribution) func(*router.Config) {
 	return func(c *router.Config) { c.Store = &FakeStore{Distributions: map[string]store.Distribution{"jobs": d}} } // one store per node
 }
@@ -201,7 +201,7 @@ func Network(t *testing.T, n int, links [][2]int, change func(*router.Config)) (
 	changes := make([]func(*router.Config), n)
 	for i := range changes {
 		changes[i] = func(cfg *router.Config) {
-			if i == 0 { // all listeners exist by now
+			if i == 0 { // Build has created all listeners before the first router's change runs, so collect their addresses.
 				for _, p := range cfg.Peers {
 					addresses[p.Name[0]-'a'] = p.Address
 				}
@@ -230,7 +230,8 @@ func Network(t *testing.T, n int, links [][2]int, change func(*router.Config)) (
 	return routers, c
 }
 
-// NeverIdle keeps a subscriber active after its first message, however slow the machine is.
+// NeverIdle makes publishers keep waiting for a slow subscriber. By default they stop waiting shortly after the subscriber's last
+// message, which would make a test depend on the machine's speed.
 func NeverIdle(c *router.Config) { c.Testing.ActiveTicks = 1 << 40 }
 
 // Password is the password of every user.

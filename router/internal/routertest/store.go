@@ -21,7 +21,7 @@ type FakeStore struct {
 	OnPublish        func(p store.Publish) // called for each publish, if set
 	OnSubscribe      func(r store.SubscribeRequest, c store.Consumer) store.Subscription
 	CurrentPressure  store.Pressure
-	Release          map[string]bool // addresses whose unrouted messages are released
+	Release          map[string]bool // addresses whose messages get the outcome released if they have no receiver
 	IsEndToEnd       bool
 	OutageRejects    bool
 	pressureChanged  func()
@@ -81,7 +81,7 @@ func (s *FakeStore) OnPolicy(f func()) { s.PolicyChanged = f }
 // OnPressure implements store.Store.
 func (s *FakeStore) OnPressure(f func()) { s.pressureChanged = f }
 
-// SetPressure changes the pressure and the admission together.
+// SetPressure sets the results of both Pressure and Admit for all addresses, and notifies the router.
 func (s *FakeStore) SetPressure(level store.PressureLevel, reason string, a store.Admission) {
 	s.Mu.Lock()
 	s.CurrentPressure, s.Admission = store.Pressure{Level: level, Reason: reason}, a
@@ -97,7 +97,7 @@ func (s *FakeStore) Admit(string) store.Admission {
 	return s.Admission
 }
 
-// SetAdmission changes the admission of all addresses, and tells the router.
+// SetAdmission sets whether publishes are stored, direct, delayed or rejected, for all addresses, and notifies the router.
 func (s *FakeStore) SetAdmission(a store.Admission) {
 	s.Mu.Lock()
 	s.Admission = a
@@ -159,7 +159,8 @@ func (s *SelectiveStore) Admit(address string) store.Admission {
 	return store.Admission{}
 }
 
-// A StoredPublish is a publish whose tail the store has read to the end or to an error.
+// A StoredPublish is a publish that the store has read to the end or to an error, including the tail (the rest of a large
+// message, which arrives as a stream).
 type StoredPublish struct {
 	store.Publish
 	Bytes []byte
@@ -218,7 +219,7 @@ func (s *QueueStore) Subscribed() int {
 	return len(s.Requests)
 }
 
-// SetDistribution changes the distribution of address "a".
+// SetDistribution changes the distribution, such as store.Queue, of the address "a".
 func (s *QueueStore) SetDistribution(d store.Distribution) {
 	s.FakeStore.Mu.Lock()
 	s.Distributions["a"] = d

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// FakeSubscription records the calls that a router makes for a client's link.
+// FakeSubscription is a store.Subscription that records the calls that a router makes for a client's link.
 type FakeSubscription struct {
 	Mu            sync.Mutex
 	Consumer      store.Consumer

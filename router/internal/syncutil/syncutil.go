@@ -31,8 +31,8 @@ func (s *Set[T]) Add(x T) {
 // Remove removes x, if present.
 func (s *Set[T]) Remove(x T) { s.RemoveIf(x, func(T) bool { return true }) }
 
-// RemoveIf removes x if idle returns true. idle runs under the set's lock, so if another goroutine makes x busy and then calls
-// Add, x is certain to end up in the set.
+// RemoveIf removes x if the function idle returns true. That function runs under the set's lock. So if another goroutine first
+// changes x to be no longer idle, and then calls Add, x is certain to end up in the set.
 func (s *Set[T]) RemoveIf(x T, idle func(T) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -86,8 +86,8 @@ func Retry(ctx context.Context, limit time.Duration, wake Signal, connect func()
 // StableAfter is how long a connection must last to count as a success.
 const StableAfter = 5 * time.Second
 
-// Without returns a copy of list without the element x, which must be present. The copy is needed because a list that other
-// goroutines read may be appended to, but must not be modified in place.
+// Without returns a copy of list without the element x, which must be present. Use it for a list that other goroutines may be
+// reading, and that therefore must not be modified in place.
 func Without[T comparable](list []T, x T) []T {
 	i := slices.Index(list, x)
 	return slices.Concat(list[:i], list[i+1:])

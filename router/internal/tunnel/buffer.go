@@ -13,12 +13,13 @@ import (
 
 // bufferAccount counts the bytes that a router has received on all its streams and has not yet read.
 //
-// Each of thousands of streams may buffer 256 KiB, which is yamux's smallest window, and a transit router cannot refuse those
-// bytes. So when the total exceeds the limit, the stream with the most unread bytes is reset, and the routers at the ends of that
-// stream reconnect. For example, 256 stalled streams fill the default limit of 64 MiB.
+// Flow control alone does not bound this memory well enough: a neighbor may send 256 KiB (yamux's smallest window) on each of
+// thousands of streams, and this router cannot refuse those bytes. So when the total exceeds the limit, the stream with the most
+// unread bytes is reset, and the routers at the ends of that stream reconnect. For example, 256 stalled streams fill the default
+// limit of 64 MiB.
 type bufferAccount struct {
 	limit int64
-	count func(bytes int64) // Config.Count
+	count func(bytes int64) // called with each change of the total; may be nil
 	bytes atomic.Int64
 	all   syncutil.Set[*stream]
 }
@@ -40,25 +41,27 @@ func (h *bufferAccount) resetLargest() {
 			largest = n
 		}
 	}
-	// The readers of several tunnels may pick the same stream. untrack returns true to only one reader.
+	// Each tunnel has a reading goroutine, and several of them may pick the same stream at once. untrack returns true to only one
+	// of them, so the stream is reset only once.
 	if worst != nil && worst.untrack() {
 		worst.tunnel.cfg.Logger.Warn("reset a stream because unread data exceeds the tunnel memory limit; its receiver is too slow",
 			"neighbor", worst.tunnel.neighbor, "bytes", largest, "limit", h.limit)
-		go func() { // Reset can block on the neighbor, and the caller is the tunnel's reader
+		go func() { // Reset can block until the neighbor reads, which must not stall the tunnel's reading goroutine.
 			_ = worst.Stream.Reset()
 			worst.release()
 		}()
 	}
 }
 
-// stream is a yamux stream that counts its unread bytes and shares the tunnel's socket fairly with other streams. A timeout is
-// returned as os.ErrDeadlineExceeded, because the AMQP engine uses deadlines to wake its reader and treats other errors as fatal.
+// stream is a yamux stream that counts its unread bytes and shares the tunnel's socket fairly with other streams. A stream
+// reports a timeout as os.ErrDeadlineExceeded instead of yamux's own error, because package endpoint sets deadlines to wake its
+// reading goroutine, and treats any other error as fatal.
 type stream struct {
 	*yamux.Stream
 	tunnel *tunnel
 
-	// mu guards buffered and untracked. The router's total is updated under mu too, so that the total no longer includes the
-	// stream's bytes when any call to Close returns.
+	// mu guards buffered and untracked. The total in the bufferAccount is also updated while mu is held. So even if Close is
+	// called concurrently, no call returns before the stream's bytes have been subtracted from the total.
 	mu        sync.Mutex
 	buffered  int64
 	untracked bool
@@ -93,7 +96,7 @@ func (s *stream) onReceived(bytes int64) {
 func (s *stream) onRead(bytes int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	bytes = min(bytes, s.buffered) // bytes that arrived before track were never counted
+	bytes = min(bytes, s.buffered) // Bytes that arrived before tunnel.track was called were never counted, so do not subtract them.
 	if bytes > 0 {
 		s.buffered -= bytes
 		s.tunnel.buffers.add(-bytes)
@@ -148,7 +151,7 @@ func (c *meteredConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b)
 	c.written.Add(uint64(n))
 	if b[1] == frameData {
-		// The queue counts only the payload of data frames.
+		// Tell the write queue that the payload has left. The queue never counted headers or other kinds of frame.
 		c.tunnel.queue.wrote(len(b) - len(c.head))
 	}
 	return n, err
@@ -177,7 +180,7 @@ func (c *meteredConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// frame handles a complete incoming frame header.
+// frame handles the incoming frame header in c.head, once all 12 bytes have arrived.
 func (c *meteredConn) frame() {
 	kind := c.head[1]
 	flags := binary.BigEndian.Uint16(c.head[2:])

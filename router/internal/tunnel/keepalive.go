@@ -4,12 +4,12 @@ import (
 	"time"
 )
 
-// watch closes the tunnel when nothing has arrived from the neighbor for timeout.
+// watch closes the tunnel when nothing has arrived from the neighbor for the duration timeout.
 //
-// yamux's own keepalive puts a time limit on ping responses and on writes. On a slow link, both queue behind data for far longer
-// than failure detection may take. So each end sends pings (every 750 ms with the default timeout of 3 s), and any incoming byte
-// shows that the neighbor is alive. TCP acknowledgments do not count, because the neighbor's kernel sends them even while the
-// router hangs.
+// watch replaces yamux's own keepalive, which puts a time limit on ping responses and on writes. On a slow link, both queue
+// behind data for longer than the timeout, so yamux would close a healthy tunnel. Instead, each end sends pings (every 750 ms
+// with the default timeout of 3 s), and any incoming byte shows that the neighbor is alive. TCP acknowledgments do not count,
+// because the neighbor's kernel sends them even while the router hangs.
 func (k *tunnel) watch(timeout time.Duration) {
 	ticker := time.NewTicker(timeout / checksPerTimeout)
 	defer ticker.Stop()
@@ -34,7 +34,7 @@ func (k *tunnel) watch(timeout time.Duration) {
 		select {
 		case pings <- struct{}{}:
 			go func() {
-				_, _ = k.session.Ping() // the neighbor only needs to receive the ping
+				_, _ = k.session.Ping() // The response does not matter: the ping only shows the neighbor that this router is alive.
 				<-pings
 			}()
 		default:
@@ -45,5 +45,6 @@ func (k *tunnel) watch(timeout time.Duration) {
 // checksPerTimeout is the number of pings and liveness checks in one Config.Timeout.
 const checksPerTimeout = 4
 
-// SetWriteDeadline does nothing, because yamux would close the connection when a write times out.
+// SetWriteDeadline does nothing, so that yamux cannot limit the time of a write. A write may take long on a slow link, and yamux
+// would close the connection if the write timed out.
 func (c *meteredConn) SetWriteDeadline(time.Time) error { return nil }

@@ -23,8 +23,8 @@ func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
 	return c.open(ctx, request{From: c.cfg.Router, To: router}, "")
 }
 
-// open opens a stream to the next hop toward q.To, sends q and waits for the reply. from is the previous hop, if any. open
-// returns ErrNoRoute rather than send the request back there.
+// open opens a stream to the next hop toward q.To, sends q and waits for the reply. The parameter from names the neighbor that
+// sent q, and is empty if q starts at this router. open returns ErrNoRoute if the route leads back to that neighbor.
 func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
 	// If the destination is a neighbor with an open tunnel, no route is needed.
 	next := q.To
@@ -32,7 +32,7 @@ func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, e
 	if !ok {
 		next, ok = c.cfg.Next(q.To)
 	}
-	// While routes converge, the next hop may be a router that the stream has already crossed.
+	// While routes converge, the next hop may be a router that the stream has already crossed. Fail instead of forming a loop.
 	if !ok || next == from || slices.Contains(q.Via, next) {
 		return nil, fmt.Errorf("%s: %w from router %s", q.To, ErrNoRoute, c.cfg.Router)
 	}
@@ -45,14 +45,14 @@ func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, e
 		return nil, fmt.Errorf("router %s: %w", next, err)
 	}
 	s := k.track(raw)
-	// write and read take no context, so the stream is closed to interrupt them.
+	// The functions write and read take no context, so close the stream to interrupt them when ctx ends.
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	var r reply
 	if err = write(s, &q); err == nil {
 		err = read(s, &r)
 	}
 	if !stop() {
-		// ctx has ended, so the stream is being closed even if the reply has arrived.
+		// ctx has ended, and the AfterFunc above is closing the stream. So fail, even if the reply has arrived.
 		err = errors.Join(context.Cause(ctx), err)
 	} else if err == nil && r.Error != "" {
 		err = errors.New(r.Error)
@@ -135,8 +135,9 @@ func (c *Manager) connect(ctx context.Context, neighbor string) (*tunnel, error)
 	if err != nil {
 		return nil, err
 	}
-	// The tunnel outlives this dial, so it runs under the context of Run. Run clears c.running under c.mu before waiting for
-	// c.dialed, so Run cannot return while this tunnel is open.
+	// The tunnel outlives this dial, so it runs under Run's context instead of ctx. Run must wait for the tunnel to close, so
+	// count the tunnel in c.dialed. Doing that under c.mu is safe from a race with Run, which clears c.running under c.mu before
+	// it starts to wait.
 	c.mu.Lock()
 	running := c.running
 	if running != nil && running.Err() == nil {
@@ -174,7 +175,7 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 	}
 	if q.To == c.cfg.Router {
 		if write(in, &reply{}) == nil {
-			// q.From is only the dialer's claim. This package does not verify it.
+			// q.From is the name that the dialing router claims to have. This package does not verify the name.
 			c.cfg.Accept(ctx, in, q.From)
 		}
 		return
@@ -226,7 +227,7 @@ var relayBuffers = sync.Pool{New: func() any { return new([32 << 10]byte) }}
 // relay copies from one stream to another. Most streams are idle, so relay holds a buffer only while there is data to copy.
 func relay(to, from net.Conn) {
 	for {
-		if _, err := from.Read(nil); err != nil { // in yamux, even an empty read waits for data
+		if _, err := from.Read(nil); err != nil { // In yamux, even an empty read waits for data, so this waits without holding a buffer.
 			return
 		}
 		b := relayBuffers.Get().(*[32 << 10]byte)

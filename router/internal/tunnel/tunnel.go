@@ -35,9 +35,11 @@ type Config struct {
 	BytesAcked func(nc net.Conn) (bytes uint64, ok bool)
 	// Next returns the next hop to a router.
 	Next func(router string) (neighbor string, ok bool)
-	// Connect dials a neighbor to which there is no tunnel. can is false if this router has no address for the neighbor.
+	// Connect dials a neighbor to which there is no tunnel. The result can is false if this router has no address for the
+	// neighbor.
 	Connect func(ctx context.Context, neighbor string) (nc net.Conn, can bool, err error)
-	// Accept serves a stream that ends at this router, until ctx is done.
+	// Accept serves a stream that ends at this router, until ctx is done. The parameter from is the unverified name of the router
+	// that dialed.
 	Accept func(ctx context.Context, nc net.Conn, from string)
 	// OnChange is called when the first tunnel to a neighbor opens and when the last tunnel closes. It must not block.
 	OnChange func(neighbor string, up bool)
@@ -59,7 +61,7 @@ type Manager struct {
 	cfg     Config
 	buffers bufferAccount
 
-	dialed sync.WaitGroup // counts the running tunnels that connect has opened
+	dialed sync.WaitGroup // counts the open tunnels that Manager.connect has created
 
 	mu      sync.Mutex
 	running context.Context          // Run's context; nil before and after Run
@@ -156,8 +158,10 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 
 // serve accepts the streams that the neighbor opens, until the tunnel closes.
 func (c *Manager) serve(ctx context.Context, k *tunnel) error {
-	// The deferred calls run in reverse order: close the session and cancel ctx, which ends watch and the streams' goroutines;
-	// wait for those goroutines; and only then remove the tunnel.
+	// The deferred calls run in reverse order:
+	//  1. Close the session and cancel ctx, which ends the goroutines of tunnel.watch and of the streams.
+	//  2. Wait for those goroutines.
+	//  3. Remove the tunnel from the Manager.
 	defer c.remove(k)
 	ctx, cancel := context.WithCancel(ctx)
 	var streams sync.WaitGroup
@@ -192,7 +196,8 @@ func (c *Manager) logStreamLimit(k *tunnel) {
 	}
 }
 
-// remedy is the advice to the operator at the stream limit, which is reached when two large parts of a network share one tunnel.
+// remedy is the advice that the operator gets when a tunnel reaches Config.MaxStreams. That happens when one tunnel carries all
+// connections between two large parts of a network.
 const remedy = "Add connectors between other routers, or run routers without a waypoint as edges"
 
 // handshake exchanges greetings, and validates the neighbor's greeting.
@@ -202,7 +207,8 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 	}
 	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Versions: protocol.Supported(), Cost: cost, Incarnation: c.cfg.Incarnation}
 	if dialed {
-		// The listener at the other end reads the preface before it calls Serve.
+		// Only the dialer handles the preface here. At the other end, the router's listener consumes the preface before it calls
+		// Serve.
 		if _, err := io.WriteString(nc, Preface); err != nil {
 			return other, err
 		}
@@ -234,12 +240,13 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 
 func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 	cfg := yamux.DefaultConfig()
-	cfg.EnableKeepAlive = false // watch replaces yamux's keepalive
-	// A blocked ping must fail early enough for the next ping to arrive before the neighbor times out.
+	cfg.EnableKeepAlive = false // tunnel.watch replaces yamux's keepalive
+	// tunnel.watch sends no new ping while a ping is outstanding. So a blocked ping must fail within half a ping interval, or the
+	// neighbor could time out before the next ping arrives.
 	cfg.ConnectionWriteTimeout = c.cfg.Timeout / checksPerTimeout / 2
-	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // otherwise the window grows to 16 MiB
-	// yamux resets any stream above MaxIncomingStreams. The margin above MaxStreams lets serveStream refuse a stream first, with
-	// an error message.
+	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // Keep the window fixed. yamux would let it grow to 16 MiB.
+	// yamux resets any stream above MaxIncomingStreams, without giving a reason. Set that limit above MaxStreams, so that
+	// serveStream gets the excess streams and can refuse them with an error message.
 	cfg.MaxIncomingStreams = uint32(c.cfg.MaxStreams + cfg.AcceptBacklog)
 	cfg.LogOutput = slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug).Writer()
 	if dialed {
@@ -250,7 +257,8 @@ func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 
 func (c *Manager) add(k *tunnel) {
 	c.mu.Lock()
-	// A closed tunnel stays in the list until its streams have ended, so only open tunnels count.
+	// A closed tunnel stays in the list until its streams have ended, so ignore closed tunnels when deciding whether k is the
+	// first.
 	first := !slices.ContainsFunc(c.tunnels[k.neighbor], func(x *tunnel) bool { return !x.session.IsClosed() })
 	c.tunnels[k.neighbor] = append(c.tunnels[k.neighbor], k)
 	c.mu.Unlock()
@@ -303,8 +311,8 @@ func (c *Manager) Written(neighbor string) (bytes uint64) {
 	return bytes
 }
 
-// cheapestTunnel returns the cheapest open tunnel to a neighbor, or nil. If two routers have the neighbor's name, only the router that
-// connected first is considered.
+// cheapestTunnel returns the cheapest open tunnel to a neighbor, or nil. If two different routers use the neighbor's name, only
+// the tunnels of the router that connected first are considered.
 func (c *Manager) cheapestTunnel(neighbor string) *tunnel {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -313,7 +321,8 @@ func (c *Manager) cheapestTunnel(neighbor string) *tunnel {
 		if k.session.IsClosed() {
 			continue
 		}
-		// The list is ordered oldest first, so the first open tunnel determines which incarnation owns the name.
+		// The list is ordered oldest first, so the first open tunnel leads to the router that connected first. A tunnel with
+		// another incarnation cannot replace it.
 		if best == nil || (k.incarnation == best.incarnation && k.cost < best.cost) {
 			best = k
 		}

@@ -19,7 +19,7 @@ type greeting struct {
 	Router      string         `json:"router"`
 	Network     string         `json:"network"`
 	Versions    protocol.Range `json:"versions"`
-	Cost        uint32         `json:"cost,omitempty"` // as configured at the sender
+	Cost        uint32         `json:"cost,omitempty"` // the tunnel's routing cost, as configured at the sender
 	Incarnation uint64         `json:"start"`
 }
 

@@ -65,7 +65,7 @@ func (l *writeQueue) wrote(bytes int) {
 // sendState is a stream's write state. It is guarded by writeQueue.mu.
 type sendState struct {
 	window   int64 // remaining send window, in bytes
-	released bool  // the stream has ended; writes go straight to yamux, which returns the error
+	released bool  // the stream has ended, so writes skip all waits and fail in yamux
 	deadline time.Time
 	sent     uint64 // bytes written
 
@@ -85,7 +85,7 @@ func (s *stream) Write(b []byte) (total int, err error) {
 		reserved := n
 		n, err = s.Stream.Write(b[:reserved])
 		if n < reserved {
-			s.tunnel.queue.wrote(reserved - n) // these bytes will never reach the socket
+			s.tunnel.queue.wrote(reserved - n) // Remove the unwritten bytes from the queue, because they will never reach the socket.
 		}
 		total += n
 		b = b[n:]
@@ -105,8 +105,8 @@ func (s *stream) reserve(bytes int) (int, error) {
 		// A piece takes at most a quarter of the queue, so that other streams can write in between.
 		n := min(int64(bytes), int64(l.limit/4))
 		queueAllows := l.queued < l.limit || bytes <= smallWrite
-		// A stream whose send window is exhausted reserves nothing, because its bytes would block in yamux and fill the queue for
-		// all other streams.
+		// A stream must also wait for its send window (the bytes that the neighbor's flow control still allows). Otherwise the
+		// stream's bytes would block inside yamux while they count as queued, and leave no room for other streams.
 		mayWrite := s.send.window > 0 && queueAllows
 		if s.send.released || mayWrite {
 			if !s.send.released {
@@ -143,7 +143,7 @@ func (s *stream) reserve(bytes int) (int, error) {
 	}
 }
 
-// addWindow applies a window update.
+// addWindow enlarges the stream's send window after the neighbor has sent a window update.
 func (s *stream) addWindow(bytes int64) {
 	l := &s.tunnel.queue
 	l.mu.Lock()
@@ -154,9 +154,12 @@ func (s *stream) addWindow(bytes int64) {
 	}
 }
 
-// closedByPeer handles the neighbor's FIN: current and future writes that would wait for the send window fail. yamux treats a FIN
-// as a half-close and would let those writes wait, but a router that sends a FIN has finished with the stream. Writes that fit
-// the window still succeed, so that a transit router does not abandon the last data of an orderly close.
+// closedByPeer handles the neighbor's FIN. From then on, a write fails if it would have to wait for the send window. yamux treats
+// a FIN as a half-close and would let the write wait, but a router that sends a FIN reads no more, so the window would never
+// grow.
+//
+// Writes that fit the window still succeed. A failed write makes a transit router close both directions, which would discard the
+// last data that the neighbor sent before the FIN.
 func (s *stream) closedByPeer() {
 	l := &s.tunnel.queue
 	l.mu.Lock()

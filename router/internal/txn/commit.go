@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxAdmissionWait bounds how long a commit waits for the store to admit the transaction's messages. The transaction timeout is
-// sized for the client's work, and is too long to leave a client without a response.
+// maxAdmissionWait bounds how long a commit waits for the store to admit the transaction's messages, that is, to decide whether
+// each message is stored, direct or rejected. The transaction timeout also bounds the wait, but may be too long to leave a client
+// without a response.
 const maxAdmissionWait = time.Minute
 
 // startCommitLocked commits t on a new goroutine, which then responds to the discharge request ref. The commits of one
@@ -25,7 +26,8 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	k.lastCommit = finished
 	k.committing++
 	c.committing++
-	// Charge again what closeLocked has just released, until the commit has finished.
+	// The discharge has called closeLocked, which released the transaction's memory charge. But t stays in memory during the
+	// commit, so charge it again until Coordinator.finish.
 	k.link.Conn().Account().Charge(account.ConnectionMemory, transactionSize)
 	var outcomes []store.TransactionOutcome
 	for _, r := range t.retirements {
@@ -51,8 +53,9 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	}()
 }
 
-// commit admits the messages of t, and commits the stored messages and the outcomes in the store. If there are neither,
-// store.Commit is not called, so that direct messages do not depend on storage (G9).
+// commit asks the store to admit the messages of t. It then commits, in one store transaction, the messages that must be stored
+// and the given outcomes. If there are neither, store.Commit is not called, so that direct messages do not depend on storage
+// (G9).
 func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome, deadline time.Time) store.Result {
 	publishes, err := t.posting.Admit(deadline, k.ended)
 	switch {
@@ -84,9 +87,10 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 	case store.Rejected:
 		k.failLocked(t, ref, result.Err)
 	default:
-		// The store may or may not have committed, so the router can report neither success nor a rollback. Closing the
-		// connection leaves the stored deliveries to the store, which redelivers them unless the commit succeeded. Ending only
-		// the deliveries' links would have the same effect, but clients do not reattach after that (G16).
+		// The store may or may not have committed, so the router can report neither success nor a rollback. It closes the
+		// connection, and reports no outcome for the stored messages that the transaction would remove. The store then redelivers
+		// those messages unless the commit succeeded. Ending only the consumer links would have the same effect, but ordinary
+		// clients reconnect and do not reattach a single link (G16).
 		err := errOutcomeUnknown(cmp.Or(result.Err, &amqp.Error{Description: "a shard cannot be reached"}).Description)
 		c.manager.publishers.CloseForOutage(k.link.Conn(), err)
 		for _, r := range t.retirements {
@@ -94,7 +98,8 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 				c.forgetLocked(r)
 			}
 		}
-		// The store's commit covers none of the remaining outcomes, and a duplicate is better than a lost message.
+		// Roll back the outcomes that were not part of store.Commit, such as those of direct messages. If the commit did succeed,
+		// that may cause a duplicate, which is better than a lost message.
 		c.rollBackLocked(t, failNone)
 		c.manager.metrics.end(resultUnknown)
 		k.endLocked(err)

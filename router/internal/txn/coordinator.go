@@ -20,7 +20,8 @@ const (
 // capabilities lists the capabilities that every coordinator offers (4.5.7).
 var capabilities = []amqp.Symbol{"amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn"}
 
-// Coordinator is a control link (4.2), on which a client declares and discharges transactions.
+// Coordinator serves a coordinator link (4.2), on which a client declares (opens) and discharges (commits or rolls back)
+// transactions.
 type Coordinator struct {
 	conn                *Conn
 	link                *endpoint.Receiver
@@ -42,8 +43,8 @@ func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	}
 	c.mu.Unlock()
 	response := l.AttachResponse()
-	// A source that lists no outcomes formally supports only accepted (3.5.3), but Proton sends such a source and expects
-	// rejections.
+	// Report errors with the rejected outcome if the link's source supports that outcome. Formally, a source that lists no
+	// outcomes supports only accepted (3.5.3), but Qpid Proton sends such a source and still expects rejections.
 	s := response.Source
 	rejects := s == nil || len(s.Outcomes) == 0 || slices.Contains(s.Outcomes, amqp.OutcomeRejected)
 	l.SetData(&Coordinator{conn: c, link: l, usesRejectedOutcome: rejects, ended: make(chan struct{})})
@@ -107,8 +108,8 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 		return
 	}
 	if t.work == 0 {
-		// An empty transaction moves no message, so only the request rate limit stops a client that discharges empty transactions
-		// in a tight loop.
+		// Count the discharge of an empty transaction toward the connection's request rate limit. Such a transaction moves no
+		// message, so nothing else would slow down a client that discharges them in a tight loop.
 		k.link.Conn().CountRequest()
 	}
 	c.closeLocked(t)
@@ -122,7 +123,8 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 		// The transaction failed earlier, and has stayed open so that this discharge can report why.
 		k.failLocked(t, ref, err)
 	case t.pending > 0:
-		// Some of the client's work has not arrived, so a commit would be partial without the client knowing.
+		// The client has begun to send a message or an outcome that never became part of the transaction, such as an aborted
+		// transfer. A commit would silently omit that work, so roll back.
 		c.rollBackLocked(t, failNone)
 		c.manager.metrics.end(resultFailed)
 		k.endLocked(errIncomplete) // 4.4.1 requires the link to end
@@ -137,8 +139,9 @@ func (k *Coordinator) failLocked(t *transaction, ref endpoint.DeliveryRef, cause
 	k.conn.manager.metrics.end(rollbackResult(cause))
 	err := rollbackError(cause)
 	if k.usesRejectedOutcome && err.Condition == amqp.ErrCondTransactionRollback && k.link.Conn().Remote().Properties["product"] == "QpidJMS" {
-		// Qpid JMS reports a commit that is rejected with amqp:transaction:rollback as in doubt. With any other condition, Qpid
-		// JMS reports the commit as rolled back (AmqpTransactionCoordinator.processDeliveryUpdates).
+		// If the rejection has the condition amqp:transaction:rollback, Qpid JMS tells the application that the commit is in
+		// doubt. With any other condition, it correctly reports a rollback (AmqpTransactionCoordinator.processDeliveryUpdates).
+		// So substitute another condition.
 		err = &amqp.Error{Condition: amqp.ErrCondPreconditionFailed, Description: err.Description, Info: err.Info}
 	}
 	k.refuseLocked(ref, err)
@@ -159,9 +162,10 @@ func (k *Coordinator) refuseLocked(ref endpoint.DeliveryRef, err *amqp.Error) {
 	}
 }
 
-// endLocked ends the coordinator link, which then takes no more requests. A client applies err to all its outstanding requests.
-// So while a commit is in progress on the link, err is replaced by errOutcomeUnknown, to avoid reporting a rollback for a
-// transaction that may still commit.
+// endLocked ends the coordinator link with err. The link then takes no more requests.
+//
+// A client takes err as the result of all its outstanding requests, including a commit that is in progress and may still succeed.
+// So during a commit, err is replaced by errOutcomeUnknown, which the client does not mistake for a rollback.
 func (k *Coordinator) endLocked(err *amqp.Error) {
 	if k.committing > 0 {
 		err = errOutcomeUnknown(err.Description)

@@ -1,7 +1,8 @@
 package txn
 
-// A draining node uses this file to find out whether closing a connection would interrupt a transaction. A transaction without
-// work does not count, because a JMS session declares its next transaction as soon as the previous transaction ends.
+// A node that is draining its clients uses this file to find out whether closing a connection would interrupt a transaction. Only
+// a transaction with work (messages or outcomes) counts. An idle JMS session always has an empty transaction open, because it
+// declares the next transaction as soon as the previous one ends.
 
 // HasBegun reports whether the transaction with the given ID is open and has work.
 func (c *Conn) HasBegun(id []byte) bool {

@@ -23,8 +23,9 @@ type Delivery struct {
 	Browsed      bool         // the link only browses, so no outcome removes the message from Subscription
 }
 
-// key identifies the delivery on its link. The key of a stored delivery is its cookie, which is the store.Handle. Direct
-// deliveries may share a cookie, so their delivery-id is used once they have been sent.
+// key returns the value that identifies the delivery on its link. That is normally the cookie, the value that the router passed
+// to the link with the message. A stored delivery's cookie is its store.Handle. Direct deliveries may share a cookie, so their
+// delivery-id is used once they have been sent.
 func (d Delivery) key(o *endpoint.Outcome) any {
 	if d.Subscriber != nil && o.Sent {
 		return o.ID
@@ -32,8 +33,11 @@ func (d Delivery) key(o *endpoint.Outcome) any {
 	return o.Cookie
 }
 
-// retirement is the outcome that a client has given to a delivery within a transaction (4.4.2). The router withholds the outcome
-// from the delivery's queue or subscription until the transaction ends. Conn.mu guards all retirements.
+// retirement is the outcome that a client has given to a delivery within a transaction (4.4.2). Conn.mu guards all retirements.
+//
+//  1. Conn.Outcome creates the retirement, and withholds the outcome from the delivery's queue or subscription.
+//  2. A commit applies the outcome (applyLocked), and a rollback undoes it (undoLocked).
+//  3. Either way, forgetLocked then releases the retirement.
 type retirement struct {
 	Delivery
 	txn     *transaction
@@ -45,11 +49,11 @@ type retirement struct {
 
 	// fallback is an outcome that the client has sent later, outside of the transaction. A rollback applies it.
 	fallback   amqp.DeliveryState
-	settled    bool // the link has reported its final Outcome
+	settled    bool // the delivery is settled, so the link will report no further endpoint.Outcome
 	overdue    bool // the ack-timeout has passed
 	committing bool
-	// finished means that the transaction is done with the delivery. A finished retirement stays in source.byKey only until the
-	// link reports its final Outcome.
+	// finished means that the outcome has been applied or undone. A finished retirement stays in source.byKey until the delivery
+	// is settled, so that further dispositions of the delivery are ignored.
 	finished bool
 }
 
@@ -64,12 +68,12 @@ const maxStateBytes = 8 << 20
 type source struct {
 	byKey      map[any]*retirement
 	unfinished int
-	deferred   []func() // calls to the link's subscription, postponed until unfinished is 0
+	deferred   []func() // detach and end calls to the store, postponed until unfinished is 0
 	detached   bool
 }
 
 // removesStored reports whether the outcome removes a stored message, and is therefore part of store.Commit. An outcome that
-// returns the message to the backlog need not be atomic, because a failure returns the message too.
+// requeues the message need not be part of that atomic commit, because a crash would requeue the message too.
 func (r *retirement) removesStored() bool {
 	return r.Subscription != nil && !r.Browsed && removes(r.outcome)
 }
@@ -82,7 +86,8 @@ func removes(outcome amqp.DeliveryState) bool {
 	return false
 }
 
-// AppliesTo reports whether Outcome must be called for o. It is cheap for a connection without transactions.
+// AppliesTo reports whether o may involve a transaction, in which case the caller must pass o to Conn.Outcome. AppliesTo is cheap
+// for a connection without transactions.
 func (c *Conn) AppliesTo(o *endpoint.Outcome) bool {
 	_, transactional := o.State.(amqp.TransactionalState)
 	return transactional || c.InUse()
@@ -109,18 +114,19 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	case r.txn == nil:
 		// The transaction is not open, so the outcome is treated as rolled back.
 		r.undo(failNone)
-		// An ID that this connection has issued gets no second error, because the client may have sent the outcome before it saw
-		// the coordinator link end.
+		// Detach the link only if this connection has never issued the ID. A known ID need not be the client's mistake: the
+		// router may have ended the coordinator link, and with it the transaction, while the outcome was in transit.
 		if !c.issued(state.TxnID) {
 			d.Link.Detach(true, errUnknownID(state.TxnID))
 		}
 	case d.Subscriber == nil && d.Subscription == nil:
 		// The store has ended the link and taken the message back, so the outcome cannot be committed.
 		r.txn.posting.Fail(errLinkEnded(d.Link))
-	case state.Outcome == nil && !o.Final: // the outcome is still to come
+	case state.Outcome == nil && !o.Final: // the client has named the transaction, but no outcome yet
 	default:
 		if r.overdue {
-			// The message has returned to the store, and may have been delivered to another consumer.
+			// The ack-timeout has requeued the message, and another consumer may have received it. So the transaction must not
+			// commit.
 			r.txn.posting.Fail(amqp.Errorf(amqp.ErrCondTransactionTimeout,
 				"the transaction was rolled back: a message on link %.64q exceeded its ack-timeout before it was acknowledged, or "+
 					"waited in the prefetch buffer behind one that did; commit sooner, or raise the ack-timeout", d.Link.Name()))
@@ -133,13 +139,13 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 // budget returns the memory budget of the transaction's user.
 func (r *retirement) budget() *endpoint.Budget { return r.txn.coordinator.link.Conn().Budget() }
 
-// retireLocked adds r to its transaction, even if the transaction has failed. If the message were returned at once instead, it
-// would be redelivered into the same transaction, again and again.
+// retireLocked adds r to its transaction, even if the transaction has failed. If the message were requeued at once instead, it
+// would be redelivered to the client and acknowledged in the same failed transaction, again and again.
 func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	t := r.txn
 	c.addWork(t)
 	if !wire.IsOutcome(outcome) {
-		// The client has settled the delivery without an outcome, so the source's default applies (3.5.3).
+		// The client has settled the delivery without an outcome, so the default outcome from the link's attach applies (3.5.3).
 		outcome = cmp.Or(r.defaultOutcome(), amqp.DeliveryState(amqp.Modified{DeliveryFailed: true}))
 	}
 	r.outcome = c.retainLocked(r, outcome)
@@ -195,7 +201,7 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 func (c *Conn) applyLocked(r *retirement) {
 	r.settle(r.outcome)
 	if !r.removesStored() {
-		// store.Commit has applied only the outcomes that remove a stored message.
+		// store.Commit has applied only the outcomes that remove a stored message, so this outcome still has to be reported.
 		r.report(r.outcome)
 	}
 	c.forgetLocked(r)
@@ -209,7 +215,9 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 			continue
 		}
 		if r.undo(f) {
-			r.settled = true // Drop r at once, so that the client's next disposition is handled as usual.
+			// The client keeps the delivery. Setting settled makes forgetLocked remove r at once, so that the client's next
+			// disposition is not ignored.
+			r.settled = true
 		}
 		c.forgetLocked(r)
 		if f == failOldest {
@@ -218,9 +226,10 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 	}
 }
 
-// undo rolls back the outcome (4.4.4.2). If the delivery is unsettled, is not overdue and has no fallback, the client keeps the
-// delivery, and undo returns true. Otherwise the delivery gets the fallback, or else the source's default outcome, which counts
-// as a failed attempt unless f is failNone.
+// undo rolls back the outcome (4.4.4.2). The first case that matches applies:
+//   - If the client has sent a fallback, the delivery gets the fallback.
+//   - If the delivery is neither settled nor overdue, the client keeps it. Only then does undo return true.
+//   - Otherwise the delivery gets the link's default outcome, or is requeued as a failed attempt, depending on f.
 func (r *retirement) undo(f failures) (acquired bool) {
 	outcome := r.fallback
 	isAbandoned := f == failOldest && r.Subscription != nil && !r.overdue
@@ -232,14 +241,14 @@ func (r *retirement) undo(f failures) (acquired bool) {
 	case isAbandoned && !removes(byDefault):
 		outcome = store.Abandoned(byDefault)
 	case r.overdue || (!removes(byDefault) && (f != failNone || r.Subscriber != nil)):
-		// An ack-timeout always counts as a failed attempt. Without an ack-timeout, a default outcome that removes the message
-		// takes precedence. A direct message is marked as failed regardless of f, because the client may have seen the message
-		// (G4).
+		// Requeue the message as a failed attempt. An overdue delivery always counts as failed. Unless the default outcome
+		// removes the message, a delivery also counts as failed if f says so, or if it is direct, because the client may have
+		// seen the message and a redelivery must be marked (G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified
 	case r.Subscriber != nil:
-		// The default outcome removes the message.
+		// The message is direct, and the default outcome removes it.
 		outcome = byDefault
 	}
 	// For a stored message, outcome may still be nil. The store then applies the default outcome and counts no failure.
@@ -279,9 +288,9 @@ func (c *Conn) forgetLocked(r *retirement) {
 	if r.settled {
 		delete(s.byKey, r.index)
 	} else {
-		// The delivery has ended, but the reader goroutine has yet to handle the final Outcome. Keep r in s.byKey until then, so
-		// that the reader does not report a second outcome. If the whole link has ended, Post does not call the function, and
-		// SourceDetached cleans up instead.
+		// The delivery has ended, but its final endpoint.Outcome is still waiting for the connection's reader goroutine. If r
+		// were gone by then, the reader would report a second outcome to the subscription. So delete r on that goroutine,
+		// afterwards. If the whole link has ended, Post does not call the function, and SourceDetached cleans up instead.
 		r.Link.Post(func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -290,7 +299,8 @@ func (c *Conn) forgetLocked(r *retirement) {
 	}
 	s.unfinished--
 	if s.unfinished == 0 && s.detached {
-		// The link has ended, and r was the link's last unfinished retirement, so the detach can be passed to the store.
+		// The link has ended, and r was its last unfinished retirement. So make the calls to the store that AfterTransactions has
+		// postponed.
 		delete(c.sources, r.Link)
 		for _, call := range s.deferred {
 			call()
@@ -327,9 +337,9 @@ func errLinkEnded(l *endpoint.Sender) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDetachForced, "link %.64q, on which it received messages, has ended", l.Name())
 }
 
-// SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the link, the
-// link's outcomes stay in their transactions. Otherwise the open transactions with outcomes on the link fail, and the link's
-// messages are returned at once.
+// SourceDetached must be called when a link on which the client receives has ended. If the client itself has detached the link,
+// the link's outcomes stay in their transactions. If the link was lost or the router ended it, the open transactions with
+// outcomes on the link fail, and those outcomes are rolled back at once.
 func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	if !c.InUse() {
 		return
@@ -361,9 +371,9 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	}
 }
 
-// AfterTransactions wraps sub, the subscription of the detached link l, so that the store regards the link as attached until no
-// transaction has outcomes for the link. The wrapper still confirms the detach at once, because the client may wait for the
-// response before committing.
+// AfterTransactions wraps sub, the subscription of the detached link l. The wrapper postpones the detach in the store until no
+// transaction has outcomes for the link, because the store would otherwise requeue messages that the client may still commit. The
+// wrapper confirms the detach to the client at once, because the client may wait for that response before committing.
 func (c *Conn) AfterTransactions(l *endpoint.Sender, sub store.Subscription) store.Subscription {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -33,8 +33,8 @@ type Manager struct {
 	metrics    *metrics
 }
 
-// NewManager returns a Manager. A transaction is rolled back unless it is discharged within timeout of its first work. Call
-// SetStore before any connection uses the Manager.
+// NewManager returns a Manager. A transaction is rolled back unless it is discharged within timeout of its first work (a message
+// or an outcome). Call SetStore before any connection uses the Manager.
 func NewManager(publishers *publisher.Manager, timeout time.Duration, r prometheus.Registerer) *Manager {
 	return &Manager{publishers: publishers, timeout: timeout, metrics: newMetrics(r)}
 }
@@ -46,12 +46,13 @@ func (m *Manager) SetStore(s store.Store) { m.store = s }
 // no transactions. Unless stated otherwise, the methods must be called on the connection's reader goroutine.
 type Conn struct {
 	manager *Manager // nil until a coordinator is attached
-	prefix  [8]byte  // random start of every ID, so that other connections' IDs are unknown here
-	lastID  uint64
-	memory  publisher.PostingAccount
-	timed   atomic.Int64 // the number of open transactions that hold work
+	// prefix is the random start of every transaction ID, so that an ID from another connection matches no transaction here.
+	prefix [8]byte
+	lastID uint64
+	memory publisher.PostingAccount
+	timed  atomic.Int64 // the number of open transactions that hold work
 
-	// mu is taken before the locks of links, subscribers and the store.
+	// mu guards the fields below. Lock order: mu comes before the locks of links, subscribers and the store.
 	mu         sync.Mutex
 	open       map[string]*transaction // declared and not yet discharged, by ID
 	committing int
@@ -91,7 +92,8 @@ func errUnknownID(id []byte) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondTransactionUnknownID, "transaction %x is not open on this connection; declare a new one", id)
 }
 
-// PendingWork implements endpoint.Handler.PendingWork.
+// PendingWork records that the client has begun to send a message or an outcome in the transaction id. The transaction cannot
+// commit unless that work arrives. See endpoint.Handler.PendingWork.
 func (c *Conn) PendingWork(id []byte) {
 	if t := c.open[string(id)]; t != nil {
 		t.pending++
@@ -102,7 +104,7 @@ func (c *Conn) PendingWork(id []byte) {
 // refused if that transaction is not open.
 func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *publisher.Publisher, in *endpoint.Delivery) {
 	b := l.Conn().Batch()
-	t := c.open[string(id)] // only this goroutine modifies the map
+	t := c.open[string(id)] // no lock is needed, because only this goroutine modifies the map
 	if t == nil {
 		p.Refuse(in, errUnknownID(id), b)
 		return
@@ -134,8 +136,8 @@ func (c *Conn) addWork(t *transaction) {
 	}
 }
 
-// expire rolls back the work of t, unless t is discharged first. t stays open, so that a later commit can report err. expire may
-// be called on any goroutine.
+// expire rolls back the work of t after a timeout, unless the client discharges t first. t stays open, so that a later commit
+// request is refused with err. expire may be called on any goroutine.
 func (c *Conn) expire(t *transaction, err *amqp.Error) {
 	t.coordinator.link.Post(func() {
 		c.mu.Lock()
@@ -167,9 +169,11 @@ func (t *transaction) stopTimer() {
 type failures uint8
 
 const (
-	failNone   failures = iota // the router or the store has ended the transaction
-	failOldest                 // the client has ended or lost a link; same rule as for unsettled deliveries
-	failAll                    // the client has rolled back, or has taken too long
+	failNone failures = iota // the router or the store has ended the transaction
+	// The client has ended or lost a link. Only the oldest delivery may count, because the client was presumably processing it
+	// (store.Abandoned).
+	failOldest
+	failAll // the client has rolled back, or has taken too long
 )
 
 // failuresOf returns the failures to count when a transaction is rolled back because a link has ended.
@@ -188,8 +192,8 @@ func (c *Conn) rollBackLocked(t *transaction, f failures) {
 	t.retirements = nil
 }
 
-// rollbackError returns the error that reports a rollback (4.5.8). A timeout or rollback error is returned as is. For any other
-// cause, the result's Info holds cause.Info, and cause.Condition under the key "cause".
+// rollbackError returns the error that reports a rollback (4.5.8). If cause is already a transaction timeout or rollback error,
+// it is returned as is. Otherwise the result has a copy of cause.Info, with the original condition added under the key "cause".
 func rollbackError(cause *amqp.Error) *amqp.Error {
 	if cause.Condition == amqp.ErrCondTransactionTimeout || cause.Condition == amqp.ErrCondTransactionRollback {
 		return cause

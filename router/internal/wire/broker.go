@@ -2,9 +2,13 @@ package wire
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// A router releases or modifies a message when it loses the message's consumer. On an address with a broker rule, the publisher's
-// router turns these two outcomes into a rejection. But when the external broker itself has sent released or modified, the
-// publisher must get that outcome unchanged. So the bridge wraps the broker's outcome, and the publisher's router unwraps it.
+// On an address with a broker rule, the message's consumer is the bridge, which relays messages to an external broker. The
+// outcomes released and modified can then mean two things:
+//
+//   - A router has lost its path to the bridge, or the bridge itself. The publisher's router turns that outcome into a rejection.
+//   - The external broker has sent the outcome, which the publisher must get unchanged.
+//
+// To distinguish the cases, the bridge wraps the broker's outcome, and the publisher's router unwraps it.
 
 const (
 	condBrokerOutcome amqp.Symbol = "posthouse:broker-outcome"

@@ -6,9 +6,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A bundle is several small, presettled messages from one publisher to one address, which travel between routers as one copy. In
-// the payload, each message is preceded by its length as a big-endian uint16. For example, messages of 100 and 300 bytes make a
-// bundle of 404 bytes.
+// A bundle is several small, presettled messages from one publisher to one address, which travel between routers in one AMQP
+// delivery. In the payload, each message is preceded by its length as a big-endian uint16. For example, messages of 100 and 300
+// bytes make a bundle of 404 bytes.
 
 // BundlesVersion is the first protocol version in which routers accept bundles.
 const BundlesVersion = 2

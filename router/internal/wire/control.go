@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// EncodeControl encodes a control message as JSON in the data section of an AMQP message.
+// EncodeControl encodes a control message (a message about the state of routers, such as FromEdge) as JSON in the data section of
+// an AMQP message.
 func EncodeControl(c any) []byte {
 	data, err := json.Marshal(c)
 	if err != nil {
@@ -29,8 +30,8 @@ func DecodeControl(payload []byte, c any) error {
 // clients choose the addresses, and JSON escaping can make an address six times as long.
 const MaxNameBytes = 256 << 10
 
-// Chunk returns as many arbitrary entries of all as fit into one field of a control message. It stops at 500 entries, or once the
-// string keys exceed MaxNameBytes in total.
+// Chunk returns a subset of the given map that fits into one field of a control message. It picks arbitrary entries, and stops at
+// 500 entries, or once the string keys exceed MaxNameBytes in total.
 func Chunk[K comparable, V any](all map[K]V) map[K]V {
 	const limit = 500
 	part := make(map[K]V, min(len(all), limit))
@@ -47,7 +48,7 @@ func Chunk[K comparable, V any](all map[K]V) map[K]V {
 	return part
 }
 
-// DeleteChunk removes the entries of a chunk from all, after the chunk has been sent.
+// DeleteChunk removes the entries of chunk from the map that Chunk took them from. Call it after the chunk has been sent.
 func DeleteChunk[K comparable, V any](all, chunk map[K]V) {
 	for k := range chunk {
 		delete(all, k)

@@ -15,7 +15,8 @@ import (
 
 // The protocol between an edge router and its interior router.
 //
-// Besides the control, packet and direct links, an edge attaches links on behalf of its clients:
+// An edge has links for control messages, for waypoint packets and for direct messages. It also attaches links on behalf of its
+// clients:
 //   - A subscription link belongs to one client, which the link's properties name.
 //   - A publish link carries the messages of many clients to one address. If several users publish to the address, each further
 //     user gets a separate link (LinkPrefixPublishFor).
@@ -39,8 +40,8 @@ const PropEdgeMemory amqp.Symbol = "posthouse:edge-memory"
 // If two interior routers claim an edge, the claim with the later time wins.
 const PropEdgeSince amqp.Symbol = "posthouse:edge-since"
 
-// PropEdgeNeedsQuorum is the open property that an edge sets if it has an alternative to this interior router. A partitioned
-// interior router refuses such an edge.
+// PropEdgeNeedsQuorum is the open property that an edge sets if it already has a connection, and wants to switch only to a
+// router with a quorum. An interior router that cannot reach a quorum refuses such an edge.
 const PropEdgeNeedsQuorum amqp.Symbol = "posthouse:edge-needs-quorum"
 
 // Name prefixes of the links that an edge attaches for its clients. An address or a number follows the prefix. The kind of a link
@@ -58,14 +59,15 @@ const (
 	PropEdgeOwner     amqp.Symbol = "posthouse:edge-owner"
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
-	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // see store.SubscribeRequest.Reattach
-	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // see store.SubscribeRequest.Remote
-	// PropEdgeEarlierLink is set in an attach response, and the edge sends it back in the link's next attach. See
-	// store.SubscribeRequest.EarlierLink.
+	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // the client's own link has stayed attached
+	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // the client's network address
+	// PropEdgeEarlierLink is the store's name for a subscription link. The edge gets the name in an attach response, and sends it
+	// back when it attaches again, so that the new link may displace the old link (store.SubscribeRequest.EarlierLink).
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
 	// PropEdgeGaps lists the gaps that the client has already been sent. See EncodeReportedGaps.
 	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
-	// PropEdgeLateOutcome is sent in a flow frame. See store.Subscription.LateOutcome.
+	// PropEdgeLateOutcome, in a flow frame, reports that the client is making progress on a delivery that was revoked. The
+	// value is true, and the outcome itself is not sent. See store.Subscription.LateOutcome.
 	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"
 	// PropEdgeProducer is the 16-byte ID of the producer whose sequence numbers are in the link's delivery tags.
 	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
@@ -83,16 +85,17 @@ const AnnotationDedupKey amqp.Symbol = "x-opt-posthouse-key"
 // field "event" holds the store.EndEvent.
 const CondLinkEnded amqp.Symbol = "posthouse:link-ended"
 
-// InfoBySubscriber is the info field that marks a rejection as coming from a subscriber, and not from the store.
+// InfoBySubscriber is the key in an error's info map that marks a rejection as coming from a subscriber, and not from the store.
 const InfoBySubscriber amqp.Symbol = "posthouse:by-subscriber"
 
-// InfoOutcomeUnknown is the info field of a detach that holds the number of messages whose outcome is unknown.
+// InfoOutcomeUnknown is the key in an error's info map that holds the number of messages whose outcome is unknown.
 const InfoOutcomeUnknown amqp.Symbol = "outcome-unknown"
 
 // FromEdge is a control message from an edge. Each field holds changes since the previous message.
 type FromEdge struct {
 	Interest map[string]bool `json:"interest,omitempty"` // whether the edge's clients receive from each address
-	// Ended lists the detached subscriptions whose session or connection has ended, by SubscriptionID.
+	// Ended lists the subscriptions whose client detached earlier, and has since ended its session or connection. The key is the
+	// SubscriptionID.
 	Ended map[Digest]store.EndEvent `json:"ended,omitempty"`
 	// Deleted lists the edge's temporary addresses that had links at other routers, and no longer exist.
 	Deleted map[string]bool `json:"deleted,omitempty"`
@@ -100,8 +103,9 @@ type FromEdge struct {
 	Resolve map[string]string `json:"resolve,omitempty"`
 }
 
-// Bounds of an encoded FromEdge. Each of the four maps holds one Chunk, which has up to 500 entries. JSON escaping can grow the
-// names in a Chunk to six times MaxNameBytes. That makes about 2,000 entries and 6 MiB in total.
+// Bounds of an encoded FromEdge. Each of the four maps holds at most one result of Chunk: 500 entries, whose names JSON escaping
+// can grow to six times MaxNameBytes (1.5 MiB). A valid message thus has up to about 2,000 entries and 6 MiB, and the bounds
+// leave a margin above that.
 const (
 	maxFromEdgeBytes = 8 << 20
 	maxFromEdgeItems = 4096
@@ -125,9 +129,10 @@ func DecodeFromEdge(payload []byte, c *FromEdge) error {
 
 // ToEdge is a control message to an edge.
 type ToEdge struct {
-	// Policies is the result of store.Store.Policies, or nil if unchanged. The first message always sets it.
+	// Policies is the cluster's encoded policy, or nil if unchanged. The first message always sets it.
 	Policies []byte `json:"policies"`
-	// Auth is the encoded auth.State, restricted to the edge's users; nil if unchanged or unknown.
+	// Auth holds the users and permissions (an encoded auth.State), restricted to the edge's users. It is nil if unchanged or
+	// unknown.
 	Auth      []byte                   `json:"auth,omitempty"`
 	Members   *auth.Members            `json:"members,omitempty"`   // the cluster's member list; nil if unchanged or unknown
 	Addresses map[string]AddressStatus `json:"addresses,omitempty"` // the addresses that the edge publishes to
@@ -139,7 +144,9 @@ type ToEdge struct {
 	DuplicateAt    string        `json:"duplicate_at,omitempty"`
 	PartitionedFor time.Duration `json:"partitioned_for,omitempty"` // how long the interior router has had no quorum
 
-	InterestAllowance int64 `json:"interest_allowance,omitempty"` // the current table.Table.InterestAllowance
+	// InterestAllowance is how many bytes of interest (the addresses that clients receive from) one user may hold at a router, or
+	// 0 for no limit.
+	InterestAllowance int64 `json:"interest_allowance,omitempty"`
 
 	Queues map[string]QueueStatus `json:"queues,omitempty"` // responses to FromEdge.Resolve, and new queues
 }
@@ -150,12 +157,14 @@ type NetworkView struct {
 	Nodes  []string          `json:"nodes"`  // the reachable routers
 }
 
-// AddressStatus is the store's admission decision (store.Admission) for an address that an edge publishes to.
+// AddressStatus tells an edge whether the store keeps or rejects the messages of an address that the edge publishes to
+// (store.Admission).
 type AddressStatus struct {
 	Durable bool `json:"durable,omitempty"`
-	Queue   bool `json:"queue,omitempty"` // Queue may be out of date, because a change of Queue alone causes no update.
-	// Refusal is an encoded amqp.Rejected if the store rejects publishes. The edge needs it to avoid giving its own clients
-	// copies of rejected messages.
+	// Queue may be out of date, because the interior router sends a new status only when another field changes.
+	Queue bool `json:"queue,omitempty"`
+	// Refusal is an encoded amqp.Rejected if the store rejects publishes. Without Refusal, the edge would deliver a message to
+	// its own subscribers although the publisher gets a rejection.
 	Refusal []byte `json:"refusal,omitempty"`
 }
 
@@ -188,7 +197,7 @@ type PublishTag struct {
 	User    auth.UserHash
 	Expects store.AddressType
 	Wait    store.OutageWait
-	Taken   bool // a subscriber at the edge has taken the message
+	Taken   bool // a subscriber at the edge has already received the message
 }
 
 // PublishTagSize is the size of an encoded PublishTag.
@@ -215,8 +224,9 @@ func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
 		Wait: min(store.OutageWait(b[25]), store.WaitForRecovery), Taken: b[26] != 0}, true
 }
 
-// StateBuffered is the outcome between nodes for a message that is accepted, but that no subscriber has taken. Unlike accepted,
-// it does not end the pacing of the publisher; see forward/delivery/pacing.go.
+// StateBuffered is the outcome between nodes for a message that is accepted, but so far only waits in subscribers' buffers. The
+// distinction from accepted matters for pacing, in which a message holds one unit of its publisher's credit until a subscriber
+// has received it. StateBuffered does not free that credit. See forward/delivery/pacing.go.
 var StateBuffered amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionBuffered}}
 
 const conditionBuffered amqp.Symbol = "posthouse:buffered"

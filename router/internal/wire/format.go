@@ -10,15 +10,17 @@ import (
 
 // FormatAMQP is the standard message-format (3.2.16).
 //
-// A message in any other format is opaque, so the router cannot add annotations to it. Such a message is therefore wrapped when
-// an edge forwards it and when it is stored: the opaque message becomes the body of a standard message that has AnnotationFormat.
-// Clients cannot forge a wrapper, because the router drops their delivery annotations (3.2.2).
+// A message in any other format is opaque, so the router cannot add annotations to it. When an edge forwards such a message, or
+// when it is stored, the router therefore puts it in a wrapper: a standard message that has the delivery annotation
+// AnnotationFormat, and the opaque message as its body. Clients cannot forge a wrapper, because the router drops their delivery
+// annotations (3.2.2).
 const FormatAMQP = 0
 
 // AnnotationFormat is the delivery annotation that holds the format of a wrapped message.
 const AnnotationFormat amqp.Symbol = "x-opt-posthouse-format"
 
-// AppendWrapper appends the bytes that precede a wrapped message of the given size. size is 0 for a streamed message.
+// AppendWrapper appends the bytes that precede a wrapped message of the given size. size is 0 for a streamed message, which is
+// forwarded while its bytes still arrive.
 func AppendWrapper(b []byte, format uint32, size int) []byte {
 	edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set(AnnotationFormat, format)}}
 	b, err := edit.AppendHead(b, &amqp.Sections{})
@@ -29,15 +31,16 @@ func AppendWrapper(b []byte, format uint32, size int) []byte {
 	return binary.BigEndian.AppendUint32(b, uint32(size))
 }
 
-// Unwrap returns the format and content of a wrapped message. s must hold the scanned head of the message. wrapped is false if
-// the message is not wrapped. In a streamed message, the data section states a size of 0, and extends to the end of the message.
+// Unwrap returns the format and content of a wrapped message. s must hold the scanned head of the message (the sections before
+// the body). The result wrapped is false if the message has no wrapper. In a streamed message, the data section states a size of
+// 0, and extends to the end of the message.
 func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wrapped bool, err error) {
 	v, err := s.DeliveryAnnotation(AnnotationFormat)
 	if v == nil || err != nil {
 		return 0, nil, false, err
 	}
 	if streamed {
-		const section = 8 // 0x00 0x53 0x75 0xb0, and the size
+		const section = 8 // the data section's header: 0x00 0x53 0x75 0xb0, and a 4-byte size
 		if tail := s.Tail(); len(tail) >= section && tail[2] == byte(amqp.CodeData) && binary.BigEndian.Uint32(tail[4:]) == 0 {
 			content, wrapped = tail[section:], true
 		}
@@ -50,7 +53,8 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 			content, wrapped = body.Binary()
 			break
 		}
-		// The content must end the message, because callers validate only the content and then take it from the message's end.
+		// Nothing may follow the content. Callers validate the returned content, but later take that many bytes from the end of
+		// the message, so trailing bytes would escape validation.
 		wrapped = wrapped && bytes.HasSuffix(s.Tail(), content)
 	}
 	f, _ := v.Uint64()

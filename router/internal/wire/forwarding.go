@@ -5,8 +5,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// The protocol that forwarding rules use between two clusters; see ../bridge/DESIGN.md. A bridge reads from the source cluster
-// with a forwarding receiver, and publishes to the target cluster with a forwarding sender.
+// The protocol that forwarding rules use between two clusters; see ../bridge/DESIGN.md. A bridge (the component that runs a rule)
+// has two links: the forwarding receiver reads from a subscription in the source cluster, and the forwarding sender publishes to
+// the target cluster. Each message carries a stamp (model.Stamp), the metadata with which the target cluster stores the message
+// once and in order.
 const (
 	// CapabilityForward is offered in the open frame by a router that supports the links below, and by a bridge.
 	CapabilityForward amqp.Symbol = "posthouse:forward"
@@ -17,7 +19,8 @@ const (
 	PropForwardBacklog amqp.Symbol = "posthouse:forward-backlog"
 	// PropForwardCreated is true in that attach response if the attach has created the subscription.
 	PropForwardCreated amqp.Symbol = "posthouse:forward-created"
-	// PropForwardNotice, in that attach response and in flow frames, holds a notice: an encoded model.Stamp without a message.
+	// PropForwardNotice, in that attach response and in flow frames, holds a notice: an encoded stamp without a message, which
+	// reports the state of the subscription, such as drops.
 	PropForwardNotice amqp.Symbol = "posthouse:forward-notice"
 
 	// PropForwardSource marks a forwarding sender: an anonymous sender whose messages have the delivery annotations
@@ -25,15 +28,17 @@ const (
 	PropForwardSource amqp.Symbol = "posthouse:forward-source"
 	// PropForwardPattern is the pattern that covers the addresses of a forwarding sender.
 	PropForwardPattern amqp.Symbol = "posthouse:forward-pattern"
-	// PropForwardReverseBacklogs is a forwarding sender's model.Origin.ReverseBacklogs, as one string with a name on each line.
+	// PropForwardReverseBacklogs, on a forwarding sender, names the subscriptions that forward in the opposite direction. They
+	// skip the sender's messages, so that no message returns to its source. The value is one string with a name on each line.
 	PropForwardReverseBacklogs amqp.Symbol = "posthouse:forward-returns"
 
 	// AnnotationStamp is the delivery annotation with an encoded model.Stamp.
 	AnnotationStamp amqp.Symbol = "x-opt-posthouse-stamp"
-	// AnnotationBacklog replaces AnnotationAddress in a notice. The value is a string that names the subscription.
+	// AnnotationBacklog is the annotation that a forwarding sender puts on a notice, instead of AnnotationAddress. The value is a
+	// string that names the subscription.
 	AnnotationBacklog amqp.Symbol = "x-opt-posthouse-backlog"
-	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. A forwarding sender may
-	// set no other reserved message annotation.
+	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. Of the message
+	// annotations that are reserved for the server (amqp.ReservedPrefix), a forwarding sender may set only AnnotationVia.
 	AnnotationVia amqp.Symbol = "x-opt-posthouse-via"
 	// AnnotationSite is the message annotation that holds the login of the forwarding sender, a string. The receiving router sets
 	// it.

@@ -15,8 +15,8 @@ import (
 //  2. The edge collects the marks.
 //  3. After a failover, the edge passes the marks to the new interior router in PropEdgeGaps.
 
-// gapTagPrefix begins the tag of a delivery with a gap report. The prefix is longer than the tags that package endpoint assigns,
-// so the two kinds of tag cannot be confused.
+// gapTagPrefix begins the tag of a delivery with a gap report. The prefix alone is longer than the ordinary tags that package
+// endpoint assigns, so no ordinary tag can begin with it.
 const gapTagPrefix = "gap:."
 
 // GapTag returns the delivery tag for a gap report, or nil in the unlikely case that the tag would exceed amqp.MaxTagSize.

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// FormatLabeled is the message-format (2.8.11) in which a copy of a direct message travels between routers. The payload is a
-// Label, followed by the message as a client receives it.
+// FormatLabeled is the message-format (2.8.11) of a copy, which is a direct message as it travels to one neighboring router. The
+// payload is a Label, followed by the message as a client receives it.
 const FormatLabeled = 0x50480100
 
 // NumClasses is the number of priority classes of copies between routers. Order is preserved only within a class.
@@ -20,8 +20,8 @@ func ClassIndex(class endpoint.Priority) int { return int(class - endpoint.Prior
 // DirectLinks holds the names of the links for direct messages, from the lowest priority to the highest.
 var DirectLinks = [NumClasses]string{LinkDirect + ".low", LinkDirect, LinkDirect + ".high"}
 
-// StateNotSelected settles a copy that matched none of the selectors at the receiving router. This state counts as "no receiver",
-// whereas settling without a state means that the receivers have left.
+// StateNotSelected settles a copy that matched none of the selectors at the receiving router. The sending router treats the copy
+// as if no receiver had existed. Settling without a state means something else: there were receivers, but they have left.
 var StateNotSelected = amqp.Rejected{Error: &amqp.Error{Condition: "posthouse:not-selected"}}
 
 // IsNotSelected reports whether state is StateNotSelected.
@@ -38,10 +38,13 @@ const NoPath = ""
 // Delivery annotations (3.2.2) could carry the same information, but they are part of the message. Each hop would have to
 // re-encode the message's head twice, once to add the annotations and once to remove them.
 type Label struct {
-	Address string // empty for a flush marker; see forward/multicast/switch.go
-	Path    string // the routers that get a multicast copy; empty for an anycast or temporary address, and for an edge
-	User    uint64 // a hash of the publisher's user; 0 without a login
-	Format  uint32 // the message-format that the publisher used
+	// Address is empty for a flush marker, a copy whose settlement only shows that the earlier copies have arrived or are lost.
+	Address string
+	// Path names the routers that get a multicast copy. It is empty for a balanced, closest or temporary address, and on the link
+	// of an edge.
+	Path   string
+	User   uint64 // a hash of the publisher's user; 0 without a login
+	Format uint32 // the message-format that the publisher used
 
 	// Publisher distinguishes the clients of one user, so that one client's large message does not delay the other clients. The
 	// value need not be unique.
@@ -49,9 +52,9 @@ type Label struct {
 	Priority  endpoint.Priority
 
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get the copy
-	OnEnqueue  bool // the copy is accepted when it is enqueued, regardless of subscribers' outcomes
+	OnEnqueue  bool // OnEnqueue means that the copy is accepted once it waits for the subscribers, regardless of their outcomes.
 	Presettled bool // the publisher sent the message settled
-	Bundle     bool // a bundle follows instead of one message; requires BundlesVersion
+	Bundle     bool // Bundle means that several messages follow instead of one (bundle.go). It requires BundlesVersion.
 }
 
 // Offsets in an encoded label. The fixed fields come first, in big-endian order. The address and the path follow, each preceded

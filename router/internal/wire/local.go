@@ -23,16 +23,16 @@ const (
 	LinkStream   = "posthouse.stream"   // streamed messages; several links, each in its own session
 )
 
-// PropFormation is the property of the open frame in which a router sends its auth.Guard.Formation to a client. A bridge uses the
-// property to detect that it has connected to its own cluster. PropCluster is not suitable, because most clusters keep the
-// default name.
+// PropFormation is the property of the open frame in which a router sends its cluster's unique ID (auth.Guard.Formation) to a
+// client. A bridge, which runs a forwarding rule or a broker rule, uses the ID to detect that it has connected to its own
+// cluster. The name in PropCluster cannot show that, because most clusters keep the default name.
 const PropFormation amqp.Symbol = "posthouse:formation"
 
 // Properties of the open frame between routers.
 const (
 	PropCluster amqp.Symbol = "posthouse:cluster"
 	PropNode    amqp.Symbol = "posthouse:node"
-	PropStart   amqp.Symbol = "posthouse:start" // Local.Start
+	PropStart   amqp.Symbol = "posthouse:start" // when the router started, in Unix microseconds
 )
 
 // InboundCredit is the credit of a link from another router. The credit is replenished as soon as a message arrives. Messages for
@@ -49,8 +49,9 @@ type Local struct {
 	MaxClientMessage int64
 	// StreamThreshold is the size in bytes above which a client's message is forwarded in parts.
 	StreamThreshold int64
-	// StreamReadAhead is endpoint.Config.StreamReadAhead. It applies between routers too, because the link to another router may
-	// be as slow as a link to a client.
+	// StreamReadAhead is how many bytes of a large message a router collects before it starts to forward the message in parts
+	// (endpoint.Config.StreamReadAhead). It applies between routers too, because the link to another router may be as slow as a
+	// link to a client.
 	StreamReadAhead int64
 	// IdleTimeout is how long another router may be silent before it counts as down.
 	IdleTimeout time.Duration
@@ -70,7 +71,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		// The margin lets a message that was read ahead completely still fit with its label.
+		// A message that the first router has collected completely should be collected completely here too. The message has grown
+		// by its Label, so add a margin.
 		StreamReadAhead: l.StreamReadAhead + maxFrameSize,
 		Properties:      WithVersions(map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropStart: l.Start}),
 	}
@@ -79,16 +81,19 @@ func (l *Local) PeerConfig() endpoint.Config {
 // EdgeConfig returns the configuration of either end of a connection between an edge and an interior router.
 func (l *Local) EdgeConfig() endpoint.Config {
 	cfg := l.PeerConfig()
-	// The connection carries clients' publishes, so backpressure applies to it, but only as a last resort.
+	// An edge's connection carries clients' publishes, so unlike a connection between interior routers, it may stop reading when
+	// memory is short. Trunk makes it stop only when the budget is exhausted, because the pause affects all the edge's clients.
 	cfg.Trunk = true
 	cfg.Internal = false
 	cfg.StreamThreshold = l.StreamThreshold
 	cfg.ChannelMax = 65535
 	cfg.HandleMax = 65535
 	cfg.MaxLinks = 1 << 17
-	// One user could exhaust a bound on the whole connection, so the users' accounts limit the attaches instead.
+	// Set no effective limit on the memory of attach frames for the whole connection, because one user could use it up for all
+	// others. Each user's account limits that user's attaches instead.
 	cfg.MaxAttachBytes = 1 << 40
-	// The refused links of one burst of attaches may not be detached yet when the next burst arrives.
+	// A refused link counts until the other end detaches it. All MaxPendingAttaches attaches may be refused, and as many new
+	// attaches may arrive before the detaches do, so allow twice that number.
 	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches
 	return cfg
 }
@@ -118,11 +123,11 @@ func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	return name, nil
 }
 
-// VerifyName checks that node is exactly one of the DNS names in the peer's TLS certificate. Host name matching would ignore case
-// and a final dot, so a peer could choose a name that selects another grant. VerifyName accepts a connection without a
-// certificate.
+// VerifyName checks that node is exactly one of the DNS names in the peer's TLS certificate. The usual host name matching ignores
+// case and a final dot, so a peer could spell its name in a way that matches another router's grant. VerifyName accepts a
+// connection without a certificate.
 func VerifyName(nc net.Conn, node string) error {
-	// The TLS connection may be wrapped, so each layer is tried in turn.
+	// The TLS connection may be inside other net.Conn wrappers, so unwrap nc until the TLS layer appears.
 	for {
 		if s, ok := nc.(interface{ ConnectionState() tls.ConnectionState }); ok {
 			if certs := s.ConnectionState().PeerCertificates; len(certs) > 0 && !slices.Contains(certs[0].DNSNames, node) {

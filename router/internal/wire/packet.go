@@ -17,8 +17,9 @@ const NoGroup uint32 = math.MaxUint32
 // metaGroup is the Raft group that grants leases.
 const metaGroup uint32 = 0
 
-// PacketQueue sends waypoint packets on a connection to another router, each as a presettled message with one data section. The
-// zero value has no link. The queue's owner must guard the queue with a lock.
+// PacketQueue sends waypoint packets (bytes that routers carry for waypoints, such as Raft messages) on a connection to another
+// router. Each packet is a presettled message with one data section. The zero value has no link. The queue's owner must guard the
+// queue with a lock.
 //
 // Each Raft group has a separate link, so that one group's backlog delays only that group. The owner attaches LinkWaypoint, which
 // carries the packets of NoGroup. When a group sends its first packet, the queue attaches the group's link in the same session:
@@ -72,7 +73,8 @@ func PacketHeader(from, to string) []byte {
 	return b
 }
 
-// DecodePacket returns a copy of a packet's content. from and to are empty unless the packet has a PacketHeader.
+// DecodePacket returns a copy of a packet's content. The results from and to, which name the source and the destination, are
+// empty unless the packet has a PacketHeader.
 func DecodePacket(payload []byte) (content []byte, from, to string, err error) {
 	var s amqp.Sections
 	if err := s.Scan(payload); err != nil {
@@ -141,7 +143,7 @@ func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *en
 	return true
 }
 
-// attach sets g.link, and fails only if the connection is ending. The user data of a new link is the link's name.
+// attach sets g.link, and fails only if the connection is ending. A new link gets its own name as its application data.
 func (q *PacketQueue) attach(local *Local, g *groupQueue) bool {
 	if g.group == NoGroup {
 		g.link = q.main

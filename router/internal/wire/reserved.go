@@ -17,8 +17,9 @@ const (
 	AnnotationTime amqp.Symbol = "x-opt-posthouse-time"
 )
 
-// RemoveReserved returns the changes that remove all reserved message annotations, or nil if the message has none.
-// Subscribers and operators rely on those annotations, so the router removes them from everything that a client sends.
+// RemoveReserved returns the changes that remove all reserved message annotations (those whose key begins with
+// amqp.ReservedPrefix), or nil if the message has none. Subscribers and operators trust those annotations, so the router removes
+// them from everything that a client sends, to prevent forgery.
 func RemoveReserved(s *amqp.Sections) []amqp.Change {
 	if !s.Has(amqp.SectionMessageAnnotations) {
 		return nil // most messages have none, and even an empty MapReader is costly to copy
@@ -35,9 +36,9 @@ func removeReserved(entries amqp.MapReader) (changes []amqp.Change) {
 	return changes
 }
 
-// CheckOpaque returns an error if a message in a format other than FormatAMQP has a reserved annotation. The router cannot remove
-// the annotation, because such a message must not be edited. But most clients decode a message regardless of its format, and
-// would see the annotation.
+// CheckOpaque returns an error if a message in a format other than FormatAMQP has a reserved annotation. The message must be
+// refused, because the router may not edit it to remove the annotation. Most clients decode a message regardless of its format,
+// and would see the forged annotation.
 func CheckOpaque(s *amqp.Sections) *amqp.Error {
 	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
 		if changes := removeReserved(s.Map(x)); changes != nil {

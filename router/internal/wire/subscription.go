@@ -21,8 +21,8 @@ func PropertyText(v any) (text string, ok bool) {
 	return text, ok
 }
 
-// SubscriptionID identifies a durable subscription in the whole network. The ID is a digest of the owner and the subscription's
-// name or, if the link gives no name, of the owner, container-id and link name.
+// SubscriptionID identifies a durable subscription in the whole network. If the link names the subscription, the ID is a digest
+// of the owner and that name. Otherwise it is a digest of the owner, the container-id and the link name.
 func SubscriptionID(r *store.SubscribeRequest) Digest {
 	if name, _ := PropertyText(r.Properties[PropSubscription]); name != "" {
 		return DigestOf(r.Owner, name)

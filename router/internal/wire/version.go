@@ -5,7 +5,7 @@ import (
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
-// Properties of the open frame that state a node's protocol.Range, each as a ubyte.
+// Properties of the open frame that state the lowest and the highest protocol version that a node supports, each as a ubyte.
 const (
 	PropMinVersion amqp.Symbol = "posthouse:protocol-min"
 	PropMaxVersion amqp.Symbol = "posthouse:protocol-max"

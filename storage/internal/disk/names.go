@@ -10,7 +10,7 @@ import (
 const (
 	LogDir     = "log"        // segments of all groups' logs
 	StateDir   = "state"      // database of all groups' states
-	StagingDir = "staging"    // unfinished imports
+	StagingDir = "staging"    // files of unfinished imports of a group's state
 	Identity   = "identity"   // the directory's cluster, node and replica
 	Watermarks = "watermarks" // lower bounds on the synced data
 	Votes      = "votes"      // terms and votes of all groups
@@ -21,10 +21,10 @@ const (
 
 	SegmentSuffix = ".seg" // suffix of a segment file
 	SegmentList   = "list" // extension of a log's list of segments
-	Tail          = "tail" // extension of a log's tail watermark
+	Tail          = "tail" // extension of the file that records how far a log's newest entries are synced
 )
 
-// Class is the purpose of a file. Faults are injected and syncs are timed by class.
+// Class is the purpose of a file. Tests inject faults by class, and the metrics report sync times by class.
 type Class int
 
 const (
@@ -93,7 +93,7 @@ func classInDatabase(base string) Class {
 		return StateTable
 	case strings.HasPrefix(base, "MANIFEST-"), strings.HasPrefix(base, "OPTIONS-"),
 		strings.HasPrefix(base, "marker."), strings.HasSuffix(base, ".dbtmp"),
-		strings.HasSuffix(base, ".log"): // Pebble creates an empty write-ahead log
+		strings.HasSuffix(base, ".log"): // Pebble's write-ahead log, which stays empty
 		return Manifest
 	}
 	return Other

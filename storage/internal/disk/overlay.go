@@ -51,8 +51,10 @@ func (o *overlay) add(name string) error {
 	}
 	children, err := o.base.List(name)
 	for _, child := range children {
-		// Ignore a file that has vanished. That can happen if another process is using the directory, which is reported later,
-		// when locking fails. Also ignore errors in lost+found, which belongs to fsck and may be unreadable.
+		// Ignore two kinds of errors:
+		//   - The file has vanished, which can happen if another process is using the directory. That conflict is reported later,
+		//     when locking the directory fails.
+		//   - The child is lost+found, which belongs to fsck and may be unreadable.
 		if err := o.add(path.Join(name, child)); err != nil && !errors.Is(err, fs.ErrNotExist) && child != "lost+found" {
 			return err
 		}

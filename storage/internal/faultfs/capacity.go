@@ -67,7 +67,7 @@ func (fs *FS) sizeOf(name string) int64 {
 // sizeOfTree returns the size of a file, or of all files below a directory.
 func (fs *FS) sizeOfTree(name string) int64 {
 	size := fs.sizeOf(name)
-	children, _ := fs.FS.List(name) // fails for a file
+	children, _ := fs.FS.List(name) // List fails for a regular file, which has no children
 	for _, child := range children {
 		size += fs.sizeOfTree(fs.PathJoin(name, child))
 	}

@@ -27,8 +27,9 @@ import (
 // class is a comma-separated list. Omitting class or op matches all. The response is one line: "ok", a number, or
 // "error: ...".
 type Controller struct {
-	fs    *FS
-	Crash func(point string, skip int) // arms a crash point
+	fs *FS
+	// Schedules a crash at the named step of package storage, after the step has been passed skip times.
+	Crash func(point string, skip int)
 	Clock func(off time.Duration)
 	hangs []func()
 }

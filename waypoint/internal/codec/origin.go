@@ -2,7 +2,8 @@ package codec
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// AppendStamp appends a stamp as a length-prefixed byte string.
+// AppendStamp appends s as a length-prefixed byte string. A stamp accompanies each message that is forwarded between clusters, so
+// that the receiving cluster can store the message once and in order.
 func AppendStamp(b []byte, s *model.Stamp) []byte {
 	var scratch [64]byte
 	return AppendBytes(b, s.Append(scratch[:0]))
@@ -15,7 +16,7 @@ func (r *Reader) Stamp() model.Stamp {
 	return s
 }
 
-// AppendOrigin appends the origin of a forwarded message.
+// AppendOrigin appends o, which describes the source of a message that another cluster has forwarded.
 func AppendOrigin(b []byte, o *model.Origin) []byte {
 	b = append(AppendStamp(b, &o.Stamp), o.Source[:]...)
 	if o.IsNotice() {

@@ -33,9 +33,12 @@ type Origin struct {
 // ErrNotDeadLetter is returned for a message that does not have the annotation.
 var ErrNotDeadLetter = errors.New("the message is not a dead letter")
 
-// Wrap turns an encoded message, or the head of a large message, into a dead letter. The dead letter is head followed by body:
-// head is b with the changed sections appended, and body is the unchanged remainder, which aliases message. changes are applied
-// to the message annotations before Annotation is added.
+// Wrap turns an encoded message into a dead letter. For a large message, the first part is enough, if it has all sections before
+// the AMQP body.
+//
+// To avoid a copy, the dead letter is returned in two parts. The result head is b with the rewritten sections appended. The
+// result body is the unchanged remainder, and aliases message. The edits in the parameter changes are applied to the message
+// annotations before Annotation is added.
 //
 // A dead letter must not expire or be delayed, either in the cluster or in a client. So Wrap moves the ttl and the
 // absolute-expiry-time into the annotation, and removes any delivery delay.
@@ -44,7 +47,8 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	if err != nil {
 		return nil, nil, err
 	}
-	// Do not add a header to a message that has none. The larger message might not fit into its subscription when it is requeued.
+	// Rewrite the header only to remove a ttl, and never add a header to a message that has none. An added header would remain if
+	// the dead letter is moved back to its subscription, where the larger message might not fit.
 	var edit amqp.Edit
 	if h.TTL.Set {
 		origin.TTL = h.TTL.Value
@@ -66,15 +70,15 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	return withExpiryTime(head, s, nil)
 }
 
-// withExpiryTime appends the properties section of s to b, with the absolute-expiry-time replaced by at. body is the part of the
-// message that follows the properties.
+// withExpiryTime appends the properties section of s to b, with the absolute-expiry-time set to the parameter at, which is nil to
+// remove the time. The result body is the part of the message that follows the properties.
 func withExpiryTime(b []byte, s *amqp.Sections, at amqp.Raw) (head, body []byte, err error) {
 	head, err = s.AppendPropertiesWith(b, amqp.PropertyAbsoluteExpiryTime, at)
 	return head, s.Tail()[len(s.Bytes(amqp.SectionProperties)):], err
 }
 
-// Unwrap reverses Wrap: it removes the annotation and restores the ttl. The absolute-expiry-time is restored only if it is after
-// now, because the message would otherwise expire again at once.
+// Unwrap reverses Wrap: it removes the annotation and restores the ttl. The absolute-expiry-time is restored only if it is still
+// in the future, because the message would otherwise expire again at once. The results head and body are as for Wrap.
 func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
@@ -96,8 +100,8 @@ func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte,
 	return origin, head, body, err
 }
 
-// Read returns the origin of an encoded dead letter. The head of the message is sufficient. Read returns ErrNotDeadLetter for any
-// other message.
+// Read returns the origin of an encoded dead letter, or ErrNotDeadLetter if the message lacks the annotation. Only the sections
+// before the AMQP body are needed.
 func Read(message []byte) (Origin, error) {
 	s, _, err := scan(message)
 	if err != nil {

@@ -11,13 +11,17 @@ const (
 	Continue
 	// Send: deliver Entry to Consumer. The payload is in memory.
 	Send
-	// Filed: the scan has left Entry waiting. The payload may be needed soon, so cache it if that is cheap.
+	// Filed: the scan (the cursor's pass through the backlog) could not send Entry, and has put it in a list of waiting messages.
+	// The payload may be needed soon, so cache it if that is cheap.
 	Filed
-	// Dispose: Entry has expired or has failed too often, and is now Withheld. Drop or dead-letter the message.
+	// Dispose: Entry has expired or has failed too often, and is now Withheld from all consumers. Drop or dead-letter the
+	// message.
 	Dispose
-	// ReadWaiting: read the payload of Seq, and if possible of the other Seqs, and then call ReadDone.
+	// ReadWaiting: read the payload of the waiting message Action.Seq, and if possible the payloads of Action.Seqs, and then call
+	// Cursor.ReadDone.
 	ReadWaiting
-	// Drained: notify Consumer that the drain has used up the remaining credit (AMQP 2.6.7).
+	// Drained: tell Consumer that its drain (a request to use up the link's credit now, AMQP 2.6.7) has ended, and that no credit
+	// remains.
 	Drained
 	// RoleChanged: notify Consumer of the new value of Consumer.Standby.
 	RoleChanged
@@ -30,13 +34,18 @@ type Reason uint8
 const (
 	WaitCredit  Reason = iota // no consumer can take a message
 	WaitMessage               // the scan has reached the end of the backlog
-	WaitGroup                 // an ordered cursor cannot send the next message yet, and does not read ahead
-	WaitMemory                // Conditions.MayGrow is false
-	WaitResume                // Conditions.Paused is true
-	WaitCommit                // a failure must be committed before the sole consumer's immediate retry
-	WaitRead                  // the caller must read the messages that Backlog.After has not found
-	WaitMark                  // the caller must raise the high-water mark for Entry
-	WaitFind                  // the search that Backlog.NextAt has started is still running
+	// The cursor is ordered (all messages form one group), and cannot send the next message yet. Such a cursor does not read
+	// ahead.
+	WaitGroup
+	WaitMemory // the cursor has used up its share of memory (Conditions.MayGrow is false)
+	WaitResume // Conditions.Paused is true
+	// The only consumer has failed a message that must be redelivered next, and the failure is not committed yet.
+	WaitCommit
+	WaitRead // The next message of the backlog is not in memory (see Backlog.After), so the caller must read it.
+	// Entry lies beyond the high-water mark (the committed seq up to which messages may be sent), so the caller must raise the
+	// mark.
+	WaitMark
+	WaitFind // Backlog.NextAt is still searching the backlog for messages of a higher priority.
 )
 
 // An Action is the result of a Step. The pointers in an Action are valid until the next call that changes the cursor.
@@ -50,6 +59,7 @@ type Action struct {
 	// For Wait.
 	Reason Reason
 	WakeAt int64 // when to call Step again, on the clock of Conditions.Now; 0 if no timer is needed
-	// NeedsCommand means that a delayed message is due as soon as any command has been applied; see Conditions.Applied.
+	// NeedsCommand asks the caller to get a Raft command applied. A delayed message has reached its delivery time, but counts as
+	// due only when the time of the last applied command (Conditions.Applied) has reached that time too.
 	NeedsCommand bool
 }

@@ -16,22 +16,27 @@ func bucketOf(group uint64) uint16 { return uint16(group%Buckets) + 1 }
 // Ownership is not replicated. After a leader change, routers report which buckets each consumer had (see Cursor.Claim).
 type bucketTable struct {
 	all  *[Buckets + 1]bucket // nil until a bucket has an owner
-	used int                  // counts how often an unowned bucket has been given an owner
+	used int                  // how often bucketTable.sent has given an unowned bucket an owner; only grows
 }
 
 type bucket struct {
-	owner   *Consumer // an active consumer that has not left and is not demoted, or nil
-	claimed uint64    // the highest seq of any Cursor.Claim for this bucket
+	owner *Consumer // owner is nil, or an active consumer that has not left and is not demoted (for exceeding the ack-timeout).
+	// claimed is the highest seq that a Cursor.Claim has named for this bucket. Of several claims, the one with the highest seq
+	// wins.
+	claimed uint64
 }
 
-// share says whether rebalance still owes a consumer some buckets.
+// share says whether bucketTable.rebalance still has to give a consumer some buckets. With shareSettled, the consumer is owed
+// nothing.
 type share uint8
 
 const (
-	shareSettled    share = iota
-	shareNew              // the consumer is owed an even share
-	shareReattached       // the previous leader may still have owed the consumer a share
-	shareEmpty            // rebalance left the consumer no bucket, and no grouped message has gone to it since
+	shareSettled share = iota
+	shareNew           // the consumer is owed an even share
+	// The consumer has reattached after a leader change. It can claim its old buckets, but the previous leader may not have given
+	// it an even share yet.
+	shareReattached
+	shareEmpty // rebalance left the consumer no bucket, and no grouped message has gone to it since
 )
 
 func (t *bucketTable) owner(group uint64) *Consumer {
@@ -71,20 +76,21 @@ func (t *bucketTable) release(x *Consumer) {
 	}
 }
 
-// needsRebalance reports whether rebalance is due for x.
+// needsRebalance reports whether x may be owed buckets, so that rebalance should be called for x.
 func (t *bucketTable) needsRebalance(x *Consumer) bool {
 	switch {
 	case t.all == nil, x.share == shareSettled, !x.mayOwn():
 		return false
 	case x.share == shareEmpty:
-		// Another consumer may have taken all the new buckets in a moment in which x had no credit.
+		// x got no bucket last time. Try again if more buckets have come into use since, because other consumers may have taken
+		// all of them while x had no credit.
 		return x.bucketsSeen != t.used
 	}
 	return true
 }
 
-// rebalance gives x an even share of the owned buckets, and reports whether any bucket moved. Step calls rebalance only when x
-// has credit, so a consumer that never takes a message stalls no group.
+// rebalance gives x an even share of the owned buckets, and reports whether any bucket moved. Cursor.Step calls rebalance only
+// when x has credit. Otherwise a consumer that never asks for messages would get buckets, and block their groups.
 func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool) {
 	owned := map[*Consumer]int{}
 	total := 0

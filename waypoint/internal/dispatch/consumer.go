@@ -16,28 +16,34 @@ type Consumer struct {
 	hasSelector bool
 	left        bool
 
-	// The consumer's role; see roles.go.
+	// The consumer's role: whether it is a standby, whether it is demoted for exceeding the ack-timeout (see roles.go), and
+	// whether it is still owed a share of the message groups (see bucket.go).
 	standby      bool
 	demotedUntil int64 // the earliest end of the demotion; 0 if the consumer is not demoted
 	share        share
-	bucketsSeen  int // bucketTable.used when share last became shareEmpty
+	bucketsSeen  int // bucketsSeen is the value of bucketTable.used when a rebalance last left the consumer without buckets (shareEmpty).
 
 	// These fields decide whether the consumer can take a message now.
 	connected         bool
 	stalled           bool   // the consumer's router has no memory for a delivery
-	awaitedPayloadSeq uint64 // the message for which the consumer is in readQueue, or 0
+	awaitedPayloadSeq uint64 // the message whose payload the consumer waits for in readQueue, or 0
 	credit            uint64
-	deferred          uint64 // see SetDeferredCredit
+	deferred          uint64 // credit that the router has not passed on yet; see SetDeferredCredit
 
-	deliveries  deliveryList // the consumer's Sent and Settling entries
-	oldestSince int64        // when deliveries.first became the oldest delivery
-	unsettled   int          // the number of Sent entries
-	returning   int          // the number of Settling entries that will be Waiting again
-	justFailed  bool         // the consumer has reported a counted failure since the last Send
+	// deliveries holds the entries that are in flight to the consumer (Sent), or whose outcome is not committed yet (Settling).
+	deliveries  deliveryList
+	oldestSince int64 // when deliveries.first became the oldest delivery
+	unsettled   int   // the number of Sent entries
+	returning   int   // the number of Settling entries whose outcome requeues the message
+	// justFailed means that, since the last message was sent to the consumer, the consumer has reported a failure that counts
+	// toward max-deliveries.
+	justFailed bool
 
 	draining   bool
 	drainBegan int64
-	expectedAt int64 // when the last returned message is due again, if its delay is at most drainGrace
+	// expectedAt is when a message that the consumer has given back becomes due for redelivery. It is set only for delays of at
+	// most drainGrace, which a drain (AMQP 2.6.7) waits out.
+	expectedAt int64
 
 	search    search
 	isolation isolation
@@ -49,8 +55,8 @@ type Consumer struct {
 // Standby reports whether the consumer is a standby, which gets no messages because of max-active-consumers.
 func (x *Consumer) Standby() bool { return x.standby }
 
-// SetDeferredCredit records further credit that the consumer's router has no room for yet. Deferred credit counts only for
-// [Cursor.UsableCredit].
+// SetDeferredCredit records credit that the client has granted, but that its router has not passed on for lack of room. No
+// message is sent against deferred credit, which counts only for [Cursor.UsableCredit].
 func (x *Consumer) SetDeferredCredit(credit uint64) { x.deferred = credit }
 
 // Settling returns how many outcomes of the consumer are not committed yet.
@@ -59,8 +65,8 @@ func (x *Consumer) Settling() int { return x.deliveries.len - x.unsettled }
 // Unsettled returns how many of the consumer's deliveries have no outcome.
 func (x *Consumer) Unsettled() int { return x.unsettled }
 
-// Deliveries yields the consumer's Sent and Settling entries, in the order of sending. yield may take the yielded entry away from
-// the consumer.
+// Deliveries yields the consumer's Sent and Settling entries, in the order of sending. It is safe for yield to remove the yielded
+// entry from the consumer's deliveries.
 func (x *Consumer) Deliveries(yield func(*Entry) bool) {
 	for e := x.deliveries.first; e != nil; {
 		next := e.next
@@ -107,24 +113,28 @@ func (l *deliveryList) remove(e *Entry) {
 // consumerSet holds the consumers of a cursor, and picks the consumer to serve next. These invariants hold between calls to the
 // cursor:
 //
-//   - ready is a subset of active, and active is a subset of all. all and active are sorted by id, and no id is used twice.
-//   - A consumer is in draining if and only if Consumer.draining is set.
-//   - An entry is in x.deliveries if and only if Entry.consumer is x. unacked counts these entries, even if x has left.
-//   - No notice is for a consumer that has left.
+//   - The field ready is a subset of the field active, which is a subset of the field all. The last two are sorted by
+//     Consumer.id, and no id is used twice.
+//   - A consumer is in consumerSet.draining if and only if Consumer.draining is set.
+//   - An entry is in the deliveries of consumer x if and only if Entry.consumer is x. The field unacked counts these entries,
+//     even if x has left.
+//   - The field notices has no action for a consumer that has left.
 type consumerSet struct {
 	all    []*Consumer // the consumers that have not left, in the order of joining
-	active []*Consumer // all without the standbys
+	active []*Consumer // consumerSet.all without the standbys
 	lastID uint64
 	window int // max-in-flight
 
-	promotions uint64 // counts how often a standby has become active, or a demotion has ended
+	// promotions counts how often a standby has become active, or a demotion has ended. A change in the count invalidates the
+	// cached answers to "does any consumer want this message?" (see poll).
+	promotions uint64
 
 	ready   consumerHeap // the consumers that can take a message now
 	served  uint64       // counts deliveries
 	unacked int          // the number of Sent and Settling entries
 
 	draining []*Consumer
-	notices  []Action // Drained and RoleChanged, for Step to return
+	notices  []Action // the Drained and RoleChanged actions that Step has yet to return
 }
 
 // add assigns an id to x, and adds x as active or standby, according to x.standby.
@@ -145,12 +155,13 @@ func (s *consumerSet) next() *Consumer {
 	return s.ready[0]
 }
 
-// update adds x to ready, removes x, or restores the heap order, and ends a drain that cannot continue. Call update after
-// changing any field that update or consumerHeap.Less reads.
+// update brings the heap s.ready up to date for x, by adding, removing or repositioning x. It also ends a drain of x that cannot
+// continue. Call update after changing any field that update or consumerHeap.Less reads.
 func (s *consumerSet) update(x *Consumer) {
 	hasRoom := !x.standby && x.unsettled < s.window && !x.isBlockedByIsolation()
 	if x.draining && x.connected && (!hasRoom || x.credit == 0) {
-		// End the drain, because the client may wait for that before settling anything.
+		// x can be sent nothing more, so end the drain now. Waiting for room in the window could deadlock, because the client may
+		// settle nothing until the drain has ended.
 		s.endDrain(x)
 	}
 	isReady := x.connected && hasRoom && x.credit > 0 && !x.stalled && x.awaitedPayloadSeq == 0
@@ -185,8 +196,8 @@ func (s *consumerSet) endDrain(x *Consumer) {
 	}
 }
 
-// cancelDrained withdraws a Drained notice that Step has not returned yet, because the notice refers to credit that has been
-// replaced.
+// cancelDrained withdraws any Drained notice for x that Step has not returned yet. It is called when x gets new credit, because
+// the notice applies only to the previous credit.
 func (s *consumerSet) cancelDrained(x *Consumer) {
 	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x && a.Kind == Drained })
 }
@@ -256,7 +267,8 @@ func (h consumerHeap) Less(i, j int) bool {
 	a, b := h[i], h[j]
 	switch {
 	case a.search.caughtUp != b.search.caughtUp:
-		// Waiting messages are older than unscanned messages, so a consumer that may still find a waiting message goes first.
+		// A consumer that has not caught up (has not checked all waiting messages) goes first. It may still find a waiting
+		// message, which is older than the messages that the scan has yet to read.
 		return b.search.caughtUp
 	case a.draining != b.draining:
 		// A draining consumer goes first, because the client is waiting for the drain to end.

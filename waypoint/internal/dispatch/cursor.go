@@ -15,12 +15,16 @@ type Backlog interface {
 	// After returns the first message after seq, which may already be settled. The message's payload must be in memory. m is
 	// valid until the next call. m is nil if there is no such message (atEnd), or if the message has to be read first.
 	After(seq uint64) (m *Message, atEnd bool)
-	// NextAt is like After for the ungrouped messages with priority p, but needs no payload, and leaves the result of After
-	// valid. If the result is not known yet, NextAt starts a search. The messages up to scanned need no search, for any priority.
+	// NextAt is like After, but returns only ungrouped messages with priority p. It needs no payload, and does not invalidate the
+	// message that After last returned. If the answer is not in memory, NextAt starts a background search, and returns nil. The
+	// parameter scanned is the position of the cursor's scan, so no search, for any priority, has to cover the messages up to
+	// that seq.
 	//
-	// NextAt also reports atEnd if the cursor must not wait for the search. A later call may then return a message.
+	// If the cursor should go on sending instead of waiting for the search, NextAt reports atEnd. A later call may then still
+	// return a message.
 	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
-	// HasPriorityMark reports whether the high-water mark for m's priority covers m, so that m may be sent even if it lies beyond
+	// HasPriorityMark reports whether m is covered by the high-water mark of its own priority. A high-water mark is a committed
+	// seq up to which messages may be sent. If m is covered, m may be sent even if it lies beyond the general mark,
 	// Conditions.Mark.
 	HasPriorityMark(m *Message) bool
 	// History returns the delivery history of a message. The scan skips this call for messages that cannot have a history.
@@ -32,10 +36,12 @@ type Backlog interface {
 	// IsExpired reports whether a message is too old to be sent, for example because the TTL or the absolute expiry time has
 	// passed, or because a later message has superseded this message.
 	IsExpired(m *Message) bool
-	// InDoubtUntil returns 0 unless a message has expired according to a clock that may be wrong. In that case, the result is the
-	// time from which IsExpired is true whichever clock is right. If the doubt is resolved earlier, the caller must call Rescan.
+	// InDoubtUntil returns 0 unless a message's expiry is in doubt, which means that the message has expired by a clock that may
+	// be wrong. The result is then the time from which IsExpired is true whichever clock is right, and the cursor holds the
+	// message back until that time. If the doubt is resolved earlier, the caller must call Cursor.Rescan.
 	InDoubtUntil(m *Message) int64
-	// IsLocked reports whether a transaction may settle a message. If so, the caller must call Release or Remove later.
+	// IsLocked reports whether a transaction may still settle a message. If so, the cursor sends the message to no consumer until
+	// the caller calls Cursor.Release or Cursor.Remove.
 	IsLocked(seq uint64) bool
 	// HasWindow reports whether the router of x has memory for another delivery. If not, the caller must call Unstall later.
 	HasWindow(x *Consumer) bool
@@ -56,24 +62,25 @@ type Start struct {
 	Floor shard.Position
 	// MaybeSeen is the seq up to which an earlier leader may have sent messages of any priority.
 	MaybeSeen uint64
-	// LastHistory is a seq after which no message has a History: no later message is settled or may have been sent.
+	// LastHistory is a seq after which every message is new: neither settled nor possibly sent. The scan does not call
+	// Backlog.History for those messages.
 	LastHistory uint64
 }
 
 // Conditions are the inputs of a cursor that change without an event. Times are elapsed milliseconds on the Raft group's clock.
 type Conditions struct {
 	Now int64
-	// Applied is the time of the last applied command. A delayed message becomes due by Applied, not by Now: a message for time
-	// 10,000 still waits if Now is 10,050 and Applied is 9,900. A new leader therefore knows that a message with a delivery time
-	// after Applied was never sent, and need not flag the message as redelivered (G4).
+	// Applied is the time of the last applied Raft command. A delayed message becomes due by Applied, not by Now: a message for
+	// time 10,000 still waits if Now is 10,050 and Applied is 9,900. Unlike Now, Applied is replicated. So a new leader knows
+	// that a message with a delivery time after Applied was never sent, and need not flag the message as redelivered (G4).
 	Applied int64
 	// Mark is the committed high-water mark, from which a new leader learns which messages may have been sent. No message with a
 	// higher seq is sent, unless Backlog.HasPriorityMark allows that.
 	Mark uint64
 	// Paused stops all sending.
 	Paused bool
-	// MayGrow is false while the cursor exceeds its share of memory. The scan then stops, but the waiting messages are still
-	// sent, and so is the backlog's oldest message; see Cursor.hasMemory.
+	// MayGrow is false while the cursor exceeds its share of memory. The scan then creates no entries, except for the backlog's
+	// oldest message (see Cursor.hasMemory). Waiting messages that already have an entry are still sent.
 	MayGrow bool
 	// MayOvertake is false while there is no memory to send high-priority messages ahead of the scan. MayOvertake implies
 	// MayGrow.
@@ -105,17 +112,24 @@ type Cursor struct {
 	outcomes  outcomeQueue
 
 	// reconciled is false until all routers have reported which deliveries they hold. Until then, a router may hold any message
-	// up to Start.MaybeSeen, so table.next stays at the floor, and a provisional scan sends the later ungrouped messages. For
-	// example, if the floor is 100 and MaybeSeen is 612, the provisional scan begins with message 613. After Reconciled, the
-	// regular scan begins with message 101.
+	// up to Start.MaybeSeen. So the regular scan (table.next) stays at Start.Floor, and a provisional scan sends the ungrouped
+	// messages after MaybeSeen. For example, if the floor is 100 and MaybeSeen is 612, the provisional scan begins with message
+	// 613. After Reconciled, the regular scan begins with message 101.
 	reconciled      bool
 	provisionalNext uint64 // the seq after which the provisional scan continues
 
-	unparking        bool  // refile has to offer the parked entries to a newly active consumer
-	nextDemotionEnd  int64 // the next time at which a demotion may end, or 0
-	nextIsolationEnd int64 // the next time at which an isolation may end, or 0
-	repeatedlyFailed int   // the number of entries with failedRepeatedly; see immediateRetryMaxMessages
-	visits           int   // see TakeVisits
+	// unparking means that a consumer has become active, so Cursor.refile has to offer the parked entries (grouped messages that
+	// no active consumer wanted) again.
+	unparking bool
+	// nextDemotionEnd is the next time at which the demotion of a consumer that exceeded the ack-timeout may end, or 0.
+	nextDemotionEnd int64
+	// nextIsolationEnd is the next time at which a consumer's isolation (getting suspected poison messages one at a time) may
+	// end, or 0.
+	nextIsolationEnd int64
+	// repeatedlyFailed counts the entries with Entry.failedRepeatedly. Above immediateRetryMaxMessages, no retry skips its
+	// redelivery delay.
+	repeatedlyFailed int
+	visits           int // the consumers and deliveries examined since the last TakeVisits
 }
 
 // New returns a cursor that has no consumers and is not yet reconciled.
@@ -126,7 +140,8 @@ func New(cfg Config) *Cursor {
 	return c
 }
 
-// Reset forgets all entries and starts the scan again, as after a seek. It calls removed like [Cursor.Remove].
+// Reset forgets all entries and starts the scan again, as after a seek. Unless the callback removed is nil, it is called for each
+// entry before the entry is forgotten.
 func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
 	c.table = table{next: start.Floor}
@@ -173,14 +188,15 @@ func (c *Cursor) Share() {
 	c.SetLimits(c.limits)
 }
 
-// regroup rebuilds the groups if the cursor has become ordered, or has stopped being ordered.
+// regroup rebuilds the message groups if the cursor has become ordered (all messages form one group), or has stopped being
+// ordered.
 func (c *Cursor) regroup() {
 	ordered := c.exclusive || c.limits.MaxActiveConsumers == 1
 	if ordered == c.groups.ordered {
 		return
 	}
-	// Rescan takes the waiting messages out of the old groups, and the scan files them into the new groups. Only the entries that
-	// are out have to be moved here.
+	// Rescan takes the waiting messages out of the old groups, and the scan will add them to the new groups. So only the entries
+	// that are out (in any state but Waiting) have to be moved here.
 	c.Rescan()
 	var members []*Entry
 	for e := range c.Out {
@@ -197,7 +213,7 @@ func (c *Cursor) regroup() {
 		if g == nil {
 			continue
 		}
-		// Rebuild the counts that deliverTo, Settle and lock had made in the old group.
+		// Count e in the new group, as deliverTo, Settle and Cursor.lock had counted e in the old group.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
@@ -211,14 +227,16 @@ func (c *Cursor) regroup() {
 	}
 }
 
-// Rescan makes the scan file all waiting messages again. Call Rescan when delivery or expiry times have changed.
+// Rescan moves the scan back to the oldest waiting message, so that every waiting message is filed (put in the right list of the
+// index) again. Call Rescan when delivery or expiry times have changed.
 func (c *Cursor) Rescan() {
 	c.lanes.restart()
 	c.marks.beginRescan(c.table.next.Seq)
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
-	// All waiting entries now lie ahead of the scan. Unfile them, because scanKnown files only entries that are in no list.
+	// All waiting entries now lie ahead of the scan. Take them out of their lists, because the scan files only entries that are
+	// in no list (see scanKnown).
 	c.table.ahead.Scan(func(_ uint64, e *Entry) bool {
 		if e.State == Waiting {
 			c.detach(e)
@@ -258,7 +276,9 @@ func (c *Cursor) Track(m *Message) *Entry {
 	history := c.backlog.History(m)
 	e = c.newEntry(m, &history)
 	if e.isAhead {
-		c.table.insert(e) // A router that has not reported yet may hold the message, so leave the filing to the scan.
+		// Add the entry to the table only, and let the scan file it. Filing it now could send a message that is still held by a
+		// router that has not reported yet.
+		c.table.insert(e)
 	} else {
 		c.putBack(e)
 	}
@@ -275,7 +295,7 @@ func (c *Cursor) Adopt(x *Consumer, e *Entry) {
 // Refuse records that x has declared a message undeliverable under an earlier leader.
 func (c *Cursor) Refuse(x *Consumer, e *Entry) {
 	e.refuse(x)
-	c.refresh(e.group) // other consumers may take a message that the bucket's owner refuses
+	c.refresh(e.group) // If x owns the group's bucket, the refusal lets other consumers take the message, so offer it again.
 }
 
 // Withhold keeps a message from all consumers until [Cursor.Remove] or [Cursor.Release] is called for the message. If a consumer
@@ -285,7 +305,8 @@ func (c *Cursor) Withhold(e *Entry) {
 		e.Redelivered = true
 	}
 	if e.State == Settling {
-		// The entry may be released and get a new outcome, which Committed must not mistake for the proposed outcome.
+		// Remove the pending outcome from the queue. Otherwise, if the entry were released, sent again and given a new outcome,
+		// Committed would treat the new outcome as committed.
 		c.outcomes.withdraw(e)
 	}
 	c.withhold(e)
@@ -294,9 +315,9 @@ func (c *Cursor) Withhold(e *Entry) {
 // Release makes a Withheld or Locked message Waiting again.
 func (c *Cursor) Release(e *Entry) { c.putBack(e) }
 
-// Remove forgets the messages in ranges, which have left the backlog other than through an outcome that the cursor proposed.
-// Remove sorts ranges in place. Unless removed is nil, it is called for each entry in the ranges, while the entry still has its
-// last state.
+// Remove forgets the messages in ranges. Call it when messages have left the backlog by any route other than [Cursor.Propose],
+// such as a drop. Remove sorts ranges in place. Unless the callback removed is nil, it is called for each entry in the ranges,
+// while the entry still has its last state.
 func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
 	c.discardWithin(ranges, removed)
@@ -308,7 +329,8 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 			// The scan is within the range or just before the range, and can skip these messages without reading them.
 			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
 		}
-		// In every case, the provisional scan or a rescan may still reach these messages, and must see that they are settled.
+		// Wherever the range lies, a scan may still reach its messages. Make the scan check their History, which shows that they
+		// are settled.
 		c.marks.expectHistory(r.Through)
 	}
 }

@@ -8,8 +8,10 @@ import (
 
 // Message is the metadata of a stored message. Time and Due are elapsed milliseconds on the Raft group's clock.
 type Message struct {
-	Seq    uint64
-	Before shard.Totals // the feed's running totals before this message
+	Seq uint64
+	// Before holds the running totals (messages and bytes) of the subscription's feed, its sequence of stored messages, up to but
+	// excluding this message.
+	Before shard.Totals
 	After  shard.Totals // the same totals including this message
 	Time   int64        // when the message was stored
 	Due    int64        // when the delivery delay ends; 0 without a delay
@@ -38,7 +40,7 @@ type History struct {
 	MaybeSeen bool // an earlier leader, or this leader before a seek, may have sent the message
 }
 
-// State says where a message is. In every state but Waiting, the message is out.
+// State says where a message is. A message in any state but Waiting is said to be "out".
 type State uint8
 
 // The states of an Entry.
@@ -56,41 +58,54 @@ const (
 type Entry struct {
 	Message
 
-	SentAt    int64  // for the caller; see Cursor.OldestUnacked
-	GapTicket uint64 // for the caller; see GapReports
+	SentAt    int64  // when the message was sent; set by the caller for Cursor.OldestUnacked
+	GapTicket uint64 // GapTicket identifies the gap report that the delivery carries, or is 0. The caller sets it; see GapReports.
 
-	// RetryAt is when the latest redelivery delay ends or ended, and is set by Settle. A nonzero RetryAt marks the message as a
-	// retry. Retries alternate with other messages; see Cursor.search.
+	// RetryAt is when the latest redelivery delay ends or ended, and is set by Cursor.Settle. A nonzero RetryAt marks the message
+	// as a retry. A consumer gets retries and other messages alternately; see Cursor.search.
 	RetryAt  int64
 	Attempts uint32 // unsuccessful deliveries so far; Seq and Attempts identify a delivery
 	Failures uint32 // the attempts that count toward max-deliveries
 
 	firstAttempt uint32 // Attempts when the entry was created
-	sentTo       uint32 // the union of Consumer.bit of all consumers that have held this entry
+	sentTo       uint32 // sentTo is a bit set of the consumers that have held this entry; see Consumer.bit.
 
 	Outcome     Outcome // valid while State is Settling
 	State       State
 	Redelivered bool // a client may have seen the message
 
-	isDeadLetter     bool  // the message is flagged as a dead letter, and is never sent again
-	acceptedLate     bool  // see Cursor.AcceptLate
-	isAhead          bool  // the entry lies after table.next
-	isBlocker        bool  // the entry is Sent, and counts in group.blockers
-	isAwaited        bool  // the entry is Settling, and counts in outcomeQueue.awaited
-	failedRepeatedly bool  // the message has had a second strike, and counts in Cursor.repeatedlyFailed
-	returns          uint8 // consecutive returns without a counted failure; see freeReturns
-	list             list  // the index list that holds the entry; listNone unless State is Waiting
-	rank             int64 // the sort order in that list; see key
+	isDeadLetter bool // the message is flagged as a dead letter, and is never sent again
+	// acceptedLate means that a consumer has accepted the message after the ack-timeout revoked the delivery; see
+	// Cursor.AcceptLate.
+	acceptedLate bool
+	isAhead      bool // the scan (table.next) has not reached the entry yet
+	// isBlocker means that the entry is Sent, and holds up its message group because it has failed repeatedly. The entry counts
+	// in group.blockers.
+	isBlocker bool
+	// isAwaited means that the entry is Settling, and must be redelivered before any other message is sent. The entry counts in
+	// outcomeQueue.awaited.
+	isAwaited bool
+	// failedRepeatedly means that the message has had at least two strikes (see Entry.strikes), and counts in
+	// Cursor.repeatedlyFailed.
+	failedRepeatedly bool
+	// returns counts how often in a row consumers have given the message back without a failure that counts toward
+	// max-deliveries; see freeReturns.
+	returns uint8
+	list    list  // the index list that holds the entry; listNone unless State is Waiting
+	rank    int64 // the sort order in that list; see key
 
 	group      *group    // the group that the entry is currently a member of, or nil
 	consumer   *Consumer // set while State is Sent or Settling
-	prev, next *Entry    // in Consumer.deliveries
-	returned   *returned // nil until the message is refused, abandoned, or returned without a counted failure
+	prev, next *Entry    // the neighbors in the linked list Consumer.deliveries
+	// returned is nil until a consumer refuses the message, loses its link while holding the message, or gives the message back
+	// without a counted failure.
+	returned *returned
 }
 
-// returned holds the fields that few entries need.
+// returned holds the fields that are needed only after a message has come back from a consumer. They are allocated separately,
+// because few entries need them.
 type returned struct {
-	lastBy    *Consumer   // the consumer that last raised Entry.returns
+	lastBy    *Consumer   // the last consumer to give the message back without a counted failure
 	refusedBy []*Consumer // the consumers that answered undeliverable-here (AMQP 3.4.5); sorted by id
 	oversize  Oversize    // set if the last delivery exceeded the link's max-message-size
 	suspicion suspicion
@@ -105,21 +120,24 @@ func (e *Entry) Consumer() *Consumer { return e.consumer }
 // awaitsScan reports whether the entry is Waiting but in no list, so that the scan still has to file the entry.
 func (e *Entry) awaitsScan() bool { return e.State == Waiting && e.list == listNone }
 
-// freeReturns is how often in a row a message may be returned without a counted failure and get no strike. So the third release
-// in a row is the first strike. Qpid JMS releases the message when a listener throws, and that must not loop at full speed.
+// freeReturns is how often in a row consumers may give a message back, without a counted failure, before that is treated as a
+// failure (a strike) and delays the redelivery. So the third release in a row is the first strike. The limit exists because Qpid
+// JMS releases the message when a listener throws, which would otherwise loop at full speed.
 const freeReturns = 2
 
-// strikes returns the message's counted failures (those that count toward max-deliveries) plus the returns beyond freeReturns.
-// Strikes lengthen the redelivery delay, and can make the message a blocker (see group).
+// strikes returns the number of the message's counted failures (those that count toward max-deliveries), plus the amount by which
+// Entry.returns exceeds freeReturns. Strikes lengthen the redelivery delay, and can make the message hold up its group (see the
+// type group).
 func (e *Entry) strikes() uint32 { return e.Failures + e.excessReturns() }
 
 func (e *Entry) excessReturns() uint32 { return uint32(max(int(e.returns)-freeReturns, 0)) }
 
-// countReturn records that x has returned the message without a counted failure.
+// countReturn records that x has given the message back without a counted failure.
 func (e *Entry) countReturn(x *Consumer) {
 	r := e.ensureReturned()
 	if r.lastBy != nil && r.lastBy.left {
-		// A consumer that closes returns every prefetched message, which says nothing about this message.
+		// Restart the count, because the consumer that last gave the message back has left. A closing consumer releases every
+		// prefetched message, so that release was no sign of a bad message.
 		e.returns = 0
 	}
 	r.lastBy = x

@@ -5,11 +5,11 @@ import "slices"
 // Obstacle is why no consumer can take a message.
 type Obstacle uint8
 
-// The obstacles, from the least to the most specific.
+// The obstacles, in the order in which they are checked. Explain reports the highest value that applies to any consumer.
 const (
 	NoCredit   Obstacle = iota // no active consumer has credit
 	WindowFull                 // a consumer has credit, but has reached max-in-flight
-	Isolating                  // a consumer has credit, but is in isolation and gets one message at a time
+	Isolating                  // a consumer has credit, but gets suspected poison messages one at a time
 	Stalled                    // a consumer has credit and room, but the router has no memory
 	NoObstacle                 // a consumer can take a message
 )
@@ -17,8 +17,8 @@ const (
 // Tally counts the waiting messages of one kind.
 type Tally struct {
 	Count int
-	Seq   uint64 // the oldest message; for Delayed and Backoff, the message that is due first
-	Until int64  // for Delayed and Backoff, when Seq is due
+	Seq   uint64 // Seq is the oldest message. In Explanation.Delayed and Explanation.Backoff, Seq is the message that is due first.
+	Until int64  // for Explanation.Delayed and Backoff, when the message Seq is due
 }
 
 func (t *Tally) add(e *Entry) {
@@ -33,18 +33,20 @@ type Explanation struct {
 	Obstacle Obstacle
 	Ordered  bool // all messages form one group, so the unscanned messages wait for that group too
 
-	Delayed     Tally // the delivery delay is running, or the expiry is in doubt
-	Backoff     Tally // the redelivery delay is running, or a blocker holds up the group
+	Delayed Tally // Delayed messages wait for their delivery delay, or have expired by a clock that may be wrong.
+	// Backoff messages wait for their redelivery delay, or behind a repeatedly failed message of their group that is in flight.
+	Backoff     Tally
 	Grouped     Tally // waiting for earlier messages of the group, or for the group's consumer
-	Reserved    Tally // ruled out by some consumers, while the others cannot take a message now
+	Reserved    Tally // Reserved messages are ungrouped, and wait for a consumer that may want them but cannot take a message now.
 	Unselected  Tally // selected by no active consumer
 	Refused     Tally // declared undeliverable by every active consumer whose selector matches
-	Oversized   Tally // too large for the last consumer
+	Oversized   Tally // larger than the max-message-size of the link that was last tried
 	Oversize    Oversize
 	HasStandbys bool
 }
 
-// Explain describes the cursor for an operator. The cost is linear in the number of available and parked messages.
+// Explain describes the cursor for an operator. The cost is linear in the number of messages that are available (ready to be
+// sent) or parked (taken out of their group because no active consumer wants them).
 func (c *Cursor) Explain() Explanation {
 	x := Explanation{
 		Ordered: c.groups.ordered,
@@ -59,7 +61,9 @@ func (c *Cursor) Explain() Explanation {
 	for _, l := range [...]list{listReady, listRetry, listParked} {
 		ruledOut := c.consumers.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
-			// A grouped message may be skipped just because another consumer has precedence, so it is ruled out only if parked.
+			// isRuledOut means that no active consumer wants e. For an ungrouped message, that is so if every consumer's search
+			// has skipped e. A search also skips a grouped message just because the group belongs to another consumer, so a
+			// grouped message counts only if it is parked.
 			isRuledOut := l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0)
 			c.classify(&x, e, isRuledOut)
 			return true
@@ -90,7 +94,7 @@ func (s *consumerSet) obstacleOf(x *Consumer) Obstacle {
 	return NoObstacle
 }
 
-// ruledOutByAll returns the key up to which every active consumer has ruled out the entries of l.
+// ruledOutByAll returns the position in list l up to which every active consumer has checked the entries, and found none to take.
 func (s *consumerSet) ruledOutByAll(l list) (k key) {
 	for i, x := range s.active {
 		if start := x.search.in(l).start(); i == 0 || start.compare(k) < 0 {
@@ -100,8 +104,8 @@ func (s *consumerSet) ruledOutByAll(l list) (k key) {
 	return k
 }
 
-// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. Unlike ruledOutByAll, this check covers
-// consumers that have had no credit to search since refusing e. The check needs no payload.
+// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. ruledOutByAll can miss this case,
+// because a consumer rules e out only in its next search, and does not search while it has no credit. The check needs no payload.
 func (s *consumerSet) hasRefusalsFromAll(e *Entry) bool {
 	hasNotRefused := func(x *Consumer) bool { return !e.isRefusedBy(x) }
 	return e.hasRefusals() && !slices.ContainsFunc(s.active, hasNotRefused)

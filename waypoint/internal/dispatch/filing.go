@@ -1,7 +1,10 @@
 package dispatch
 
-// This file has the state transitions of an entry. Each transition keeps the table, the index, the group and the consumer
-// consistent.
+// This file has the state transitions of an entry. Each transition keeps four structures consistent: the table (all entries by
+// seq), the index (the lists of Waiting entries), the entry's message group, and the consumer that holds the entry.
+//
+// A typical transition detaches the entry from its old state, sets the new state, and then refreshes the group, which offers the
+// group's next message to the consumers. To file an entry means to put it in a list of the index.
 
 // putBack makes an entry Waiting, from any state.
 func (c *Cursor) putBack(e *Entry) {
@@ -16,7 +19,9 @@ func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
 	e.sentTo |= x.bit()
-	e.RetryAt = min(e.RetryAt, c.now) // the message stays a retry if x releases it unseen
+	// End any redelivery delay, but keep a nonzero RetryAt nonzero, so that the message is still a retry if x releases it
+	// unprocessed.
+	e.RetryAt = min(e.RetryAt, c.now)
 	c.consumers.assign(x, e)
 	if x.deliveries.first == e {
 		x.oldestSince = c.now
@@ -33,7 +38,8 @@ func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.refresh(g)
 }
 
-// lock makes a Waiting entry Locked. The entry still holds up its group, so that a rollback reorders nothing (G3).
+// lock makes a Waiting entry Locked, because a transaction may still settle the message. The entry keeps holding up its group, so
+// that the group is still in order if the transaction rolls back (G3).
 func (c *Cursor) lock(e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Locked)
@@ -43,7 +49,8 @@ func (c *Cursor) lock(e *Entry) {
 	}
 }
 
-// withhold makes an entry Withheld. The entry leaves its group, so that a full dead-letter queue blocks no other message.
+// withhold makes an entry Withheld, which means that the message is about to be dropped or moved. The entry leaves its group, so
+// that the group can continue even if the move has to wait for a full dead-letter queue.
 func (c *Cursor) withhold(e *Entry) {
 	g := c.detach(e)
 	c.groups.leave(e)
@@ -51,7 +58,7 @@ func (c *Cursor) withhold(e *Entry) {
 	c.refresh(g)
 }
 
-// park moves an available entry that every active consumer refuses to listParked, so that the rest of the group can continue.
+// park moves a grouped entry that no active consumer wants to listParked, so that the rest of the group can continue.
 func (c *Cursor) park(e *Entry) {
 	g := c.detach(e)
 	c.groups.leave(e)
@@ -59,11 +66,12 @@ func (c *Cursor) park(e *Entry) {
 	c.refresh(g)
 }
 
-// delay takes a Waiting entry out of its group, and files the entry in listDelayed until the given time. A rescan ends the wait.
+// delay takes a Waiting entry out of its group, and files the entry in listDelayed until the given time. Cursor.Rescan ends the
+// wait early.
 func (c *Cursor) delay(e *Entry, until int64) {
 	g := c.detach(e)
 	c.groups.leave(e)
-	c.table.setState(e, Waiting) // a new entry is not in the table yet
+	c.table.setState(e, Waiting) // The entry is already Waiting, but this call also adds a new entry to the table.
 	c.index.file(e, listDelayed, until)
 	c.refresh(g)
 }
@@ -77,11 +85,12 @@ func (c *Cursor) discard(e *Entry) {
 		c.repeatedlyFailed--
 	}
 	if e.isAhead {
-		// The scan has yet to reach the message, and without the entry only the History shows what happened to the message.
+		// The scan has yet to reach the message, and will find no entry. Make the scan check the message's History, or it would
+		// take the message for a new one.
 		c.marks.expectHistory(e.Seq)
 	}
 	if e.State == Settling {
-		e.State = removed // the outcome queue still points to e
+		e.State = removed // Do not put e in the pool for reuse, because the outcome queue still points to e.
 	} else {
 		c.pool.put(e)
 	}
@@ -126,14 +135,16 @@ func (c *Cursor) file(e *Entry) {
 		if e.strikes() > 0 {
 			c.groups.noteFailing(e, c.now)
 		}
-		// If e is behind the group's head, the group's next message stays the same.
+		// The group's head is the message that is being offered to consumers. The head changes only if there is none, or if e is
+		// older.
 		if g.head == nil || e.Seq < g.head.Seq {
 			c.refresh(g)
 		}
 	}
 }
 
-// offer files an entry that is ungrouped or next in its group. If the entry is available now, offer notifies the consumers.
+// offer files an entry that is ungrouped or next in its group: in listBackoff if the entry has to wait after a failure, and
+// otherwise in listRetry or listReady. In the last two cases, offer notifies the consumers.
 func (c *Cursor) offer(e *Entry) {
 	l := listReady
 	rank := c.lanes.rankOf(&e.Message)
@@ -154,13 +165,14 @@ func (c *Cursor) refresh(g *group) {
 	if g == nil || g.waiting == 0 {
 		return
 	}
-	// g.head is not in listBehind. A message that a consumer has returned is filed in listBehind first, and replaces g.head if
-	// the returned message is older.
+	// Find the oldest waiting message. That is normally g.head, if set, and all other waiting messages are in listBehind. But a
+	// message that a consumer has given back is also filed in listBehind, and may be older than g.head.
 	first := g.head
 	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
 		first = behind
 	}
-	// A message that is out may be about to return, and must not be overtaken (G3).
+	// Offer nothing while a commit or a transaction may still requeue a message of the group, because that message must not be
+	// overtaken (G3).
 	if g.awaitsOutcomes() {
 		first = nil
 	}
@@ -183,7 +195,8 @@ func (c *Cursor) refile() (moved bool) {
 		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {
 			c.offer(e)
 		} else if c.unparking && c.index.counts[listParked] > 0 {
-			// All active consumers had refused these entries, but another consumer has become active since.
+			// These entries were parked because no active consumer wanted them. Another consumer has become active since, so
+			// offer them again.
 			c.file(c.index.first(listParked))
 		} else {
 			c.unparking = false

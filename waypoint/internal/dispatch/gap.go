@@ -28,12 +28,14 @@ import (
 // and is valid in every method. The zero GapReports is ready for use. The number of spans is at most about twice the number of
 // outstanding deliveries.
 type GapReports struct {
-	Latest    uint64    // the version of the shard's gap; 0 if there is none
-	committed uint64    // the last version that is acknowledged in the shard, or in a proposed command
-	spans     []gapSpan // the reported versions above committed; sorted, with adjacent accepted spans merged
+	Latest    uint64 // the version of the shard's gap; 0 if there is none
+	committed uint64 // the last version whose acknowledgment is committed or proposed
+	// spans holds the reported versions above GapReports.committed. The spans are sorted, and adjacent accepted spans are merged.
+	spans []gapSpan
 
-	// frontier is the last version of the latest report that included the newest drop. frontierTotalByCause is
-	// shard.Cursor.GapTotalByCause at the time of that report.
+	// frontier is the last version of the latest report that reached the end of the gap. frontierTotalByCause holds the running
+	// totals of dropped messages by cause (shard.Cursor.GapTotalByCause) at the time of that report. correctCauses subtracts
+	// these totals to count the drops since then.
 	frontier             uint64
 	frontierTotalByCause [model.NumCauses]uint64
 }
@@ -69,13 +71,14 @@ func (g *GapReports) firstFree() (index int, free gapSpan) {
 	return len(g.spans), free
 }
 
-// Send returns the report and the ticket for a delivery that is about to be sent, or nil and 0 if no report is due. Send calls
-// cursor only if a report is due.
+// Send returns the report and the ticket for a delivery that is about to be sent, or nil and 0 if no report is due. The callback
+// cursor fetches the subscription's replicated state, and is called only if a report is due.
 func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap, ticket uint64) {
 	if _, free := g.firstFree(); free.through <= free.after {
 		return nil, 0
 	}
-	// The state machine may be ahead of g, so the free span is computed again from the gap that will be reported.
+	// The shard's gap may have changed since the last Update. Update again and recompute the free span, so that the span matches
+	// the gap from which the report is built.
 	cur, _ := cursor()
 	g.Update(&cur.Gap)
 	index, free := g.firstFree()
@@ -92,7 +95,8 @@ func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap
 
 // clipGap returns the part of a gap that lies in s.
 func clipGap(gap model.Gap, s gapSpan) *model.Gap {
-	// The running total must leave out the drops that came after the span.
+	// Gap.Total is the running total of all dropped messages. Subtract the drops after the span, so that the report gives the
+	// total as of the span's end.
 	for _, r := range gap.Ranges {
 		gap.Total -= min(r.Messages, r.Version-min(r.Version, s.through))
 	}
@@ -109,8 +113,9 @@ func clipGap(gap model.Gap, s gapSpan) *model.Gap {
 	return &part
 }
 
-// correctCauses makes report.Causes exact in a report of the newest drops. Such a report is often clipped from a merged range,
-// for which Gap.Keep can only estimate the causes.
+// correctCauses replaces the estimated counts in report.Causes with exact counts, if possible. report must reach the end of the
+// gap, and totals are the current running totals by cause. The counts are often estimates because the shard merges drops into
+// ranges, and Gap.Keep can only estimate the causes for a part of a range.
 func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]uint64) {
 	var causes [model.NumCauses]uint64
 	var messages uint64
@@ -126,8 +131,8 @@ func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 	g.frontierTotalByCause = *totals
 }
 
-// Adopt records the report of a delivery that a reattaching link still holds, and returns the ticket. The ticket is 0 if the
-// drops have been reported again or acknowledged meanwhile.
+// Adopt records that a reattaching link still holds a delivery that reported the versions (after, through], and returns the
+// delivery's ticket. The ticket is 0 if the drops have been reported again or acknowledged meanwhile.
 func (g *GapReports) Adopt(after, through uint64) (ticket uint64) {
 	after = max(after, g.committed)
 	index, _ := g.search(after + 1)
@@ -145,8 +150,8 @@ func (g *GapReports) search(version uint64) (index int, isTicket bool) {
 	return index, found && !g.spans[index].accepted
 }
 
-// Returned frees the report of a delivery that was released, rejected, lost, dropped, or undone by a seek. Returned also clears
-// *ticket, because a later report may get the same number.
+// Returned frees the report of a delivery that was released, rejected, lost, dropped, or undone by a seek, so that another
+// delivery reports the span. Returned also clears *ticket, because a later report may get the same number.
 func (g *GapReports) Returned(ticket *uint64) {
 	if i, ok := g.search(*ticket); ok {
 		g.spans = slices.Delete(g.spans, i, i+1)

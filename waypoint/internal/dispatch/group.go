@@ -5,35 +5,40 @@ import "slices"
 // A group is a message group: messages that are sent in order, to one consumer at a time. A group exists only while some of its
 // messages are waiting or with a consumer, so memory does not depend on the number of group-ids.
 //
-// Groups prefer order to progress. A failed message holds up the group until the message is sent again. From the second strike on
-// (see Entry.strikes), the message is a blocker: while a blocker is in flight, only other failed messages may follow. Otherwise
-// each retry of a poison message would let a whole prefetch overtake the message, which gives neither order nor progress.
+// Groups prefer order to progress. A failed message holds up the group until the message is sent again. From its second strike on
+// (roughly, its second failure; see Entry.strikes), the message is a blocker: while a blocker is in flight, only other failed
+// messages may follow. Otherwise, at each retry of a poison message, the consumer would also get a whole prefetch of later
+// messages, which would overtake the poison message when it fails again.
 //
 // For example, message 1 has failed twice, and is sent again at time 10 s. Messages 2 and 3 of the group have never failed, so
 // they wait until the consumer settles message 1, but at most until time 15 s (blockerHold is 5 s).
 type group struct {
-	hash    uint64 // 0 for the group of an ordered cursor
+	hash    uint64 // hash is the hash of the group-id. It is 0 in an ordered cursor, where all messages form one group.
 	members int    // the number of entries whose Entry.group points here
 
-	waiting int    // the number of members in listBehind, plus 1 if head is set
-	head    *Entry // the first waiting member, which has been offered; nil while awaitsOutcomes is true
+	waiting int // waiting is the number of Waiting members: the head, if set, and the members in listBehind.
+	// head is the oldest waiting member, and the only one that is offered to consumers. It is nil while undecided is above 0.
+	head *Entry
 
 	// holders are the consumers that hold the group's Sent and Settling entries. There are several holders only if a router that
 	// was presumed dead has come back, or the cursor has just become ordered.
 	holders []groupHolder
 
-	// undecided counts the members that are out, and may become Waiting with no further action by a consumer: Locked entries, and
-	// entries whose failure is being committed. No later message may overtake these entries.
+	// undecided counts the members that no consumer is working on, but that may become Waiting again: entries that a transaction
+	// has Locked, and entries whose failure is being committed. No later message may overtake these entries.
 	undecided int
 
 	blockers  int   // the number of Sent members that are blockers
 	holdUntil int64 // when the blockers stop holding up the group
 
-	failing      *Entry // the message that holds up the group, from first failure until settlement; may be nil
+	// failing is the oldest member that has a strike, or nil. Cursor.Hold reports it to operators as the message that holds up
+	// the group.
+	failing      *Entry
 	failingSince int64
 
-	polls *[audiences]poll // nil until a consumer has had to leave a message to others
-
+	// polls caches the progress of asking the consumers whether any of them wants the group's first message (see poll). It is nil
+	// until that question first comes up.
+	polls *[audiences]poll
 }
 
 type groupHolder struct {
@@ -71,14 +76,14 @@ func (g *group) countHeld(x *Consumer, n int) {
 
 // heldUntil returns the time before which a blocker holds e back, or 0. g may be nil.
 func (g *group) heldUntil(e *Entry) int64 {
-	// A message that has failed itself may follow a blocker; see group.
+	// A blocker holds back only messages that have never failed (have no strikes).
 	if g == nil || g.blockers == 0 || e.strikes() > 0 {
 		return 0
 	}
 	return g.holdUntil
 }
 
-// awaitsOutcomes reports whether the group must send nothing, because an undecided member may still return.
+// awaitsOutcomes reports whether the group must send nothing, because an undecided member may still become Waiting again.
 func (g *group) awaitsOutcomes() bool { return g.undecided > 0 }
 
 // isTurnOf reports whether the group allows e, which is in no list, to be sent now. g may be nil.
@@ -96,7 +101,7 @@ func (g *group) sent(e *Entry, now int64) {
 	}
 }
 
-// releaseBlocker records that e is no longer Sent.
+// releaseBlocker stops counting e as a blocker, if e was one. Call it when e leaves the state Sent.
 func (g *group) releaseBlocker(e *Entry) {
 	if e.isBlocker {
 		e.isBlocker = false
@@ -128,7 +133,7 @@ func (g *group) subtract(e *Entry) {
 // groupTable holds the groups of a cursor.
 type groupTable struct {
 	ordered bool  // all messages belong to a single group, groupTable.whole
-	whole   group // not in byHash, so that an ordered cursor needs no lookup per message
+	whole   group // whole is kept outside byHash, so that an ordered cursor needs no map lookup per message.
 	byHash  map[uint64]*group
 	failing map[*group]struct{} // the groups that have a failing message
 
@@ -173,7 +178,9 @@ func (t *groupTable) leave(e *Entry) {
 		return
 	}
 	e.group = nil
-	g.polls = nil // after a seek the message comes back without refusals, so a poll would be stale
+	// Discard the polls, which may have recorded that consumers refused e. A seek can bring the same message back without those
+	// refusals.
+	g.polls = nil
 	if g.failing == e {
 		g.failing = nil
 		delete(t.failing, g)

@@ -6,17 +6,26 @@ import (
 	"github.com/tidwall/btree"
 )
 
-// list identifies a list of the index. Each list is sorted by Entry.rank, and then by seq.
+// list identifies one of the lists in which the index keeps the Waiting entries. The list says what the entry waits for. Each
+// list is sorted by Entry.rank, whose meaning depends on the list, and then by seq.
 type list uint8
 
 const (
-	listNone    list = iota // the entry is out, or the scan has yet to file the entry
-	listReady               // may be sent now; the rank is 0, or lanes.rankOf with priorities
-	listRetry               // may be sent now; the rank is the time at which the redelivery delay ended
-	listBackoff             // waits after a failure of the message or in the group; the rank is the end of the wait
-	listDelayed             // not due yet; the rank is the end of the delivery delay, or Backlog.InDoubtUntil
-	listBehind              // waits for an earlier message of the group; the rank is the group's hash
-	listParked              // refused by every active consumer, and taken out of the group; the rank is 0
+	listNone list = iota // in no list: the entry is not Waiting, or the scan has yet to reach it
+	// listReady entries may be sent now. The rank is 0, or with priority delivery is lowest for the highest priority
+	// (lanes.rankOf).
+	listReady
+	listRetry // may be sent now; the rank is the time at which the redelivery delay ended
+	// listBackoff entries wait for their redelivery delay, or for a repeatedly failed message of their group that is in flight.
+	// The rank is the end of the wait.
+	listBackoff
+	// listDelayed entries wait for their delivery delay, or because they have expired by a clock that may be wrong
+	// (Backlog.InDoubtUntil). The rank is the end of the wait.
+	listDelayed
+	listBehind // waits for an earlier message of the group; the rank is the group's hash
+	// listParked entries are wanted by no active consumer, and were taken out of their group so that the group can continue. The
+	// rank is 0.
+	listParked
 	numLists
 )
 
@@ -45,7 +54,7 @@ func (e *Entry) key() key { return key{e.rank, e.Seq} }
 // Cursor.Shrink frees the tree when no entries are left.
 type index struct {
 	tree   *btree.BTreeG[*Entry]
-	pivot  *Entry // for searching the tree without an allocation
+	pivot  *Entry // a reusable search key, so that searching the tree allocates nothing
 	counts [numLists]int
 
 	// hints remember the last position in each list, because most lookups are at or next to that position.
@@ -72,7 +81,8 @@ func (ix *index) file(e *Entry, l list, rank int64) {
 	}
 	e.list = l
 	e.rank = rank
-	ix.tree.Load(e) // like Set, but faster for the scan, which files in ascending order
+	// Load inserts like the tree's Set, but is faster for ascending keys, which is the order in which the scan files entries.
+	ix.tree.Load(e)
 	ix.counts[l]++
 }
 
@@ -107,7 +117,7 @@ func (ix *index) after(l list, k key) (found *Entry) {
 	return found
 }
 
-// first returns the first entry of a list other than listBehind, or nil.
+// first returns the first entry of a list, or nil. Do not use first for listBehind, whose ranks are hashes and can be negative.
 func (ix *index) first(l list) *Entry { return ix.after(l, key{}) }
 
 // at returns the entry with the given key, or nil.

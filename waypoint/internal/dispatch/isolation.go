@@ -42,23 +42,26 @@ package dispatch
 const (
 	suspectLosses        = 2    // the number of lost links that makes a message a suspect
 	firstIsolationMillis = 5000 // the length of the first isolation
-	maxLosses            = 5    // limits an isolation to 5 s * 4 * 4 * 4 = 320 s
+	maxLosses            = 5    // the cap on suspicion.losses; limits an isolation to 5 s * 4 * 4 * 4 = 320 s
 	maxDeliveriesAhead   = 32   // a message behind more deliveries than this was presumably only prefetched
 )
 
 // suspicion is the evidence from lost links that a message crashes consumers.
 type suspicion struct {
-	lostAt       int64
-	ahead        int32 // how many unsettled deliveries preceded the message on the last lost link
-	losses       uint8
-	lossRecorded bool // noteLoss has already been called for the latest delivery
+	lostAt int64
+	ahead  int32 // how many unsettled deliveries preceded the message on the last lost link
+	losses uint8
+	// lossRecorded means that the loss of the message's latest delivery is already recorded. Sending the message again clears the
+	// flag.
+	lossRecorded bool
 }
 
 // noteLoss records that the message was on a lost link with several unsettled deliveries. ahead is the number of these deliveries
 // that were sent before the message.
 func (s *suspicion) noteLoss(now int64, ahead int32) {
-	// Moving up excuses only a message that is not yet a suspect, because a poison message also moves up during an isolation that
-	// is too short.
+	// A message with fewer deliveries ahead than at the previous loss has moved up, so this loss is ignored. That does not apply
+	// once the message is a suspect: an isolation that ends too early settles some earlier messages, and so moves the poison
+	// message up too.
 	hasMovedUp := ahead < s.ahead && s.losses < suspectLosses
 	if ahead <= maxDeliveriesAhead && !hasMovedUp {
 		s.losses = min(s.losses+1, maxLosses)
@@ -68,8 +71,8 @@ func (s *suspicion) noteLoss(now int64, ahead int32) {
 	s.lossRecorded = true
 }
 
-// hasExhaustedIsolation reports whether the message has qualified for the longest isolation, and was the oldest delivery of the
-// last lost link.
+// hasExhaustedIsolation reports whether the message has had enough losses for the longest isolation, and was the oldest delivery
+// of the last lost link. A further loss then counts as a failure of the message, even if the link had other deliveries.
 func (s *suspicion) hasExhaustedIsolation() bool { return s.losses == maxLosses && s.ahead == 0 }
 
 func (e *Entry) isSuspect() bool {
@@ -95,11 +98,12 @@ func (c *Cursor) recordAbandoned(e *Entry) bool {
 	s := &e.ensureReturned().suspicion
 	switch {
 	case s.lossRecorded:
-		// Each open transaction of the link reports the same loss, which must count only once.
+		// This loss is already recorded, for example because the link had several open transactions, and each of them reports the
+		// loss. Count it only once.
 		return false
 	case e.consumer.unsettled == 1:
-		// e was the link's only unsettled delivery, so the failure counts. Raise losses no further than suspectLosses: a higher
-		// value only lengthens the next isolation, and the last isolation, if any, was long enough to single out e.
+		// e was the link's only unsettled delivery, so the failure counts. Count the loss too, but only up to suspectLosses.
+		// Further losses would only lengthen the next isolation, which is unnecessary, because e has just been singled out.
 		s.losses = max(s.losses, min(s.losses+1, suspectLosses))
 		s.lostAt = c.now
 		return true
@@ -118,22 +122,28 @@ func (c *Cursor) recordAbandoned(e *Entry) bool {
 
 // isolation is the state of a consumer's current or latest isolation.
 type isolation struct {
-	began          int64 // 0 if the consumer was never isolated; each outcome resets began until hasSentSuspect
-	length         int64 // isolationLength of the suspect that is in flight or next; 0 outside isolation
-	hasSentSuspect bool  // step 2 has begun: a suspect has been sent alone
+	// began is when the current time limit started to run, or 0 if the consumer was never isolated. In step 1 (settling the
+	// earlier deliveries), each outcome restarts the limit.
+	began int64
+	// length is the time limit in milliseconds, from isolationLength of the suspect that is in flight or next. It is 0 outside
+	// isolation.
+	length         int64
+	hasSentSuspect bool // step 2 has begun: a suspect has been sent alone
 }
 
 func (t *isolation) isOn() bool { return t.length != 0 }
 
-// isolationEnd returns when x gets the full window back, unless x settles a delivery first.
+// isolationEnd returns when the isolation of x reaches its time limit, and x gets its full window back. An outcome from x can
+// postpone that time.
 func (c *Cursor) isolationEnd(x *Consumer) int64 {
 	end := x.isolation.began + x.isolation.length
 	timeout := c.limits.AckTimeout().Milliseconds()
 	if timeout == 0 {
 		return end
 	}
-	// The consumer may be waiting to fill a batch, so leave half of the ack-timeout for that. With an ack-timeout of 2 s,
-	// isolation ends when the oldest delivery has been unsettled for 1 s.
+	// End the isolation after half of the ack-timeout at the latest. A consumer that settles in batches may be waiting for more
+	// messages, and needs the other half to fill and settle the batch in time. With an ack-timeout of 2 s, isolation ends when
+	// the oldest delivery has been unsettled for 1 s.
 	timedSince := c.now
 	if x.unsettled > 0 {
 		timedSince = x.oldestSince

@@ -8,12 +8,15 @@ package dispatch
 // 35 s A accepts. The message leaves the backlog, and B's outcome is ignored. If the message is in a group, the acceptance takes
 // effect only when B settles the message; see AcceptLate.
 
-// PastDelivery returns the entry of a message if x may still accept or reject the ended delivery that seq and attempts identify.
-// Otherwise the result is nil.
+// PastDelivery returns the entry of a message if x may still accept or reject an earlier delivery of it, which seq and attempts
+// identify. Otherwise the result is nil.
 //
-// An outcome for a delivery from before a seek must have no effect. A seek creates new entries, but so does a new leader, which
-// cannot tell whether there was a seek. Therefore only the attempts since the entry was created are valid. A seek can also reuse
-// the attempt numbers of an acknowledged message, so x must have held this very entry, and the attempt must have ended.
+// An outcome for a delivery from before a seek must have no effect. A seek replaces all entries, so PastDelivery allows only the
+// attempts made since the entry was created. That also excludes the attempts under an earlier leader, as it must, because a new
+// leader cannot tell whether there was a seek.
+//
+// The attempt number alone is not proof, because a seek that brings back an acknowledged message can reuse its attempt numbers.
+// So x must also have held this very entry, and the attempt must have ended.
 func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	e := c.table.find(seq)
 	if e == nil || e.sentTo&x.bit() == 0 || attempts < e.firstAttempt {
@@ -26,11 +29,12 @@ func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	return e
 }
 
-// bit represents x in Entry.sentTo. Consumers can share a bit, as ids 1 and 33 do, which only weakens the check in PastDelivery.
+// bit returns the bit that represents x in the bit set Entry.sentTo. Consumers can share a bit, as ids 1 and 33 do. The only harm
+// is that PastDelivery may believe that x has held an entry that the other consumer held.
 func (x *Consumer) bit() uint32 { return 1 << (x.id % 32) }
 
-// Reclaim makes e a delivery of x again, so that x can reject the message late. Reclaim returns false unless e is Waiting and no
-// transaction has locked e, because an attempt in progress may yet succeed.
+// Reclaim makes e a delivery of x again, so that x can reject the message after its delivery was revoked. Reclaim returns false
+// if e is not Waiting or a transaction has locked e, because a late rejection must not override an attempt that may yet succeed.
 func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
 	if e.State != Waiting || c.backlog.IsLocked(e.Seq) {
 		return false
@@ -45,17 +49,20 @@ func (c *Cursor) AcceptLate(x *Consumer, e *Entry) {
 	e.acceptedLate = true
 	switch {
 	case !c.canApplyLateAccept(e), e.State == Locked, e.State == Withheld:
-		// A transaction, a drop or a move decides what becomes of the message.
+		// Do nothing now: the message is locked by a transaction, or is about to be dropped or moved, and that takes precedence.
 	case e.State == Settling:
-		// If the pending outcome returns the message, Committed applies the late acceptance afterward.
+		// Another outcome is being committed. If that outcome requeues the message, Committed applies the late acceptance
+		// afterward.
 	case e.State == Waiting:
 		c.Adopt(x, e)
 		c.Settle(e, Outcome{Result: Accepted})
 	case e.group != nil && e.consumer != x:
-		// Another consumer is processing a redelivery, and must keep the group until that ends. Settle then accepts the message,
-		// whatever outcome the other consumer gives.
+		// Another consumer is processing a redelivery of this grouped message. Accepting now would let the group's next message
+		// go to a different consumer meanwhile. So wait for the other consumer's outcome, which Settle replaces with an
+		// acceptance.
 	default:
-		// The outcome of the delivery in flight will be ignored, as for a dropped message.
+		// The message is in flight again. Accept it now. The outcome of the redelivery will be ignored, as if the message had
+		// been dropped.
 		c.Settle(e, Outcome{Result: Accepted})
 	}
 }

@@ -6,16 +6,17 @@ import "slices"
 
 // JoinOptions describes a new consumer.
 type JoinOptions struct {
-	Data        any  // see Consumer.Data
+	Data        any  // any value of the caller's, which is stored in Consumer.Data
 	HasSelector bool // Backlog.Selects must be asked about each message
-	WasActive   bool // the consumer was active under the previous leader
+	WasActive   bool // the consumer was active (not a standby) under the previous leader
 }
 
 // Join adds a consumer. The consumer gets no messages until it is connected and has credit.
 func (c *Cursor) Join(options JoinOptions) *Consumer {
 	x := &Consumer{Data: options.Data, hasSelector: options.HasSelector, share: shareNew}
 	x.search.tookRetry = c.searches.leftAfterRetry
-	// Once the cursor is reconciled, WasActive is stale: the router was presumed dead, and the consumer has been replaced.
+	// Honor WasActive only while the routers are still reporting to this new leader (the cursor is not reconciled). A router that
+	// reports later was presumed dead, so another consumer may have been made active meanwhile.
 	if options.WasActive && !c.reconciled {
 		x.share = shareReattached
 	} else {
@@ -40,7 +41,8 @@ func (c *Cursor) Leave(x *Consumer) {
 	c.searches.remove(x)
 	c.reads.remove(x)
 	c.buckets.release(x)
-	// The client may have seen the Sent entries (G4). Settling entries stay with x until the outcomes are committed.
+	// Requeue the Sent entries, and flag them as redelivered, because the client may have seen them (G4). Settling entries stay
+	// with x until their outcomes are committed.
 	for e := range x.Deliveries {
 		if e.State == Sent {
 			e.Redelivered = true
@@ -71,7 +73,9 @@ func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	}
 	c.consumers.cancelDrained(x)
 	c.consumers.setDraining(x, drain)
-	c.endDemotionIfDue(x) // an expired demotion ends only once x has credit
+	// A consumer that was demoted for exceeding the ack-timeout stays demoted until its time is up and it has credit. This credit
+	// may be what was missing.
+	c.endDemotionIfDue(x)
 	c.consumers.update(x)
 }
 
@@ -81,9 +85,9 @@ func (c *Cursor) Unstall(x *Consumer) {
 	c.consumers.update(x)
 }
 
-// Claim gives a bucket back to x after a leader change. seq is a message of the bucket that an earlier leader sent to x. The
-// claim with the highest seq wins: if A claims with seq 40 and B with seq 75, B becomes the owner. Invalid claims, and claims
-// after [Cursor.Reconciled], are ignored.
+// Claim makes x the owner of a bucket (a set of message groups) again after a leader change. seq is a message of the bucket that
+// an earlier leader sent to x. The claim with the highest seq wins: if A claims with seq 40 and B with seq 75, B becomes the
+// owner. Invalid claims, and claims after [Cursor.Reconciled], are ignored.
 func (c *Cursor) Claim(x *Consumer, bucket uint32, seq uint64) {
 	isValid := bucket >= 1 && bucket <= Buckets
 	if !isValid || c.reconciled || !x.mayOwn() {

@@ -1,12 +1,14 @@
 package dispatch
 
-// scanMarks records how far the scan may still meet messages that are not new. Both marks only rise until the cursor is reset.
+// scanMarks holds two seqs that tell the scan (the cursor's pass through the backlog) up to where it may meet messages that are
+// already settled or were sent before. Both seqs only rise until the cursor is reset. They are unrelated to the high-water mark.
 //
-// Usually the scan is beyond both marks, and need not call Backlog.History. But if Rescan moves the scan back from seq 500 to 99,
-// both marks rise to at least 500. The scan then checks the History of messages 100 to 500, to skip the settled messages.
+// Usually the scan is beyond both seqs, so every message is new, and the scan need not call Backlog.History. But if Rescan moves
+// the scan back from seq 500 to 99, both seqs rise to at least 500. The scan then checks the History of messages 100 to 500, to
+// skip the settled messages.
 type scanMarks struct {
-	historyThrough uint64 // no message after this seq has a History, except messages that have an entry
-	rescanThrough  uint64 // where the scan was before Rescan
+	historyThrough uint64 // After historyThrough, every message that has no entry is new: neither settled nor sent before.
+	rescanThrough  uint64 // the furthest position from which Cursor.Rescan has moved the scan back
 }
 
 // expectHistory records that a message up to seq may be settled or have been sent, even if the message has no entry.
@@ -15,12 +17,12 @@ func (m *scanMarks) expectHistory(seq uint64) { m.historyThrough = max(m.history
 // mayHaveHistory reports whether the scan must ask for the History of a message without an entry.
 func (m *scanMarks) mayHaveHistory(seq uint64) bool { return seq <= m.historyThrough }
 
-// beginRescan records that the scan moves back from seq, and has to file the entries up to seq again.
+// beginRescan records that the scan, which had reached seq, is moving back to pass over the waiting messages again.
 func (m *scanMarks) beginRescan(seq uint64) {
 	// The scan will meet settled messages again, and needs the History to recognize them.
 	m.expectHistory(seq)
 	m.rescanThrough = max(m.rescanThrough, seq)
 }
 
-// isRescanning reports whether a scan that is at seq has yet to get back to where a rescan began.
+// isRescanning reports whether the scan, which is at seq, has yet to regain the position from which Cursor.Rescan moved it back.
 func (m *scanMarks) isRescanning(seq uint64) bool { return seq < m.rescanThrough }

@@ -6,13 +6,13 @@ type verdict uint8
 const (
 	verdictTake    verdict = iota // the consumer may take the message
 	verdictSkip                   // the consumer may not take the message
-	verdictPark                   // no active consumer wants the message, so the rest of the group may continue
-	verdictUnknown                // a selector has to see the payload, or more selectors have to be asked
+	verdictPark                   // no active consumer wants the message, so take it out of its group (park it)
+	verdictUnknown                // Undecided: a selector needs the payload, or the selectors of further consumers have to be evaluated.
 )
 
-// mayTake decides whether x may take a message that is due, and is ungrouped or next in its group. loaded says whether the
-// payload is in memory. If loaded is true and the result is verdictUnknown, each further call gets closer to a decision; see
-// poll.
+// mayTake decides whether x may take a message that is due, and is ungrouped or next in its group. The parameter loaded says
+// whether the payload is in memory. Even with the payload, the result can be verdictUnknown, because the selectors of the other
+// consumers are evaluated a few at a time (see poll). Repeat the call until there is a decision.
 //
 // For example, messages 1 and 2 form a group, and x's selector matches only message 2. If another active consumer wants message
 // 1, the verdict on message 1 is verdictSkip, and message 2 waits. Otherwise the verdict is verdictPark, and x can take message
@@ -22,7 +22,7 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 		return c.wants(x, e, loaded)
 	}
 	if c.groups.find(&e.Message).isWithOther(x) {
-		return verdictSkip // two consumers could process the group out of order
+		return verdictSkip // Another consumer holds messages of the group, and two consumers could process the group out of order.
 	}
 	if v := c.checkPrecedence(x, e, loaded); v != verdictTake {
 		return v
@@ -41,8 +41,10 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	return verdictUnknown
 }
 
-// checkPrecedence returns verdictTake unless a consumer with precedence over x wants the grouped message e. The bucket's owner
-// has precedence, and so does every active consumer that is not demoted if x is demoted.
+// checkPrecedence returns verdictTake unless a consumer with precedence over x wants the grouped message e.
+//
+//   - If x is demoted (for exceeding the ack-timeout), every active consumer that is not demoted has precedence.
+//   - Otherwise only the consumer that owns the group's hash bucket has precedence; see bucketTable.
 func (c *Cursor) checkPrecedence(x *Consumer, e *Entry, loaded bool) verdict {
 	other := verdictSkip
 	switch owner := c.ownerOf(e); {
@@ -52,7 +54,7 @@ func (c *Cursor) checkPrecedence(x *Consumer, e *Entry, loaded bool) verdict {
 	case owner != nil && owner != x:
 		other = c.wants(owner, e, loaded)
 	}
-	// The verdict for x is the opposite of the verdict for the others.
+	// x must skip the message if a consumer with precedence would take it, and may go ahead if none would.
 	switch other {
 	case verdictTake:
 		return verdictSkip

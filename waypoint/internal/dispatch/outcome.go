@@ -11,14 +11,16 @@ const (
 	Returned                // released or modified: the message is delivered again
 )
 
-// Outcome is a consumer's answer to a delivery (AMQP 3.4). The flags apply to Returned.
+// Outcome is a consumer's answer to a delivery (AMQP 3.4). The fields after Result apply only if Result is Returned.
 type Outcome struct {
 	Result    Result
-	Failed    bool   // the attempt was unsuccessful, so the delivery-count rises
-	Counted   bool   // with Failed: the failure counts toward max-deliveries
-	Refused   bool   // the message is undeliverable to this consumer
-	Annotated bool   // the message's annotations change
-	Abandoned bool   // with Counted: the link has ended, and the router only presumes that this message is at fault
+	Failed    bool // the attempt was unsuccessful, so the delivery-count rises
+	Counted   bool // with Failed: the failure counts toward max-deliveries
+	Refused   bool // the message is undeliverable to this consumer
+	Annotated bool // the message's annotations change
+	// Abandoned, together with Counted, means that the link ended with the message unsettled. The consumer has reported no
+	// failure, and the router only presumes that this message is at fault.
+	Abandoned bool
 	Delay     uint32 // a delay in milliseconds that the consumer has chosen instead of the redelivery delay, or 0
 }
 
@@ -40,7 +42,9 @@ func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 // outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has already taken effect.
 func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	if c.canApplyLateAccept(e) {
-		o = Outcome{Result: Accepted} // an earlier attempt has succeeded meanwhile
+		// A consumer has accepted an earlier delivery of the message after its ack-timeout, which overrides this outcome; see
+		// late.go.
+		o = Outcome{Result: Accepted}
 	}
 	x := e.consumer
 	x.isolation.noteOutcome(c.now)
@@ -52,8 +56,9 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		e.Redelivered = true
 		x.justFailed = x.justFailed || o.Counted
 		if o.Counted && e.RetryAt != 0 {
-			// A rollback returns the whole prefetch, so the application may have seen only this retry. If the next prefetch also
-			// began with a retry, the application would never reach the other messages.
+			// A retry (a message sent again after a redelivery delay) has failed, so make x prefer a message that is not a retry
+			// next. A rollback gives back the whole prefetch, of which the application may have seen only the first message. If
+			// every prefetch began with a retry, the application would never reach the other messages.
 			x.search.tookRetry = true
 		}
 		if o.Refused {
@@ -91,27 +96,28 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 
 // Immediate retry: applications expect a rollback to keep the order, so the sole consumer of a queue skips the redelivery delay,
 // and gets the failed message next. This applies to delays under immediateRetryMaxDelay milliseconds, and to a message's first
-// immediateRetryMaxStrikes strikes. For example, with a redelivery-delay of 40 ms, the delays of 40, 80 and 160 ms are skipped.
-// The fourth delay, 320 ms, is observed, and other messages overtake the failed message.
+// immediateRetryMaxStrikes strikes (roughly, failures; see Entry.strikes). For example, with a redelivery-delay of 40 ms, the
+// delays of 40, 80 and 160 ms are skipped. The fourth delay, 320 ms, is observed, and other messages overtake the failed message.
 //
 // Immediate retries multiply the work for messages that never succeed, and so are suspended while more than
-// immediateRetryMaxMessages messages of the backlog have failed repeatedly. First failures do not count, so that a batch of any
-// size stays in order after a single rollback.
+// immediateRetryMaxMessages messages of the backlog have failed repeatedly. A message that has failed only once does not count
+// toward that limit, so that a batch of any size stays in order after a single rollback.
 const (
 	immediateRetryMaxDelay    = 200
 	immediateRetryMaxStrikes  = 5
 	immediateRetryMaxMessages = 10
 )
 
-// backOff sets the redelivery time of a message that x has returned. It reports whether the retry is immediate, in which case no
-// other message may be sent first.
+// backOff sets the redelivery time of a message that x has given back. It reports whether the retry is immediate, in which case
+// no other message may be sent first.
 func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	var strikes uint32
 	switch {
 	case o.Counted:
-		strikes = e.Failures + 1 // Committed has yet to count this failure
+		strikes = e.Failures + 1 // e.Failures does not include this failure until it is committed
 	case !o.needsCommit() && x.justFailed:
-		// After a rollback, Qpid JMS releases every prefetched message. These messages are not at fault, and get no strike.
+		// x has released this message right after failing another. Qpid JMS does that with every prefetched message after a
+		// rollback, so this message is not at fault, and gets no strike.
 	default:
 		// A release, or a modified outcome that counts no failure. The first freeReturns such outcomes are not strikes.
 		e.countReturn(x)
@@ -130,10 +136,12 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	retriesImmediately := isSoleConsumer && delay < immediateRetryMaxDelay && maySucceedSoon
 	switch {
 	case strikes == 0:
-		// The message is redelivered at once. RetryAt is unchanged, so a retry stays a retry.
+		// There is no new redelivery delay. Leave RetryAt unchanged, so that a message that was a retry (nonzero RetryAt) remains
+		// one.
 	case retriesImmediately:
 		e.RetryAt = 0
-		x.search.tookRetry = true // so that no entry of listRetry goes before e
+		// With RetryAt 0, e will wait in listReady. Make x search that list before listRetry, so that no other retry overtakes e.
+		x.search.tookRetry = true
 	default:
 		e.RetryAt = max(c.now+delay, 1) // 0 would mean that e is not a retry
 		if delay <= drainGrace {
@@ -143,8 +151,8 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	return retriesImmediately
 }
 
-// Oversized makes a Sent entry Waiting again, because the message is too large for the consumer. No client has seen the delivery,
-// and this consumer does not get the message again.
+// Oversized makes a Sent entry Waiting again, because the message exceeds the max-message-size of the consumer's link. The
+// delivery has not reached the client, and this consumer does not get the message again.
 func (c *Cursor) Oversized(e *Entry, size Oversize) {
 	e.refuse(e.consumer)
 	e.returned.oversize = size
@@ -163,8 +171,8 @@ func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
 // Queued returns how many outcomes wait for [Cursor.Propose].
 func (c *Cursor) Queued() int { return len(c.outcomes.queued) }
 
-// Propose calls add for the entries whose outcomes have to be committed, in order of seq, until add returns false. The entry that
-// add refuses, and the later entries, wait for the next call. add must not change the cursor.
+// Propose offers the entries whose outcomes have to be committed to the callback add, in order of seq. When add returns false,
+// that entry and the later entries stay queued for the next call. add must not change the cursor.
 func (c *Cursor) Propose(add func(*Entry) bool) {
 	c.outcomes.propose(func(e *Entry) bool {
 		c.checkMaxDeliveries(e)
@@ -175,7 +183,8 @@ func (c *Cursor) Propose(add func(*Entry) bool) {
 // checkMaxDeliveries turns a counted failure into Exhausted if the failure reaches the current max-deliveries.
 func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	isLast := e.Outcome.Result == Returned && e.Outcome.Counted && c.isExhausted(e, 1)
-	// A locked message must not be dropped or moved, because a transaction may still settle the message.
+	// Even after the last allowed failure, the message must not be dropped or dead-lettered if a consumer has accepted it late,
+	// or if a transaction has locked it and may still settle it.
 	if !isLast || e.acceptedLate || c.backlog.IsLocked(e.Seq) {
 		return
 	}
@@ -188,14 +197,14 @@ func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	}
 }
 
-// Committed records that the proposed outcomes are applied, and calls done for each entry while the entry is still Settling.
-// Committed may queue further outcomes.
+// Committed records that the proposed outcomes are applied, and calls the callback done for each entry while the entry is still
+// Settling. Committed may queue further outcomes, because it applies any late acceptance of a message that it requeues.
 func (c *Cursor) Committed(done func(*Entry)) {
 	c.outcomes.commit(func(e *Entry) {
 		done(e)
 		if e.Outcome.Result != Returned {
 			c.discard(e)
-			c.pool.put(e) // discard does not return a Settling entry to the pool
+			c.pool.put(e) // discard does not put a Settling entry in the pool
 			return
 		}
 		if e.Outcome.Failed {

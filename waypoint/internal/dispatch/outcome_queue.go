@@ -5,18 +5,21 @@ import (
 	"slices"
 )
 
-// outcomeQueue holds the Settling entries until their outcomes are committed. Each entry passes through add, propose and commit.
-// For example, outcomes arrive for messages 7, 5 and 6, and the next command has room for two. propose moves 5 and 6 to proposed,
-// and 7 stays queued for a later command.
+// outcomeQueue holds the Settling entries, whose outcomes have arrived but are not committed yet. Each entry passes through the
+// methods add, propose and commit. For example, outcomes arrive for messages 7, 5 and 6, and the next Raft command has room for
+// two. propose moves 5 and 6 to the field proposed, and 7 stays queued for a later command.
 //
-//   - Each Settling entry appears exactly once, in either queued or proposed.
-//   - If a message leaves the backlog, the entry stays in the queue in the state removed, so that a drop needs no search. Such an
-//     entry must never return to the Pool, or the queue would mistake the reused entry for the dropped message.
-//   - An entry that stops Settling in any other way before the commit must be withdrawn.
+//   - Each Settling entry appears exactly once, in either the field queued or the field proposed.
+//   - If a message leaves the backlog meanwhile, its entry gets the State "removed" but stays in the queue, so that a drop need
+//     not search the queue. Such an entry must never be put in the Pool, or the queue would mistake the reused entry for the
+//     dropped message.
+//   - If an entry leaves the state Settling for any reason other than a commit or such a removal, withdraw must be called.
 type outcomeQueue struct {
 	queued   []*Entry // not yet proposed
 	proposed []*Entry
-	awaited  int // the number of entries with isAwaited, which are due for an immediate retry
+	// awaited counts the entries with Entry.isAwaited, which must be redelivered right after the commit. The cursor sends nothing
+	// while the count is above 0.
+	awaited int
 }
 
 // add queues an entry that has become Settling. If isAwaited is true, no other message may be sent before e.
@@ -28,7 +31,7 @@ func (q *outcomeQueue) add(e *Entry, isAwaited bool) {
 	}
 }
 
-// stopAwaiting must be called when e.State changes.
+// stopAwaiting takes e out of the count q.awaited, if e is counted there. Call it whenever e leaves the state Settling.
 func (q *outcomeQueue) stopAwaiting(e *Entry) {
 	if e.isAwaited {
 		e.isAwaited = false
@@ -43,12 +46,13 @@ func (q *outcomeQueue) withdraw(e *Entry) {
 	q.proposed = slices.DeleteFunc(q.proposed, isEntry)
 }
 
-// propose passes the queued entries to accept, in order of seq. The first refused entry and all later entries stay queued.
+// propose moves the queued entries to q.proposed, in order of seq, for as long as the callback accept returns true. The entry for
+// which accept returns false, and all later entries, stay queued.
 func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	slices.SortFunc(q.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
 	done := 0
 	for _, e := range q.queued {
-		// An entry in any other state was removed after being queued.
+		// Skip an entry that is no longer Settling, because its message has left the backlog since the entry was queued.
 		if e.State == Settling {
 			if !accept(e) {
 				break
@@ -60,10 +64,11 @@ func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	q.queued = slices.Delete(q.queued, 0, done)
 }
 
-// commit passes each proposed entry to apply, which must take the entry out of the state Settling, and then empties proposed.
+// commit passes each proposed entry to the callback apply, and then empties q.proposed. The callback must take the entry out of
+// the state Settling.
 func (q *outcomeQueue) commit(apply func(*Entry)) {
 	for _, e := range q.proposed {
-		// An entry in any other state was removed after being proposed.
+		// Skip an entry that is no longer Settling, because its message has left the backlog since the outcome was proposed.
 		if e.State == Settling {
 			apply(e)
 		}

@@ -1,16 +1,18 @@
 package dispatch
 
-// A poll finds out whether any consumer wants the first message of a group. There may be thousands of slow selectors, so each
-// call of anyWants evaluates at most one selector, and the group remembers the progress (G15). For example, if only the 600th of
-// 1,000 selectors matches, the poll takes about 600 Steps, between which the leader can serve other cursors.
+// A poll finds out whether any consumer wants the first message of a group. There may be thousands of slow selectors, and
+// evaluating them all at once would stall other users (G15). So each call of anyWants evaluates at most one selector, and the
+// group remembers the progress. For example, if only the 600th of 1,000 selectors matches, the poll takes about 600 calls of
+// Cursor.Step, between which the leader can serve other cursors.
 //
-// A poll's findings stay true, because a selector always gives the same answer, and a refusal is never withdrawn. A poll becomes
-// stale only when a consumer that was skipped as a standby or as demoted changes role.
+// A poll's findings stay true, because a selector always gives the same answer, and a consumer that has refused a message (as
+// undeliverable) never wants it again. But a poll may skip standbys, and consumers that are demoted for exceeding the
+// ack-timeout. So the poll becomes stale when a standby is promoted or a demotion ends.
 type poll struct {
 	seq        uint64 // the message that the poll is about
-	promotions uint64 // consumerSet.promotions when the poll began
-	next       uint64 // no consumer with a lower id wants the message
-	selects    bool   // the consumer whose id is next has a matching selector
+	promotions uint64 // consumerSet.promotions when the poll began; a change makes the poll stale
+	next       uint64 // the id of the consumer to ask next; no lower id wants the message
+	selects    bool   // the selector of the consumer with the id poll.next is known to match
 }
 
 // audience says which consumers a poll asks.
@@ -18,7 +20,7 @@ type audience uint8
 
 const (
 	askActive audience = iota // all consumers except standbys
-	askOwners                 // the active consumers that are not demoted
+	askOwners                 // the consumers that may own groups: active, and not demoted
 	audiences
 )
 
@@ -26,8 +28,8 @@ const (
 func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 	g := c.groups.find(&e.Message)
 	if g == nil {
-		// The scan has just found the message, so there is no group yet to store the poll in. If one call of anyWants does not
-		// decide, the message is filed, which creates the group.
+		// The scan has just found the message, so there is no group yet to store the poll in. Use a throwaway poll. If one call
+		// of anyWants does not decide, the message becomes a waiting entry, which creates the group for the later calls.
 		return new(poll)
 	}
 	if g.polls == nil {
@@ -41,7 +43,8 @@ func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 }
 
 // anyWants returns verdictTake if any consumer in the audience wants e, and verdictSkip if none does. After verdictUnknown, call
-// anyWants again with the payload loaded. asker is skipped, because the caller has already ruled asker out.
+// anyWants again with the payload loaded. The consumer asker is not asked, because the caller needs to know only about the other
+// consumers.
 func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded bool) verdict {
 	p := c.pollOf(e, target)
 	mayAskSelector := loaded

@@ -2,25 +2,27 @@ package dispatch
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// With priority-delivery, an urgent message must overtake a backlog that the scan has not read yet. So listReady is sorted by
-// priority, and each priority has a lane: a second scan that sees only the messages of that priority. Before a message is sent,
-// the lanes of all higher priorities must have reached the end of the backlog. The messages that the lanes find get entries ahead
-// of the scan, at most LaneBatch per Step, and so are sent first.
+// With priority-delivery, an urgent message must overtake a backlog that the scan (the cursor's pass through the backlog in order
+// of seq) has not read yet. So listReady, the list of messages that can be sent now, is sorted by priority, and each priority has
+// a lane: an additional scan that sees only the messages of that priority. Before a message is sent, the lanes of all higher
+// priorities must have reached the end of the backlog. The lanes file the messages that they find in listReady, at most LaneBatch
+// per Step, so these messages are sent first.
 //
-//	       next                       lane 7            lane 9
+//	       scan                       lane 7            lane 9
 //	         │                          │                 │
 //	─────────┼─4──4──9──4──7──4──9──4──7┴─4──7──4──9──4──4┘
 //
 // For example, a backlog has 10,000 messages of priority 4, except that message 9,000 has priority 9. Before message 1 is sent,
 // lane 9 finds and files message 9,000, which is sent first. The 8,999 earlier messages need no entries for that.
 //
-// The scan remains responsible for every message, so progress (G14) does not depend on the lanes. The lanes leave grouped
-// messages to the scan (G3), and stop while memory is low. Retries alternate with other messages as usual.
+// The scan still visits every message, so each message is sent (G14) even if no lane finds it. The lanes skip grouped messages,
+// which must stay in order (G3), and stop while memory is low. Redeliveries of failed messages alternate with other messages, as
+// they do without priorities.
 //
 // The rejected design was to let the scan sort the backlog, which takes an entry for each message, and reads all payloads.
 
-// lanes holds, for each Priority.Level, the seq after which that lane continues, unless table.next is higher. lanes is nil unless
-// the cursor delivers by priority.
+// lanes holds, for each Priority.Level, the seq that the lane has reached. A lane that has fallen behind the scan continues from
+// the scan's position (table.next). lanes is nil unless the cursor delivers by priority.
 type lanes []uint64
 
 // rankOf returns the rank of a message in listReady.
@@ -31,11 +33,12 @@ func (ls lanes) rankOf(m *Message) int64 {
 	return int64(shard.MaxPriority - m.Priority)
 }
 
-// restart moves the lanes back to the scan. Call restart when waiting entries are discarded or unfiled, so that the lanes find
-// these messages again.
+// restart moves the lanes back to the scan's position. Call restart when waiting entries are discarded or taken out of their
+// lists, so that the lanes find these messages again.
 func (ls lanes) restart() { clear(ls) }
 
-// IsPrioritized reports whether the cursor delivers by priority. An ordered cursor never does.
+// IsPrioritized reports whether the cursor delivers by priority. An ordered cursor, in which all messages form one group, never
+// does.
 func (c *Cursor) IsPrioritized() bool { return c.lanes != nil }
 
 func (c *Cursor) setPrioritized(on bool) {
@@ -46,18 +49,19 @@ func (c *Cursor) setPrioritized(on bool) {
 	if on {
 		c.lanes = make(lanes, shard.NumPriorities)
 	}
-	c.Rescan() // the ranks have changed
+	c.Rescan() // The sort order of listReady has changed, so the waiting entries must be filed again.
 }
 
-// scanHigherPriorities looks ahead of the scan for messages with a priority above p. If such messages may exist, mustReturn is
-// true, and Step must return a.
+// scanHigherPriorities advances the lanes of the priorities above p. mustReturn is false if all these lanes were already at the
+// end of the backlog, so that a message of priority p may be sent. Otherwise Step must return the action instead of sending.
 func (c *Cursor) scanHigherPriorities(p shard.Priority) (a Action, mustReturn bool) {
 	for higher := shard.MaxPriority; higher > p; higher-- {
 		switch passed, atEnd := c.advanceLane(higher); {
 		case passed > 0:
 			return Action{Kind: Continue}, true
 		case !atEnd:
-			// Sending meanwhile would fill the consumer's prefetch, where an urgent message cannot overtake.
+			// The lane waits for a search of the stored messages. Send nothing meanwhile, because less urgent messages would fill
+			// the consumer's prefetch, where an urgent message cannot overtake them.
 			return c.wait(WaitFind), true
 		}
 	}
@@ -84,15 +88,16 @@ func (c *Cursor) advanceLane(p shard.Priority) (passed int, atEnd bool) {
 	return passed, false
 }
 
-// fileAheadOfScan files a message that a lane has found, unless the message is settled, out or already filed.
+// fileAheadOfScan files a message that a lane has found. It does nothing if the message is settled, is already filed, or has an
+// entry that is not Waiting.
 func (c *Cursor) fileAheadOfScan(m *Message) {
 	e := c.table.find(m.Seq)
 	history := c.backlog.History(m)
 	switch {
 	case history.Settled, e != nil && !e.awaitsScan():
 	case history.MaybeSeen && !c.reconciled:
-		// A router that has not reported yet may hold the message. Reconciled restarts the lanes, which then find the message
-		// again.
+		// An earlier leader may have sent the message to a router that has not yet reported its deliveries, so skip the message.
+		// When all routers have reported, Reconciled restarts the lanes, which then find the message again.
 	case e == nil:
 		c.putBack(c.newEntry(m, &history))
 	default:

@@ -10,7 +10,7 @@ func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
 // Scanned returns the position up to which every unsettled message has an entry.
 func (c *Cursor) Scanned() shard.Position { return c.table.next }
 
-// Unsettled returns how many messages up to [Cursor.Scanned] are out.
+// Unsettled returns how many messages up to [Cursor.Scanned] are out, which means in any state but Waiting.
 func (c *Cursor) Unsettled() int { return len(c.table.out) }
 
 // WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until yield returns false.
@@ -39,7 +39,8 @@ func (c *Cursor) Out(yield func(*Entry) bool) {
 	c.table.ahead.Scan(func(_ uint64, e *Entry) bool { return e.State == Waiting || yield(e) })
 }
 
-// Bucket returns the bucket that the consumer of e can claim after a leader change, or 0 if there is none.
+// Bucket returns the hash bucket of e's message group, or 0 if e has no group-id or the cursor is ordered. The number is sent
+// with the delivery, so that the consumer can get its groups back after a leader change; see [Cursor.Claim].
 func (c *Cursor) Bucket(e *Entry) uint16 {
 	if e.Group == 0 || c.groups.ordered {
 		return 0
@@ -50,7 +51,7 @@ func (c *Cursor) Bucket(e *Entry) uint16 {
 // Unacked returns how many messages are Sent or Settling.
 func (c *Cursor) Unacked() int { return c.consumers.unacked }
 
-// Waiting returns how many messages are filed in the index.
+// Waiting returns how many messages are in the index, which holds the lists of waiting entries.
 func (c *Cursor) Waiting() int {
 	if c.index.tree == nil {
 		return 0
@@ -68,8 +69,9 @@ func (c *Cursor) OldestUnacked() (oldest *Entry) {
 	return oldest
 }
 
-// SlowestDelivery returns the Sent entry that has been a consumer's oldest delivery for the longest time, or nil. since is when
-// the entry became the oldest. Unlike Entry.SentAt, since leaves out the time spent in the prefetch of a healthy consumer.
+// SlowestDelivery returns the Sent entry that has been a consumer's oldest delivery for the longest time, or nil. The result
+// since is when the entry became the oldest. That is a better measure of processing time than Entry.SentAt, because it excludes
+// the time that the message spent in the consumer's prefetch, behind earlier messages.
 func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	for _, x := range c.consumers.all {
 		e := x.deliveries.first
@@ -81,11 +83,12 @@ func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	return slowest, since
 }
 
-// Capacity returns how many messages the scan may need for the consumers that can take a message now, up to limit.
+// Capacity returns how many messages are worth reading from the backlog for the consumers that can take a message now. The result
+// is at most limit.
 func (c *Cursor) Capacity(limit int) (n int) {
 	for _, x := range c.consumers.ready {
 		if x.hasSelector {
-			return limit // messages that the selector skips use no credit
+			return limit // A selector may skip any number of messages, so credit does not bound how many are needed.
 		}
 		n += int(min(x.credit, uint64(c.consumers.window-x.unsettled)))
 		if n >= limit {
@@ -95,7 +98,8 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	return n
 }
 
-// UsableCredit returns how many more messages the active consumers have credit for, if max-in-flight is window.
+// UsableCredit returns how many more messages the active consumers could take, given their credit (including deferred credit) and
+// a max-in-flight equal to the parameter window. The result is 0 while the cursor is paused.
 func (c *Cursor) UsableCredit(window int) (n uint64) {
 	if c.paused {
 		return 0
@@ -106,10 +110,11 @@ func (c *Cursor) UsableCredit(window int) (n uint64) {
 	return n
 }
 
-// HasDelayed reports whether any message is waiting because of a delivery delay or an expiry that is in doubt.
+// HasDelayed reports whether any message is waiting because of a delivery delay, or because it has expired by a clock that may be
+// wrong.
 func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
 
-// HasGroups reports whether any message group has or has had an owner.
+// HasGroups reports whether any message group has ever been assigned to a consumer.
 func (c *Cursor) HasGroups() bool { return c.buckets.all != nil }
 
 // IsOrdered reports whether all messages form one group.

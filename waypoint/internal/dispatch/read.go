@@ -2,9 +2,9 @@ package dispatch
 
 import "slices"
 
-// An entry has no payload, so a waiting message has to be read again unless the caller has cached the payload. A cursor runs one
-// such read at a time, and consumers take turns. Each read includes the messages that the consumer will probably want next, up to
-// these limits: for example, 256 messages of 1 KiB, or 1,024 messages of 100 bytes.
+// An Entry does not hold its message's payload. So before a waiting message is sent, the payload has to be read again, unless the
+// caller has cached it. A cursor runs one such read at a time, and consumers take turns. Each read includes the messages that the
+// consumer will probably want next, up to the limits below: for example, 256 messages of 1 KiB, or 1,024 messages of 100 bytes.
 const (
 	maxReadMessages = 1024
 	maxReadBytes    = 256 << 10 // the first message may exceed this limit
@@ -16,7 +16,7 @@ const (
 // and so cannot be queued twice.
 type readQueue struct {
 	waiting []*Consumer // in the order of asking
-	current *Consumer   // the consumer being served, or nil; between Steps, this consumer's read is running
+	current *Consumer   // the consumer whose turn it is, and whose read is running; or nil
 }
 
 // add makes x wait for the payload of the message at seq.
@@ -45,7 +45,8 @@ func (q *readQueue) endTurn(consumers *consumerSet) {
 	}
 }
 
-// remove forgets a consumer that has left. If a read is running for x, x stays current, so that no second read starts.
+// remove forgets a consumer that has left. If a read is running for x, q.current is left set until ReadDone, so that no second
+// read starts meanwhile.
 func (q *readQueue) remove(x *Consumer) { q.waiting = without(q.waiting, x) }
 
 // nextRead returns the ReadWaiting action for the consumer that has waited longest, if no read is running.
@@ -55,7 +56,7 @@ func (c *Cursor) nextRead() (Action, bool) {
 		if e != nil && e.list.isAvailable() && !c.backlog.IsLoaded(e.Seq) {
 			return Action{Kind: ReadWaiting, Seq: e.Seq, Seqs: c.planRead(x, e)}, true
 		}
-		// An earlier read has loaded the payload, or the message is no longer available.
+		// No read is needed, because an earlier read has loaded the payload, or the message is no longer waiting to be sent.
 		c.reads.endTurn(&c.consumers)
 	}
 	return Action{}, false
@@ -86,12 +87,14 @@ func (p *readPlan) add(e *Entry) bool {
 	return true
 }
 
-// planRead returns the sorted seqs of first and of the messages that x may take next.
+// planRead returns the sorted seqs to read for x: the entry first, which x is waiting for, and the messages that x may take after
+// it.
 func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
 	plan := readPlan{backlog: c.backlog}
 	plan.add(first)
 	heads := []*Entry{first}
-	// Also bound the number of entries visited, because most entries may be for other consumers.
+	// The plan's limits do not bound this loop, because entries that x must skip add nothing to the plan, and most entries may be
+	// for other consumers. So also limit the number of entries visited.
 	visits := 4 * maxReadMessages
 	c.index.ascend(first.list, first.key(), func(e *Entry) bool {
 		visits--
@@ -101,8 +104,9 @@ func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
 		heads = append(heads, e)
 		return plan.add(e) && visits > 0
 	})
-	// Include the later messages of each group. They become available one at a time, and each would otherwise need a separate
-	// read. With 8 heads, each group adds at most 1,024 / 8 = 128 messages.
+	// Each grouped entry in heads is the first waiting message of its group. Include the group's later messages too, because they
+	// become available one at a time, and each would otherwise need a separate read. With 8 heads, each group adds at most 1,024
+	// / 8 = 128 messages.
 	perGroup := maxReadMessages / len(heads)
 	for _, head := range heads {
 		if head.group == nil {

@@ -18,7 +18,7 @@ const demotionTimeouts = 10
 
 func (x *Consumer) isDemoted() bool { return x.demotedUntil != 0 }
 
-// mayOwn reports whether x may own buckets.
+// mayOwn reports whether x may own buckets, the sets of message groups that are assigned to one consumer (see bucketTable).
 func (x *Consumer) mayOwn() bool { return !x.left && !x.standby && !x.isDemoted() }
 
 // Demote records that x has exceeded the ack-timeout.
@@ -66,11 +66,13 @@ func (c *Cursor) elect() {
 	for uint64(len(s.active)) > limit {
 		c.setStandby(s.lastActive(), true)
 	}
-	// A router that has not reported yet may have the active consumer.
+	// Promote no standby until all routers have reported to this leader, because the active consumer may be on a router that has
+	// not reported yet.
 	if !c.reconciled {
 		return
 	}
-	// Fill the free slots, and then replace each demoted consumer with a standby whose demotion, if any, ends earlier.
+	// Promote standbys until the limit is reached. Then swap each demoted active consumer for a standby that is not demoted, or
+	// whose demotion ends earlier.
 	for next := s.firstStandby(); next != nil; next = s.firstStandby() {
 		if uint64(len(s.active)) == limit {
 			last := s.lastActive()
@@ -134,14 +136,17 @@ func (c *Cursor) setStandby(x *Consumer, standby bool) {
 	c.consumers.update(x)
 }
 
-// activeChanged must be called when a consumer becomes or stops being active, or gains or loses the right to own buckets.
+// activeChanged reacts to a change in the set of active consumers, or in their right to own buckets, and must be called after
+// each such change. hasNewConsumer is true if a consumer has become active.
 func (c *Cursor) activeChanged(hasNewConsumer bool) {
-	// Eligibility for a grouped message depends on the other consumers, so the results of earlier searches are stale.
+	// Whether a consumer may take a grouped message depends on the other consumers. So make every consumer search the waiting
+	// messages again, including the messages that it has skipped.
 	if c.groups.ordered || len(c.groups.byHash) > 0 {
 		c.searches.restart(&c.consumers)
 	}
 	if hasNewConsumer && c.index.counts[listParked] > 0 {
-		// The new consumer may want the parked messages, so refile offers these messages again.
+		// The new consumer may want the parked messages (grouped messages that no active consumer wanted), so make refile offer
+		// them again.
 		c.unparking = true
 	}
 }

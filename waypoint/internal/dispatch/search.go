@@ -2,17 +2,20 @@ package dispatch
 
 import "slices"
 
-// search records how far a consumer has looked through the available lists, so that the consumer does not check the same
-// ineligible messages on every Step.
+// search records how far a consumer has looked through the available lists (listReady and listRetry, whose messages can be sent
+// now), so that the consumer does not check the same ineligible messages on every Step. An entry that the consumer has checked
+// and may not take is "ruled out".
 //
 // For example, listReady holds messages 1 to 1,000, and the consumer's selector matches none. After 1,000 checks, ready.after is
-// at message 1,000, and the consumer is caught up. If another consumer then takes and releases message 400, announce adds that
-// key to ready.recheck, which costs a single further check.
+// at message 1,000, and the consumer is caught up. If another consumer then takes and releases message 400, Cursor.announce adds
+// that message's key to ready.recheck, which costs a single further check.
 type search struct {
 	ready, retry position
 
-	caughtUp  bool // the lists have nothing left for this consumer
-	tookRetry bool // the last message was a retry, so the consumer prefers another kind next
+	caughtUp bool // the lists have nothing left for this consumer
+	// tookRetry means that the consumer's last message came from listRetry. Retries alternate with other messages, so the
+	// consumer should get a message that is not a retry next.
+	tookRetry bool
 
 	isStarted   bool // in searchSet.started
 	isPostponed bool // in searchSet.postponed
@@ -27,9 +30,11 @@ func (s *search) in(l list) *position {
 
 // position is a consumer's place in one list.
 type position struct {
-	// after is the last entry that the consumer has ruled out. All earlier entries are ruled out too, except for recheck.
+	// position.after is the key of the last entry that the consumer has ruled out. All earlier entries are ruled out too, except
+	// those listed in recheck.
 	after key
-	// recheck holds the sorted keys up to after that the consumer has to check again. The entries may no longer exist.
+	// recheck holds the sorted keys, up to position.after, of entries that the consumer has to check again. The entries may no
+	// longer exist.
 	recheck []key
 }
 
@@ -47,7 +52,7 @@ func (p *position) candidate(ix *index, l list) *Entry {
 	return ix.after(l, p.after)
 }
 
-// ruleOut moves past the entry that candidate has returned.
+// ruleOut records that the consumer may not take e, which must be the entry that position.candidate last returned.
 func (p *position) ruleOut(e *Entry) {
 	if len(p.recheck) > 0 {
 		p.recheck = p.recheck[1:]
@@ -75,7 +80,8 @@ func (p *position) reconsider(k key) {
 		p.recheck = slices.Insert(p.recheck, i, k)
 	}
 	if len(p.recheck) > maxRecheck {
-		// Move the search back instead. Checking the entries in between again costs time, but no memory.
+		// Too many keys to remember. Forget them, and move the search back to just before the first. The consumer then checks
+		// some ruled-out entries again, which costs time but no memory.
 		*p = position{after: p.recheck[0].before()}
 	}
 }
@@ -89,14 +95,15 @@ func (p *position) start() key {
 }
 
 // searchSet holds the consumers whose search has moved from the start of the lists. Only these consumers need to be notified when
-// an entry becomes available. The set is empty unless an available entry has been ruled out.
+// an entry becomes available, because a search from the start finds the entry anyway. The set is empty unless an available entry
+// has been ruled out.
 type searchSet struct {
 	started []*Consumer
-	// postponed holds the consumers that count as caught up without having searched listRetry, because they took a retry last and
-	// should get a new message next.
+	// postponed holds the consumers that have skipped listRetry, because they took a retry last and should get a new message
+	// next. They count as caught up, so that Step scans the backlog for them.
 	postponed []*Consumer
-	// leftAfterRetry is tookRetry of the last consumer that left, and is inherited by the next consumer to join. Otherwise a
-	// client that reattaches for each message would get nothing but retries.
+	// leftAfterRetry is search.tookRetry of the last consumer that left, and is inherited by the next consumer to join. Otherwise
+	// every new consumer would begin with a retry, and a client that reattaches for each message would get nothing but retries.
 	leftAfterRetry bool
 }
 
@@ -118,7 +125,7 @@ func (s *searchSet) setCaughtUp(x *Consumer, caughtUp bool, consumers *consumerS
 	consumers.update(x)
 }
 
-// postpone lets x take a new message before searching listRetry.
+// postpone marks x as caught up although x has not searched listRetry, so that x takes a new message from the backlog first.
 func (s *searchSet) postpone(x *Consumer, consumers *consumerSet) {
 	if !x.search.isPostponed {
 		x.search.isPostponed = true
@@ -167,8 +174,8 @@ func (c *Cursor) announce(e *Entry) {
 		x.search.in(e.list).reconsider(e.key())
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
-	// If the bucket's owner wants e, no other consumer is eligible. Skipping the loop below matters in a busy cursor with many
-	// groups and consumers.
+	// If e is grouped, and the consumer that owns the group's bucket wants e, no other consumer is eligible, so notify only the
+	// owner. This shortcut saves a loop over the consumers for each message, which matters in a busy cursor with many groups.
 	if owner := c.ownerOf(e); owner != nil && c.wants(owner, e, false) == verdictTake {
 		notify(owner)
 		return
@@ -188,8 +195,9 @@ const (
 	maxStepVisits = 4096
 )
 
-// searchList looks for the first entry of l that x may take, and returns false if there is none. Otherwise Step must return the
-// action, which need not be a Send: the search may be unfinished, or have other work to do first.
+// searchList looks for the first entry of l that x may take, and returns false if there is none. If it returns true, Step must
+// return the action. The action need not be a Send, because the search may be unfinished, or may have to wait for something such
+// as a payload.
 func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 	p := x.search.in(l)
 	for range maxStepEntries {
@@ -206,7 +214,8 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		v := c.mayTake(x, e, false)
 		askedSelector := v == verdictUnknown
 		if v == verdictTake || v == verdictUnknown {
-			// prepare may also lock, withhold or delay e, stall x, or queue a read of the payload.
+			// x may want e, so check that e can be sent now. If not, prepare has dealt with the obstacle, for example by
+			// withholding an expired message or queuing a read of the payload.
 			if a, ok := c.prepare(x, e); !ok {
 				return a, true
 			}
@@ -217,7 +226,9 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			return c.sendIfCoveredByMark(x, e), true
 		case verdictPark:
 			c.park(e)
-			return Action{Kind: Continue}, true // the group's next message may be in the other list
+			// Parking has made the group's next message available, perhaps in a list other than l, so let the next Step search
+			// both lists.
+			return Action{Kind: Continue}, true
 		case verdictUnknown:
 			return Action{Kind: Continue}, true // the next Step asks the next selector
 		default:
@@ -231,7 +242,8 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 	return Action{Kind: Continue}, true
 }
 
-// prepare reports whether a waiting message is fit to be sent to x and is in memory. If not, Step must return the action.
+// prepare reports whether a waiting message can be sent to x now: the message is not locked, expired or otherwise held back (see
+// intercept), the router of x has memory, and the payload is loaded. If not, Step must return the action.
 func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 	if a, intercepted := c.intercept(e); intercepted {
 		return a, false
@@ -243,11 +255,12 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 		return Action{}, true
 	}
 	if !c.isCoveredByMark(e) {
-		// Wait for the high-water mark before reading. The caller may free the payload during that wait, so reading first could
-		// make the cursor read the same payload again and again.
+		// e cannot be sent until the high-water mark (the committed seq up to which messages may be sent) covers e. Wait for the
+		// mark before reading. The caller may free the payload during that wait, so reading first could make the cursor read the
+		// same payload again and again.
 		return c.waitForMark(e), false
 	}
-	// The other consumers are served during the read.
+	// Queue a read of the payload. Only x waits for the read, and the other consumers are served meanwhile.
 	c.reads.add(x, e.Seq, &c.consumers)
 	return Action{Kind: Continue}, false
 }

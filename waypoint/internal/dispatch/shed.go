@@ -2,30 +2,33 @@ package dispatch
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// Shed frees up to about the given number of bytes, by evicting the entries of the newest waiting messages. The lanes and the
-// scan move back, so that these messages are found again later. Shed returns how many messages it has visited, at most limit.
+// Shed frees up to about the given number of bytes, by evicting the entries of the newest waiting messages. The scan (the
+// cursor's pass through the backlog) and the lanes (its additional scans per priority) move back, so that these messages are
+// found again later. Shed returns how many messages it has visited, at most limit.
 //
 // For example, if messages 1 to 1,000 are waiting, freeing 23,200 bytes evicts the 100 entries from 901 to 1,000 (entryBytes is
 // 232), and moves the scan back to 900.
 //
 // Shed keeps the oldest waiting message, which the scan would pick up again at once. Shed also keeps the messages that a consumer
-// has held, because the scan could not restore the state in these entries. Every kept message can still be sent without further
-// memory.
+// has held, because their entries have state, such as refusals, that the scan could not restore. Every kept message can still be
+// sent without further memory.
 func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
-	// Evict nothing during a rescan. The scan has to reach the entries ahead in order to file them, and without memory the scan
-	// could not get past an evicted message.
+	// Evict nothing during a rescan (see Rescan), when waiting entries cannot be sent until the scan has passed them again. The
+	// scan would need memory to get past an evicted message, and without memory would never reach the entries after that message.
 	if c.marks.isRescanning(c.table.next.Seq) {
 		return 0
 	}
-	// Evict the entries ahead of the scan first. Otherwise they would overtake evicted earlier messages of the same priority.
+	// First evict the entries ahead of the scan, such as those that the lanes have found. If they stayed while earlier messages
+	// of the same priority were evicted, they would overtake those messages.
 	if n := c.shedAhead(bytes, limit); n > 0 || c.table.waiting.Len() < 2 {
 		return n
 	}
-	// The walk goes from newest to oldest, and must spare the oldest entry.
+	// The loop below goes from newest to oldest, so stopping one entry short spares the oldest.
 	limit = min(limit, c.table.waiting.Len()-1)
 
 	// A grouped message ahead of the scan cannot be sent until the scan reaches it. So the scan must not move back past any
-	// grouped message that is kept.
+	// grouped message that keeps its entry. Find the newest grouped message that is out (not Waiting). The loop below stops
+	// there, or at a waiting grouped message that must be kept.
 	var lastGrouped uint64
 	for seq, e := range c.table.out {
 		if c.groups.isGrouped(&e.Message) {
@@ -53,7 +56,8 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	for _, e := range shed {
 		c.discard(e)
 	}
-	// The scan will meet settled messages again, and needs the History to recognize them.
+	// After moving back, the scan will pass settled messages again. Make the scan check their History, so that it does not take
+	// them for new messages.
 	c.marks.expectHistory(c.table.next.Seq)
 	c.table.moveNext(next)
 	c.lanes.restart()
@@ -64,7 +68,9 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 func (c *Cursor) shedAhead(bytes int64, limit int) int {
 	var shed []*Entry
 	c.table.ahead.Reverse(func(seq uint64, e *Entry) bool {
-		isPassed := seq <= c.scanPosition() // passed by the provisional scan, which does not move back
+		// After a leader change, a provisional scan runs beyond table.next (see Cursor.reconciled). That scan cannot move back,
+		// so keep the entries that it has passed.
+		isPassed := seq <= c.scanPosition()
 		if e.State == Waiting && !isPassed && !e.wasWithConsumer() {
 			shed = append(shed, e)
 		}

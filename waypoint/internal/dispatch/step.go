@@ -1,14 +1,21 @@
 package dispatch
 
 // TakeVisits returns and resets a count of the work that grows with the number of consumers or deliveries: the consumers that
-// were checked for an available entry, and the deliveries that were examined after a lost link.
+// were checked when a waiting message became ready to send, and the deliveries that were examined after a lost link. The caller
+// adds this count to its estimate of the time that the cursor has used.
 func (c *Cursor) TakeVisits() int {
 	visits := c.visits
 	c.visits = 0
 	return visits
 }
 
-// Step does a bounded amount of work, and returns what the caller has to do next.
+// Step does a bounded amount of work, and returns what the caller has to do next. It takes the first of these tasks that applies:
+//
+//  1. Return a pending notice for a consumer, or request the read of a payload that a consumer waits for.
+//  2. File the entries whose delay has ended, which means moving them to the right list of the index.
+//  3. Give the consumer to be served next its share of the message groups.
+//  4. Search: look for a message for that consumer among the available entries, which are waiting and can be sent now.
+//  5. Scan: take the next message from the backlog, and either send it or file it as waiting.
 func (c *Cursor) Step() Action {
 	if notices := c.consumers.notices; len(notices) > 0 {
 		c.consumers.notices = notices[1:]
@@ -27,17 +34,20 @@ func (c *Cursor) Step() Action {
 		return Action{Kind: Continue}
 	}
 	if c.outcomes.awaited > 0 {
-		// An immediate retry must be sent next (see backOff), so nothing may be sent until the failure is committed.
+		// A failed message must be redelivered before any other message (an immediate retry; see backOff). That can happen only
+		// after the failure is committed, so send nothing until then.
 		return c.wait(WaitCommit)
 	}
 	if c.index.available() == 0 && len(c.searches.started) > 0 {
-		// The entries that these consumers have ruled out are gone, so announce need not visit the consumers any more.
+		// No entry is available, so the consumers' records of skipped entries are obsolete. Clear the records, so that announce
+		// need not update them for each new entry.
 		c.searches.restart(&c.consumers)
 	}
 
 	x := c.consumers.next()
-	// Buckets move only after all routers have made their claims. A move changes which consumer may take which message, so the
-	// searches restart.
+	// Give x its share of the buckets (sets of message groups). Do so only when the cursor is reconciled, which means that all
+	// routers have reported to this leader, and so have claimed their consumers' old buckets. Moving a bucket changes which
+	// consumer may take which message, so the searches restart.
 	if c.reconciled && !c.groups.ordered && c.buckets.needsRebalance(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
@@ -50,8 +60,9 @@ func (c *Cursor) Step() Action {
 
 // search looks for a waiting message for x.
 func (c *Cursor) search(x *Consumer) Action {
-	// Retries alternate with other messages. If retries always went first, a few failing messages would starve a slow consumer.
-	// With retries 1 and 2 due, and 4 and 5 new, the order is 1, 4, 2, 5.
+	// Retries (failed messages whose redelivery delay has ended) alternate with other messages. If retries always went first, a
+	// few failing messages could take up all the time of a slow consumer. With retries 1 and 2 due, and 4 and 5 new, the order is
+	// 1, 4, 2, 5.
 	if !x.search.tookRetry {
 		if a, found := c.searchList(x, listRetry); found {
 			return a
@@ -61,7 +72,8 @@ func (c *Cursor) search(x *Consumer) Action {
 		return a
 	}
 	if x.search.tookRetry {
-		// x has skipped listRetry, and returns to that list after taking a new message, or when the scan finds no message.
+		// x has skipped listRetry, so let the scan find x a new message. x searches listRetry again after taking that message, or
+		// if the scan finds none.
 		c.searches.postpone(x, &c.consumers)
 	} else {
 		c.searches.setCaughtUp(x, true, &c.consumers)
@@ -72,8 +84,8 @@ func (c *Cursor) search(x *Consumer) Action {
 // scan takes the next message from the backlog, for x or for another eligible consumer.
 func (c *Cursor) scan(x *Consumer) Action {
 	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
-		// No message may overtake the waiting message, so reading ahead would only waste memory. Until all routers have reported,
-		// a router may also hold an earlier message.
+		// In an ordered cursor no message may overtake another, so reading ahead would only waste memory. Stop if an earlier
+		// message is waiting, or if a router that has not reported yet may hold an earlier message.
 		return c.idle(WaitGroup)
 	}
 	m, atEnd := c.backlog.After(c.scanPosition())
@@ -81,7 +93,8 @@ func (c *Cursor) scan(x *Consumer) Action {
 	case atEnd:
 		return c.idle(WaitMessage)
 	case c.stall(x):
-		// Check for a stall before reading, because the read would be wasted on a consumer that cannot take the message.
+		// The router of x has no memory for a delivery. This case precedes the request for a read below, because that read would
+		// be wasted on x.
 		return Action{Kind: Continue}
 	case m == nil:
 		return c.wait(WaitRead)
@@ -93,8 +106,9 @@ func (c *Cursor) scan(x *Consumer) Action {
 	if c.marks.mayHaveHistory(m.Seq) {
 		history = c.backlog.History(m)
 	}
-	// Until all routers have reported, any router may hold a group, or a message that was sent ahead of the scan. The provisional
-	// scan skips such messages, and the regular scan returns to them.
+	// Until all routers have reported, the scan is provisional, and skips two kinds of message: grouped messages, because some
+	// router may hold an earlier message of the group, and messages that an earlier leader may have sent. The regular scan covers
+	// both kinds after Reconciled.
 	mustSkip := !c.reconciled && (m.Group != 0 || history.MaybeSeen)
 	if history.Settled || mustSkip {
 		c.advance(m)
@@ -137,9 +151,9 @@ func (c *Cursor) hasMemory() bool {
 	case !c.reconciled:
 		return c.table.len() == 0
 	}
-	// The backlog's oldest message is always allowed. The shard's record of the later, settled messages counts toward the
-	// cursor's memory, and is freed only when the oldest message is settled too. Without this exception, the cursor could stop
-	// forever.
+	// The cursor is over its share of memory, but may still add an entry for the backlog's oldest message, which is the next
+	// message if the scanned part has no entries. Otherwise the cursor could stop forever: the shard's record of messages that
+	// were settled out of order counts toward the cursor's memory, and is freed only when the oldest message is settled too.
 	return c.table.scanned() == 0
 }
 
@@ -155,7 +169,8 @@ func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 	return c.filed(e)
 }
 
-// admit sends or files the new entry of a message that the scan for x has just passed.
+// admit handles the new entry e of a message that the scan has just found on behalf of x. It sends the message if possible, and
+// otherwise files e as waiting.
 func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	// Do not send a message that is locked by a transaction, may have expired, or has to be dropped or dead-lettered.
 	if a, intercepted := c.intercept(e); intercepted {
@@ -167,8 +182,8 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 		return c.filed(e)
 	}
 
-	// Fast path: send the message without filing it, which would only lead to the same consumer through the index. A grouped
-	// message goes to the bucket's owner, if the owner can take a message now.
+	// Fast path: send the message directly, because filing it would only make a search pick the same consumer. That consumer is
+	// x, unless the message is grouped and the owner of the group's bucket can take a message now.
 	taker := x
 	if owner := c.ownerOf(e); owner != nil && owner.heapIndex > 0 && c.backlog.HasWindow(owner) {
 		taker = owner
@@ -177,10 +192,11 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	if v == verdictTake && c.isCoveredByMark(e) {
 		return c.send(taker, e)
 	}
-	// If only the high-water mark prevents sending, the search finds the message again, and waits for the mark.
+	// The message cannot be sent now, so file it. If the only obstacle is the high-water mark (the committed seq up to which
+	// messages may be sent), the next search finds the message, and waits for the mark.
 	c.putBack(e)
-	// For an ungrouped message, taker is x, so x does not want the message. In a group, verdictSkip may only mean that another
-	// consumer has precedence.
+	// If the message is ungrouped, taker is x, and verdictSkip means that the selector of x does not match. That does not hold
+	// for a grouped message, where verdictSkip may only mean that another consumer has precedence.
 	if v == verdictSkip && e.group == nil {
 		return c.passUnselected(x, e)
 	}
@@ -189,7 +205,8 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 
 // passUnselected continues the scan after the selector of x has failed to match e, which is now in listReady.
 func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
-	// The scan runs only if the lists have nothing for x. That is still true, and recording so saves x a search.
+	// Mark x as caught up with the lists, which saves x a search. The scan ran only because the lists had nothing for x, and the
+	// only new entry is e, which x does not want.
 	c.searches.markStarted(x)
 	x.search.ready.ruleOutThrough(e)
 	c.searches.setCaughtUp(x, true, &c.consumers)
@@ -203,15 +220,15 @@ func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
 
 func (c *Cursor) filed(e *Entry) Action {
 	if e.list == listDelayed {
-		return Action{Kind: Continue} // the payload is not needed soon
+		return Action{Kind: Continue} // the message is not due, so its payload is not worth caching
 	}
 	return Action{Kind: Filed, Entry: e}
 }
 
 // intercept locks, withholds or delays a Waiting entry if no consumer may get the message now.
 func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
-	// Call InDoubtUntil before IsExpired. Otherwise, if the doubt ended between the two calls, an expired message would pass both
-	// checks.
+	// Call InDoubtUntil (has the message expired by a clock that may be wrong?) before IsExpired. In the opposite order, the
+	// doubt could be resolved between the two calls, and an expired message would be reported as neither expired nor in doubt.
 	inDoubtUntil := c.backlog.InDoubtUntil(&e.Message)
 	switch {
 	case c.backlog.IsLocked(e.Seq):
@@ -235,7 +252,8 @@ func (c *Cursor) stall(x *Consumer) bool {
 	}
 	x.stalled = true
 	if x.draining && !c.exclusive {
-		// End the drain now, because other consumers may take all messages before the router has memory again.
+		// End the drain (the request to use up the credit of x) now instead of waiting, because other consumers may take all
+		// messages before the router has memory again.
 		c.consumers.endDrain(x)
 	}
 	c.consumers.update(x)
@@ -260,8 +278,9 @@ func (c *Cursor) waitForMark(e *Entry) Action {
 	return a
 }
 
-// send delivers e to x, unless e is a suspect and isolation requires x to settle other deliveries first. In that case e stays
-// filed: a suspect always comes from a list, never straight from the scan.
+// send delivers e to x, unless e is a suspect (it may have crashed a consumer; see isolation.go) and x must settle its other
+// deliveries first. In that case e simply stays in its list. A suspect is always in a list, because it never comes straight from
+// the scan.
 func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	c.updateIsolation(x, e)
 	if x.isBlockedByIsolation() {
@@ -270,7 +289,8 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	}
 	x.search.tookRetry = e.list == listRetry
 	if x.search.isPostponed {
-		// x has now had a message that is not a retry, and so must search listRetry again.
+		// x had skipped listRetry in order to get a message that is not a retry. This is that message, so make x search listRetry
+		// again.
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
 	x.credit--
@@ -283,12 +303,16 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	return Action{Kind: Send, Consumer: x, Entry: e}
 }
 
-// drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. A client that polls right after a first
-// failure thus gets the message again. For example, a drain waits out a delay of 10 ms, but ends at once if the delay is 1 s.
+// drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. Clients poll for a message by draining, so
+// a client that polls right after a first failure gets the failed message again, instead of an empty result. For example, a drain
+// waits out a delay of 10 ms, but ends at once if the delay is 1 s.
 const drainGrace = 50
 
-// idle is called when the scan cannot continue until another event. It resumes postponed searches, then ends the drains that
-// expect no message, and finally returns a Wait.
+// idle is called when the scan cannot continue until another event. It does the first of these that applies:
+//
+//  1. Let the consumers that skipped listRetry in favor of a new message search that list after all.
+//  2. End the drain of a consumer that expects no message soon.
+//  3. Return a Wait.
 func (c *Cursor) idle(reason Reason) Action {
 	if c.searches.resumePostponed(&c.consumers) {
 		return Action{Kind: Continue}
@@ -304,7 +328,8 @@ func (c *Cursor) idle(reason Reason) Action {
 		}
 		c.consumers.endDrain(x)
 		c.consumers.update(x)
-		return Action{Kind: Continue} // endDrain has changed the slice, and Step must return the Drained notice
+		// Leave the loop, because endDrain has changed the slice c.consumers.draining. The next Step returns the Drained notice.
+		return Action{Kind: Continue}
 	}
 	if c.paused {
 		return Action{Kind: Wait, Reason: reason}
@@ -319,7 +344,8 @@ func (c *Cursor) expectsMessage(x *Consumer) bool {
 	if x.awaitedPayloadSeq != 0 || x.stalled || x.returning > 0 || x.expectedAt > c.now {
 		return true
 	}
-	// A delayed message that was due when the drain began only needs the next command to advance Conditions.Applied.
+	// Also wait for a delayed message whose delivery time had come when the drain began. The message can be sent as soon as the
+	// next Raft command advances Conditions.Applied.
 	e := c.index.first(listDelayed)
 	return e != nil && e.rank <= x.drainBegan
 }

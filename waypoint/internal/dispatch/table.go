@@ -8,19 +8,23 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// table finds a cursor's entries by seq.
+// table holds a cursor's entries by seq, and the position of the scan (the cursor's pass through the backlog). Each entry is in
+// one of three containers, depending on the entry's state and on whether the scan has passed the entry.
 type table struct {
-	// next is where the scan continues. next is always the end of a message or of a dropped range, so next.Totals is exact.
+	// table.next is the position after which the scan continues. The position is always the end of a message or of a dropped
+	// range, where the running totals of messages and bytes (next.Totals) are known exactly.
 	next shard.Position
 
-	out     map[uint64]*Entry         // the entries up to next that are out; a map for speed, because every message passes through
-	waiting btree.Map[uint64, *Entry] // the entries up to next that are Waiting
-	ahead   btree.Map[uint64, *Entry] // the entries after next, in any state
+	// table.out holds the entries up to table.next that are out, which means in any state but Waiting. It is a map for speed,
+	// because every message that is sent passes through it.
+	out     map[uint64]*Entry
+	waiting btree.Map[uint64, *Entry] // the Waiting entries up to table.next
+	ahead   btree.Map[uint64, *Entry] // the entries after table.next, in any state
 }
 
 func (t *table) len() int { return t.scanned() + t.ahead.Len() }
 
-// scanned returns the number of entries up to next.
+// scanned returns the number of entries up to t.next.
 func (t *table) scanned() int { return len(t.out) + t.waiting.Len() }
 
 // find returns the entry of a message, or nil.
@@ -36,14 +40,14 @@ func (t *table) find(seq uint64) *Entry {
 	return e
 }
 
-// insert adds e to out, waiting or ahead, according to e.Seq and e.State. e must not be in the table yet.
+// insert adds e to t.out, t.waiting or t.ahead, according to e.Seq and e.State. e must not be in the table yet.
 func (t *table) insert(e *Entry) {
 	e.isAhead = e.Seq > t.next.Seq
 	switch {
 	case e.isAhead:
 		t.ahead.Set(e.Seq, e)
 	case e.State == Waiting:
-		t.waiting.Load(e.Seq, e) // like Set, but faster in ascending order
+		t.waiting.Load(e.Seq, e) // Load is the tree's Set, optimized for ascending keys
 	case t.out == nil:
 		t.out = map[uint64]*Entry{e.Seq: e}
 	default:
@@ -63,7 +67,8 @@ func (t *table) delete(e *Entry) {
 	}
 }
 
-// setState changes the state of e, and moves e to the matching container. A new entry is thereby added to the table.
+// setState changes the state of e, and moves e to the matching container. If e is new (Waiting, and not yet in the table),
+// setState adds e to the table.
 func (t *table) setState(e *Entry, state State) {
 	// All states except Waiting share a container, so a change between such states moves nothing.
 	staysOut := e.State != Waiting && state != Waiting
@@ -76,7 +81,8 @@ func (t *table) setState(e *Entry, state State) {
 	t.insert(e)
 }
 
-// moveNext moves next in either direction, and moves the entries in between into or out of ahead.
+// moveNext moves the scan's position forward or back. The entries between the old and the new position move out of or into
+// t.ahead.
 func (t *table) moveNext(to shard.Position) {
 	var crossed []*Entry
 	if to.Seq < t.next.Seq {
@@ -93,7 +99,7 @@ func (t *table) moveNext(to shard.Position) {
 
 // within returns the entries in ranges, which must be sorted and disjoint. The result is in no particular order.
 func (t *table) within(ranges []shard.Range) (found []*Entry) {
-	var span uint64 // how many seqs there are to look up in out
+	var span uint64 // how many seqs there are to look up in t.out
 	for _, r := range ranges {
 		found = appendWithin(found, &t.waiting, r)
 		found = appendWithin(found, &t.ahead, r)
@@ -101,8 +107,9 @@ func (t *table) within(ranges []shard.Range) (found []*Entry) {
 			span += min(r.Through, t.next.Seq) - r.From + 1
 		}
 	}
-	// out is unordered, so choose the shorter loop. With 1,000 entries in out, a range of 3 seqs takes 3 lookups, whereas a range
-	// of a million seqs takes a single pass over the 1,000 entries.
+	// The map t.out has no range query, so either look up each seq or iterate over the whole map, whichever is shorter. With
+	// 1,000 entries in the map, a range of 3 seqs takes 3 lookups, whereas a range of a million seqs takes a single pass over the
+	// 1,000 entries.
 	if span > uint64(len(t.out)) {
 		for seq, e := range t.out {
 			i := sort.Search(len(ranges), func(i int) bool { return ranges[i].Through >= seq })

@@ -26,27 +26,28 @@ type Source struct {
 
 func sourceOf(i *auth.Issuer) Source { return Source{URL: i.URL, CA: i.CA} }
 
-// Supplies reports whether issuer i gets its keys from s. i may be nil.
+// Supplies reports whether issuer i gets its keys from s. The result is false if i is nil.
 func (s Source) Supplies(i *auth.Issuer) bool { return i != nil && !i.StaticKeys && sourceOf(i) == s }
 
 // Published holds the keys and endpoints that an issuer publishes.
 type Published struct {
 	Keys auth.KeySet // not empty
-	// The endpoints are empty unless both use HTTPS. A Kubernetes issuer has no such endpoints.
+	// Both endpoints are empty unless the issuer publishes an HTTPS URL for each. A Kubernetes issuer publishes neither.
 	AuthorizationEndpoint, TokenEndpoint string
 }
 
 // Client reads what issuers publish (OpenID Connect Discovery 1.0, section 4).
 type Client struct {
-	// ServiceAccountDir, if set, holds the files token and ca.crt of a Kubernetes service account. The files are reread for each
-	// fetch that needs them, and are used only for the issuer of that token.
+	// ServiceAccountDir, if set, is a directory with the files "token" and "ca.crt" of the node's Kubernetes service account.
+	// Kubernetes may require that token before it serves its own keys. The files are reread for each fetch that needs them, and
+	// are used only to fetch from the issuer of that token.
 	ServiceAccountDir string
 }
 
 // Fetch returns an issuer's keys and endpoints. It uses only HTTPS, and follows no redirects.
 func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
-	// Try without the service account first. On EKS, GKE and AKS, the account's issuer is a public server whose certificate the
-	// account's CA does not verify.
+	// Try without the service account first, even for the account's own issuer. On managed Kubernetes (EKS, GKE and AKS), that
+	// issuer is a public server, whose certificate the account's CA would fail to verify.
 	published, anonymousErr := discover(ctx, from, "")
 	if anonymousErr == nil {
 		return published, nil
@@ -58,8 +59,8 @@ func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
 	if token == "" {
 		return Published{}, anonymousErr
 	}
-	// Trust only the service account's CA. A CA from the cluster's replicated state must not decide who receives the node's
-	// token.
+	// When sending the token, trust only the service account's CA. The configured from.CA comes from the cluster's replicated
+	// state, so anyone who can edit the issuer could otherwise use their own CA to obtain the node's token.
 	from.CA = ca
 	if published, err = discover(ctx, from, token); err != nil {
 		return Published{}, fmt.Errorf("with the token and the CA of auth.service-account-dir: %w; without them: %w", err, anonymousErr)
@@ -111,8 +112,8 @@ func discover(ctx context.Context, from Source, token string) (p Published, _ er
 		return p, fmt.Errorf("the issuer's jwks_uri %.200q is not an https URL; correct it, or give keys in the manifest", document.Keys)
 	}
 
-	// Send the token to the keys' URL too, even on another host. The issuer itself has named this URL, and Kubernetes serves the
-	// keys under another host name.
+	// Send the token to the keys' URL too, even if the URL is on another host, because Kubernetes serves its keys under another
+	// host name. This is safe because the issuer itself has named the URL.
 	if body, err = get(ctx, transport, document.Keys, token); err != nil {
 		return p, fmt.Errorf("get %.200q: %w", document.Keys, err)
 	}
@@ -128,7 +129,7 @@ func discover(ctx context.Context, from Source, token string) (p Published, _ er
 
 func isHTTPS(url string) bool { return strings.HasPrefix(url, "https://") && len(url) <= maxURLBytes }
 
-// get returns the body of a successful response. Unlike an http.Client, a transport follows no redirects.
+// get returns the body of a successful response. It uses the transport directly, because an http.Client would follow redirects.
 func get(ctx context.Context, transport *http.Transport, url, token string) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {

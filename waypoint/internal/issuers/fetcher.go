@@ -1,14 +1,15 @@
 // Package issuers keeps the signing keys of token issuers up to date.
 //
-// The leader of the meta group fetches each issuer's keys every 5 minutes, and commits them to the auth.State when they change.
-// Every node can therefore verify tokens locally, even while the issuer is down. If each node fetched the keys itself, an edge
-// would need a network path to the issuer, and a login would wait for the network.
+// The leader of the meta group fetches each issuer's keys every 5 minutes. When the keys change, the leader commits them to the
+// auth.State (the users, roles and issuers, of which every router has a copy). Every node can therefore verify tokens locally,
+// even while the issuer is down. If each node fetched the keys itself, an edge router would need a network path to the issuer,
+// and a login would wait for the network.
 //
 // A token with an unknown key may mean that the issuer has rotated its keys. The node that sees the token notifies the leader
 // (ReportUnknownKeys), and the leader fetches early, but at most once every 10 seconds.
 //
-// The time and the error of the latest fetch stay in the leader's memory, because each commit sends the whole State to every
-// router.
+// The time and the error of the latest fetch are kept only in the leader's memory. Committing them would send the whole
+// auth.State to every router after each fetch.
 package issuers
 
 import (
@@ -27,8 +28,8 @@ import (
 
 const (
 	refreshInterval = 5 * time.Minute
-	// retryInterval is the pause after a failed fetch. It is also the minimum time between fetches for unknown keys, which anyone
-	// can trigger with a forged token.
+	// retryInterval is the pause after a failed fetch. It also rate-limits the early fetches for unknown keys, because anyone can
+	// trigger such a fetch with a forged token.
 	retryInterval = 10 * time.Second
 	fetchTimeout  = 10 * time.Second
 )
@@ -37,7 +38,8 @@ const (
 type Config struct {
 	Guard *auth.Guard // provides the list of issuers
 	Fetch func(context.Context, Source) (Published, error)
-	// Commit stores p for the named issuer. It does nothing if p is already stored, or if the issuer's source is no longer from.
+	// Commit stores p for the named issuer. It does nothing if p is already stored, or if the issuer's Source has changed during
+	// the fetch, and so differs from the parameter from.
 	Commit func(ctx context.Context, name string, from Source, p Published) error
 	Logger *slog.Logger
 }
@@ -125,8 +127,8 @@ func (f *Fetcher) run(ctx context.Context, w *worker) {
 		case <-ctx.Done():
 		case <-time.After(refreshInterval):
 		case <-w.unknownKey:
-			// Delay an early request instead of dropping it. Otherwise forged tokens could suppress the request for a real key
-			// rotation.
+			// If the previous request for an early fetch was less than retryInterval ago, wait instead of dropping this request.
+			// Otherwise forged tokens could use up the rate limit, and suppress the request for a real key rotation.
 			tick.Sleep(ctx, time.Until(nextRequest))
 			nextRequest = time.Now().Add(retryInterval)
 		}
@@ -154,7 +156,8 @@ func (f *Fetcher) record(w *worker, err error) {
 		w.succeeded = time.Now()
 		w.failure = ""
 	} else {
-		// The error may quote the issuer's response. The conversion to runes makes the text valid UTF-8, which protobuf requires.
+		// Limit the text to 1,000 characters and make it valid UTF-8, because the error may quote the issuer's response. The
+		// conversion to runes replaces invalid bytes, which protobuf would refuse.
 		w.failure = string([]rune(fmt.Sprintf("%.1000s", err)))
 	}
 	f.mu.Unlock()

@@ -32,9 +32,10 @@ func ReportUnknownKeys(ctx context.Context, guard *auth.Guard, leaders rpc.Calle
 			req.Issuers = append(req.Issuers, issuer.(string))
 		}
 		if len(req.Issuers) == 0 {
-			continue // the previous report already included the issuer
+			continue // the issuer that caused this wakeup was already sent in the previous report
 		}
-		// A failed call needs no retry, because the client's next attempt to log in causes another report.
+		// A failed call needs no retry, because the client whose token has the unknown key causes another report when it tries to
+		// log in again.
 		_, _ = leaders.CallLeader(ctx, rpc.MetaGroup, req)
 		tick.Sleep(ctx, time.Second)
 	}

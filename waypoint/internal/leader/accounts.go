@@ -19,13 +19,14 @@ var (
 	resourceDecisions = account.Resource{Name: "finishing transactions"}
 )
 
-// newDedupGauge returns the gauge for Config.DedupBytes. The gauge counts only recent message IDs, because the deduplication
-// window of a single busy producer is sized to fill the bound.
+// newDedupGauge returns the gauge that shows how much of Config.DedupBytes is in use. The gauge counts only each producer's most
+// recent message IDs, which are evicted last. A single busy producer's older IDs are meant to fill the bound, so counting them
+// would show a healthy shard as full.
 func newDedupGauge(cfg *Config) prometheus.Collector {
 	return boundgauge.New(resourceDedup, strconv.Itoa(int(cfg.Shard)), uint64(cfg.DedupBytes), cfg.Machine.Dedup.RecentBytes)
 }
 
-// usageOf handles pb.GetAccountRequest.
+// usageOf handles pb.GetAccountRequest: it returns how much of each shared resource the user holds in this shard.
 func (s *leaderState) usageOf(user string) *pb.AccountResponse {
 	row := func(r account.Resource, held, bound int64) *pb.ResourceUsage {
 		return &pb.ResourceUsage{Resource: r.Name, Bytes: r.Bytes, Held: uint64(held), Bound: uint64(bound)}

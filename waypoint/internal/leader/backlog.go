@@ -14,18 +14,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// cursorBacklog implements dispatch.Backlog for one cursor.
+// cursorBacklog implements dispatch.Backlog for one cursor. The cursor's core (the dispatch.Cursor that chooses a consumer for
+// each message) does no I/O, and calls these methods during its Step to learn about the stored messages. The methods never wait
+// for a payload to be read from disk. If a message is not in memory, the core waits, and is stepped again after the read.
 type cursorBacklog struct {
 	d *dispatcher
 	c *cursor
 
-	// scanned is the message that After returned during the current Step, or nil. After the Step, the message may be evicted.
+	// scanned is the message that the method After returned during the core's current Step, or nil. The pointer is valid only for
+	// that Step, because the message may then be evicted from memory.
 	scanned *message.Message
-	// loaded is the message that IsLoaded last found during the current Step, or nil. The message is kept because a second lookup
-	// could fail: Raft's goroutine may change the message's annotations at any time.
+	// loaded is the message that IsLoaded last found during the current Step, or nil. The delivery uses this pointer instead of
+	// looking the message up again. A second lookup could fail, because Raft's goroutine may change the message's annotations at
+	// any time, which makes the copy in memory stale.
 	loaded *message.Message
 
-	finder *priority.Finder // nil until the core calls NextAt
+	finder *priority.Finder // finder searches for urgent (high-priority) messages. It is nil until the core calls NextAt.
 }
 
 // endStep clears scanned and loaded, after the dispatcher has carried out the action of a Step.
@@ -54,9 +58,10 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 	if m == nil {
 		return nil, atEnd
 	}
-	// Only a message that has been sent before can have annotations.
+	// A consumer's outcome can add annotations, which the copy in memory may lack. Only a message that has been sent before can
+	// have had an outcome, so the check is skipped above c.maybeSeen.
 	if m.Seq <= c.maybeSeen && m.AnnotationVersion() != d.machine.AnnotationVersion(c.sub, m.Seq) {
-		d.reads.discardAhead(c) // the copy in memory lacks the current annotations
+		d.reads.discardAhead(c) // so that the message is read again, with the current annotations
 		return nil, false
 	}
 	b.scanned = m
@@ -86,7 +91,7 @@ func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispat
 	return nil, !wait
 }
 
-// searchDisk runs a search for urgent messages off the loop, and then wakes the cursor.
+// searchDisk runs a search for urgent messages on another goroutine, and then wakes the cursor.
 func (b *cursorBacklog) searchDisk(search *priority.Search) {
 	d, c := b.d, b.c
 	finder := b.finder // a seek may replace b.finder during the search
@@ -98,7 +103,7 @@ func (b *cursorBacklog) searchDisk(search *priority.Search) {
 				d.wake(c)
 			} else if !errors.Is(err, storage.ErrNotFound) { // ErrNotFound means that the subscription was deleted
 				d.log.Error("cannot search for urgent messages", "subscription", c.name, "error", err)
-				finder.Pause(d.epoch.Now()) // the next tick wakes a cursor in WaitFind
+				finder.Pause(d.epoch.Now()) // No wake is needed here, because the next tick wakes every cursor that waits for a search.
 			}
 		})
 	})
@@ -110,9 +115,11 @@ func (b *cursorBacklog) HasPriorityMark(m *dispatch.Message) bool {
 
 func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	d, c := b.d, b.c
-	// A delayed message cannot have been sent before its delivery time, so a message that was not yet due counts as unseen. There
-	// are two exceptions. Delivery times move when the clock is set back. And a message that was stored before a recovery may
-	// have become due, and been sent, during the period whose commands the recovery has lost.
+	// Decide whether a consumer may already have seen m. A delayed message cannot have been sent before its delivery time, so m
+	// counts as unseen if it was not yet due when the core started. There are two exceptions:
+	//   - The clock has been set back, which moves the delivery times.
+	//   - m was stored before a recovery. It may have become due, and been sent, during the period whose commands the recovery
+	//     has lost.
 	timeline := d.cfg.Raft.Timeline()
 	clockWasAdjusted := timeline != nil && (timeline.SetBack != 0 || timeline.Reversal != nil)
 	wasDue := m.Due <= c.maybeSeenAt || clockWasAdjusted || m.Seq < d.machine.Recovery()
@@ -133,8 +140,8 @@ func (b *cursorBacklog) message(seq uint64) *message.Message {
 
 func (b *cursorBacklog) IsLoaded(seq uint64) bool { return b.message(seq) != nil }
 
-// Selects evaluates the selector of a queue's consumer. A queue stores every message, so this selector cannot be evaluated on
-// ingest. As on ingest, a malformed message matches.
+// Selects evaluates the selector of a queue's consumer. A subscription's selector is evaluated when a message is stored, but a
+// queue stores every message, so its consumers' selectors are evaluated here. In both places, a malformed message matches.
 func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 	var head amqp.Sections
 	if _, err := head.ScanHead(b.message(seq).Payload); err != nil {
@@ -148,9 +155,10 @@ func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 
 func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCause(m) != 0 }
 
-// InDoubtUntil delays a message that would expire if a pending clock jump were confirmed. Until the confirmation, the cluster
-// cannot tell downtime from a wrong clock: sending the message would be wrong after downtime, and dropping the message would be
-// wrong otherwise. dispatcher.timelineChanged ends the wait.
+// InDoubtUntil returns the time until which m must be held back because of an unconfirmed clock jump, or 0 if m need not wait. m
+// waits if it would expire once the jump is confirmed. Until then, the cluster cannot tell whether it was down for that long, in
+// which case m must not be sent, or a clock is wrong, in which case m must not be dropped. When the jump is resolved,
+// dispatcher.timelineChanged ends the wait.
 func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
 	if m.Expiry() == (shard.Expiry{}) {
 		return 0
@@ -163,7 +171,7 @@ func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
 	return m.Expiry().Deadline(m.Time, timeline)
 }
 
-// expiryCause returns why a message is too old to be sent, or 0 if the message may be sent.
+// expiryCause returns why a message must not be sent (it is superseded, has expired or exceeds max-age), or 0 if it may be sent.
 func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	cfg := b.d.cfg
 	c := b.c
@@ -174,9 +182,10 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	if m.Expiry() != (shard.Expiry{}) && m.Expiry().Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
 	}
-	// Normally the limiter enforces max-age. But the move to a dead-letter address is not replicated, so an earlier leader may
-	// have stored m as a dead letter and then sent later messages. Sending m after those messages would break the order (G3). The
-	// age is measured by the committed time only, as in limiter.Limiter.dropOverAge.
+	// Normally package limiter enforces max-age, but a subscription that dead-letters old messages needs this check too. A move
+	// to the dead-letter address is not replicated while in progress, so an earlier leader may have begun to move m and then sent
+	// later messages. Sending m after those messages would break the order (G3). The age is measured against the time of the last
+	// applied command, as in limiter.Limiter.dropOverAge.
 	maxAge := c.limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(b.d.appliedTime, maxAge)
 	if isOverAge && c.movesDrops(cfg, model.CauseExpired) {
@@ -193,7 +202,8 @@ func (b *cursorBacklog) HasWindow(x *dispatch.Consumer) bool {
 		return true
 	}
 	if !l.stalled {
-		// raiseWindow wakes the link's cursor when the router raises the session's window.
+		// The router accepts no more deliveries on this session for now. List the link, so that dispatcher.raiseWindow wakes the
+		// link's cursor when the router allows more.
 		l.stalled = true
 		l.session.links.stalled = append(l.session.links.stalled, l)
 	}

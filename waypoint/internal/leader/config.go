@@ -35,8 +35,8 @@ type Config struct {
 	Machine *shard.Machine
 	Raft    Proposer
 
-	// Serve accepts the shard's sessions and passes each session to s; see rpc.Hub.Serve. Calling stop closes the sessions.
-	// Neither Serve nor stop may call s before returning.
+	// Serve starts accepting the routers' sessions with this shard, and passes each session to the parameter s; see
+	// rpc.Hub.Serve. Calling stop closes the sessions. Neither Serve nor stop may call a method of s synchronously.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
 	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
@@ -51,27 +51,32 @@ type Config struct {
 	// Pressure reports whether low disk space or low memory throttles or refuses publishers. It is called for each batch and
 	// several times a second, and must not block.
 	Pressure func() rpc.Pressure
-	// DiskSurvey returns the latest survey of the disks, or nil to leave the disk limits unchanged. It is called for each batch,
-	// and must not block.
+	// DiskSurvey returns the latest comparison of the backlogs with the available disk space, from which the leader derives each
+	// subscription's disk limit. A nil result leaves those limits unchanged. It is called for each batch, and must not block.
 	DiskSurvey func() *DiskSurvey
-	// DiskShare returns the bound on the user who is about to fill the disks, or nil. It is called like DiskSurvey.
+	// DiskShare returns the limit on the disk space of the one user who is about to fill the disks, or nil if there is no such
+	// user. It is called for each batch, and must not block.
 	DiskShare func() *DiskShare
-	// UploadSpace returns the disk space for uploads of large messages, or nil for no bound. It is called like DiskSurvey.
+	// UploadSpace returns the disk space for uploads of large messages, or nil for no bound. It is called for each batch, and
+	// must not block.
 	UploadSpace func() *UploadSpace
-	// DropAllowance returns the disk and memory for the shard's drop logs, or nil for no bound. It is called like DiskSurvey.
+	// DropAllowance returns the disk space and memory that the shard's drop logs may use, or nil for no bound. It is called for
+	// each batch, and must not block.
 	DropAllowance func() *DropAllowance
 	// DropQuota returns the bytes of dropped messages that each subscription of a user may keep. It must not block.
 	DropQuota func(user string) uint64
-	// ShortOfLog reports whether publishes should wait; see raft.Group.ShortOfLogSpace. It is called like DiskSurvey.
+	// ShortOfLog reports whether publishes should wait, because a snapshot transfer pins the Raft log and the log is running out
+	// of disk space. It is called for each batch, and must not block.
 	ShortOfLog func() bool
-	// Volume returns the size of the members' volumes in bytes, or 0 if the size is unknown. It must not block.
+	// Volume returns the disk size in bytes that a majority of the shard's voters reach, or 0 if it is unknown. It must not block.
 	Volume func() uint64
-	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
+	// Clock times the passes over many subscriptions, which have a time limit (batch.ScanBudget). The default is time.Now.
+	// Message ages and expiry use the Raft group's clock instead.
 	Clock func() time.Time
 	// Memory, if set, accounts for the publishes that are queued at this leader.
 	Memory *Memory
 
-	// MaxSeries is metrics.Config.MaxSeries.
+	// MaxSeries bounds the non-empty backlogs that get their own series in the metrics. The default is 1,000.
 	MaxSeries int
 
 	// Mover publishes dead letters.
@@ -90,23 +95,26 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // default: no metrics
 
-	// CommandBytes bounds the payloads of one command. The last message may exceed the bound. The default is 1 MiB.
+	// CommandBytes bounds the total size of the payloads in one command. The last message that is added may take the command over
+	// the bound. The default is 1 MiB.
 	CommandBytes int
 	CacheBytes   int64 // CacheBytes bounds the cache of recently stored messages. The default is 16 MiB.
 	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
 	// DedupBytes bounds the memory that each replica uses to recognize duplicates. The default is 8 MiB.
 	DedupBytes int64
-	// SourceBytes bounds a replica's shard.SourceTable. The default is 8 MiB.
+	// SourceBytes bounds a replica's shard.SourceTable, which recognizes the messages that a forwarding source sends again. The
+	// default is 8 MiB.
 	SourceBytes int64
 	// DispatchBudget bounds the memory for dispatch state. All leaders of a node share the same budget.
 	DispatchBudget *DispatchBudget
 	// InboxBytes bounds one session's queued publishes and upload parts. A session that exceeds the bound is reset. The default
 	// is 64 MiB.
 	InboxBytes int64
-	// StreamIdleTimeout is how long a publish stream without a session is retained, unless the stream's router restarts. The
-	// default is 10 min.
+	// StreamIdleTimeout is how long the leader keeps a router's publish stream (the state of its publishes, which outlives a
+	// session) after the session has ended. The stream is discarded sooner if the router restarts. The default is 10 min.
 	StreamIdleTimeout time.Duration
-	// TrimBytes is how much a feed must grow to be trimmed before the usual delay. The default is 8 MiB.
+	// TrimBytes is the growth at which a feed (a log of stored messages) is trimmed without the usual delay. Trimming deletes the
+	// messages that no subscription needs any more. The default is 8 MiB.
 	TrimBytes int64
 }
 

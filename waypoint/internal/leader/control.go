@@ -16,8 +16,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses. A request
-// is answered when the batch that contains the change has been applied.
+// control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses.
+//
+// A request first waits in the field updates or operations. When the next batch is built, a collect method adds the change to the
+// batch, and moves the request to the matching "proposed" field. control.applied answers the request when the batch has been
+// applied.
 type control struct {
 	*env
 	links        *linkManager
@@ -78,7 +81,8 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 		collect: func(b *batch.Batch, cur *shard.Cursor) bool {
 			skipping = req.Seq != 0 && !req.Erase && c.skipToDeadLetters(b, cur, req.Seq, reply)
 			if skipping {
-				// skipToDeadLetters replies when the move has ended. A later batch drops the message.
+				// This batch has nothing to change. The message is first moved to the dead-letter address and dropped by a later
+				// batch, and skipToDeadLetters then sends the reply.
 				return false
 			}
 			if erased, readErr = droplog.Erase(c.machine, b, cur, req); readErr != nil {
@@ -100,8 +104,9 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	})
 }
 
-// skipToDeadLetters starts dead-lettering a message that an operator skips, and replies when the move has ended. It returns false
-// if the message is not in the backlog, has no dead-letter address, or is already being moved.
+// skipToDeadLetters starts moving a message that an operator skips to its dead-letter address. If the result is true,
+// skipToDeadLetters is responsible for the reply, which it sends when the move has ended or failed. The result is false if the
+// message is not in the backlog, has no dead-letter address, or is already being moved.
 func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
 	if !movesDrops(c.cfg, cur, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
@@ -150,7 +155,8 @@ func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 				duration = max(req.Until-c.cfg.Raft.Timeline().Wall(start), 1)
 			}
 			if duration == 0 || duration == rpc.UntilResumed {
-				// Neither a resume nor an indefinite pause needs a start time. Omitting the time makes the request idempotent.
+				// Neither a resume nor an indefinite pause needs a start time. Without one, a repeated request finds the same
+				// status below and changes nothing.
 				start = 0
 			}
 			if status := b.Status(cur); status.Paused == duration && status.PausedAt == start {
@@ -181,12 +187,14 @@ func (c *control) collectOperations(b *batch.Batch) {
 	c.operations = queue.Emptied(c.operations)
 }
 
-// collectCursorUpdates adds meta's requests to the batch. Numbered requests take effect in order, one per command, so that a
-// delayed request cannot undo a newer request. The response to a request that is out of order gives the expected number.
+// collectCursorUpdates adds meta's requests to the batch. Meta numbers its requests to a shard, and they take effect in that
+// order, one per command, so that a delayed request cannot undo a newer request. A request that is out of order is answered with
+// the expected number. A request with the number 0 comes from an operator, and is always applied.
 func (c *control) collectCursorUpdates(b *batch.Batch) {
 	for _, u := range c.updates {
 		if number := u.request.Number; number != 0 {
-			// The response must be based on a committed number, so ignore the request that this batch may add.
+			// Tell meta only of committed numbers. If this batch already has a numbered request, that request may still be lost,
+			// so it does not advance the expected number.
 			expected := c.machine.LastMetaRequest() + 1
 			if number != expected || b.Cmd.MetaRequest != 0 {
 				u.reply(&pb.UpdateCursorsResponse{ExpectedNumber: expected}, nil)
@@ -211,15 +219,17 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	u.firstCreate = len(b.Cmd.CreateCursor)
 	for _, s := range req.Start {
 		b.Cmd.CreateCursor = append(b.Cmd.CreateCursor, shard.NewCursor(s))
-		// A repeated start must not turn an existing exclusive cursor into a shared one.
+		// Meta may repeat the request to create a cursor. The repetition must not turn an existing exclusive cursor into a shared
+		// one.
 		if cur, exists := c.machine.Cursor(s.Sub); s.Shared && (!exists || cur.Shared) {
 			b.Cmd.Share = append(b.Cmd.Share, s.Sub)
 		}
 	}
 	b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, req.End...)
 	b.Cmd.ReportReplaced = append(b.Cmd.ReportReplaced, req.ReportReplaced...)
-	// Meta asked for these deletions based on information that may be stale, so the leader checks the condition again. A cursor
-	// is also kept if a prepared transaction will store messages in the cursor's feed.
+	// deleteIf deletes each of the subs that meets the condition, and reports the rest as busy. The leader checks the condition
+	// itself, because meta's information may be stale. A cursor is also kept if a prepared transaction will store messages for
+	// it.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
 			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.Reserved(cur.Feed).Messages > 0) {
@@ -231,7 +241,8 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	}
 	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Recoverable.Messages == 0 }
 	isIdle := func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 }
-	// A queue that has never had a message has no deliveries in flight, so its links can move to the bound queue.
+	// EndUnbound lists the queues that are being replaced by bound queues of the same name. Such a queue may be deleted in spite
+	// of its links if it has never had a message: no delivery is in flight, so the links can simply reattach to the bound queue.
 	isNew := func(cur *shard.Cursor) bool { return cur.End == cur.Start && cur.Seeks == 0 && isEmpty(cur) }
 	deleteIf(req.EndIdle, isIdle)
 	deleteIf(req.EndEmpty, isEmpty)
@@ -243,8 +254,8 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	c.limiter.Resume(req.Resume)
 }
 
-// collectSettings adds a subscription's new name, sharing and removed flag to the batch, and returns the limits to set. An update
-// with a stale version changes nothing.
+// collectSettings adds to the batch an update's changes to a subscription's name, to whether it is shared, and to whether it is
+// removed (deleted, but still restorable). It returns the limits to set. An update with a stale version changes nothing.
 func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)
@@ -272,7 +283,8 @@ func (c *control) applied(b *batch.Batch, res *shard.Result) {
 	for _, u := range c.proposedUpdates {
 		for _, sub := range u.request.EndUnbound {
 			if _, exists := c.machine.Cursor(sub); !exists {
-				c.links.queueReplaced(sub) // must precede onDeleted, which would end the links permanently
+				// Tell the links to reattach to the bound queue before onDeleted, below, ends them permanently.
+				c.links.queueReplaced(sub)
 			}
 		}
 	}
@@ -315,7 +327,8 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 		refuse(sub, "amqp:resource-locked", "subscription %d is in use")
 	}
 	if len(u.request.Limits) > 0 {
-		// The next batch drops the messages that exceed the new limits. Queue the request again, to respond after that batch.
+		// Meta must get the response only after the next batch has dropped the messages that exceed the new limits. So queue u
+		// again with an empty request, which keeps the response and changes nothing.
 		u.request = &pb.UpdateCursorsRequest{}
 		u.busy = nil
 		c.updates = append(c.updates, u)
@@ -324,8 +337,8 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	u.reply(u.response, nil)
 }
 
-// failAll fails all requests at the end of the epoch. The requests in the command in flight get the error unknown, because the
-// command may still be applied.
+// failAll fails all requests when this replica stops leading. The queued requests get a not-leader error. The requests in the
+// command in flight get the parameter unknown as their error, because that command may still be applied.
 func (c *control) failAll(unknown error) {
 	fail := func(updates []*cursorUpdate, operations []*operation, err error) {
 		for _, u := range updates {

@@ -11,9 +11,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// checkLinks handles pb.CheckLinksRequest, with which meta asks whether subscriptions are in use. An unused subscription gets a
-// fence: from then on, the subscription refuses all link generations up to LinkCheck.Fence. The checks run after the batch's
-// attaches, so a concurrent attach is either seen by the check or refused by the fence.
+// checkLinks handles pb.CheckLinksRequest, with which meta asks whether subscriptions are in use.
+//
+// Before a removal, meta sets LinkCheck.Fence, so that no link can attach between the check and the removal. If the subscription
+// is unused, it then refuses all links whose generation (the number that meta gave the attach) is at most the fence. The checks
+// run after the batch's attaches, so a concurrent attach is either seen by the check or refused by the fence.
 func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	var failure error
 	response := new(pb.CheckLinksResponse)
@@ -55,13 +57,14 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	done()
 }
 
-// inUse reports whether a subscription has a link, or has a router that may be about to reattach a link. routerLost means that
-// the holder of an exclusive subscription has no lease.
+// inUse reports whether a subscription has a link, or has a holder that may be about to reattach a link. A holder is a router
+// that may have unsettled deliveries of the subscription. routerLost means that the holder of an exclusive subscription has lost
+// its lease, and so will not reattach.
 func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool) bool {
 	c := lm.dispatcher.find(cur.Sub)
 	if cur.Shared {
 		if len(cur.Holders) > 0 {
-			c = lm.openCursor(cur.Sub) // holderTracker detects dead holders only for open cursors
+			c = lm.openCursor(cur.Sub) // Load the cursor into memory, because only then does holderTracker notice that a holder is dead.
 		}
 		return c != nil && c.sharedInUse()
 	}
@@ -71,11 +74,13 @@ func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool)
 		return true
 	case c.exclusiveLink() != nil:
 		l := c.exclusiveLink()
-		// An implicit link has already ended at the router, and exists only to commit the last outcomes or the detach.
+		// An implicit link does not count as a use: the client's link has already ended at the router, and the leader keeps a
+		// stand-in only to commit the last outcomes or the detach.
 		return !l.implicit && l.state != linkDetaching
 	}
-	// This leader has no link, but the holder may have had a link earlier. The holder may still reattach if it has no session
-	// yet, or has not sent ReattachDone. A router that has restarted has lost its links.
+	// This leader knows of no link, but the holder may have had one in an earlier session. The holder may still reattach that
+	// link if it has not connected to this leader yet, or has not finished reattaching (pb.ReattachDone). A holder that has
+	// restarted, and so has another incarnation, has lost its links.
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.Find(h.Router)
 		return s == nil || (s.Incarnation == h.Incarnation && !s.Reattached)

@@ -13,9 +13,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// cursor is the leader's in-memory state for a subscription. A cursor is created ("opened") when the first link of the epoch
-// attaches, or when a message has to be moved. The cursor's core, a dispatch.Cursor, decides which consumer gets which message.
-// The other fields connect the core to links, reads and batches.
+// cursor is the leader's in-memory state for a subscription. A cursor is created ("opened") on demand, for example when the first
+// link attaches to this leader, or when a message has to be dead-lettered. The cursor's core, a dispatch.Cursor, decides which
+// consumer gets which message. The other fields connect the core to links, reads and batches.
 type cursor struct {
 	payer  string // the user that is charged for the subscription
 	sub    uint64
@@ -23,44 +23,46 @@ type cursor struct {
 	feed   *feed
 	shared bool
 
-	boundQueue string // see shard.Cursor
+	boundQueue string // for a bound queue, the queue address that it took over; otherwise empty
 	forwards   bool   // the most recent link belongs to a forwarding rule
 
-	core    *dispatch.Cursor // use dispatcher.coreOf for an event that depends on the time
+	core    *dispatch.Cursor // Before passing the core an event that depends on the time, update the core's clock with dispatcher.coreOf.
 	backlog cursorBacklog    // answers the core's queries about the backlog
 
-	// Copies of the applied state.
+	// Copies of the subscription's replicated state (shard.Cursor).
 	limits        model.Limits
 	status        shard.SubscriptionStatus
-	gen           uint64       // the newest link generation
+	gen           uint64       // the generation (takeover number) of the newest link
 	holder        shard.Holder // the router whose link has generation gen
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
-	highWaterMark uint64       // messages up to this seq may be dispatched
+	highWaterMark uint64       // the committed seq up to which messages may be sent
 	seeks         uint64       // the number of seeks so far
 	replayEnd     uint64       // the last seq that was stored before the latest seek
 
-	members map[memberKey]*member     // an exclusive cursor has at most one member
+	members map[memberKey]*member     // the consumers; an exclusive cursor has at most one
 	links   int                       // the number of members that have a link
-	holders map[peer.RouterID]*holder // nil unless the cursor is shared
+	holders map[peer.RouterID]*holder // the routers that may have unsettled deliveries; nil unless shared
 
-	maybeSeen   uint64     // messages up to this seq may have been sent before the core started
-	maybeSeenAt int64      // excludes from maybeSeen the delayed messages that are due after this time
-	startMarks  startMarks // excludes from maybeSeen the messages above these marks
-	maxSent     uint64     // the highest seq sent in this epoch
+	// maybeSeen is the seq up to which messages may have been sent before the core started, by an earlier leader or before a
+	// seek. The next two fields narrow that down.
+	maybeSeen   uint64
+	maybeSeenAt int64      // a delayed message that is due after this time was not sent
+	startMarks  startMarks // a message above these high-water marks was not sent
+	maxSent     uint64     // the highest seq that this leader has sent
 
 	// Dispatch stops while any of these three fields is set.
-	interruptThrough uint64 // the next batch interrupts deliveries up to this seq
-	awaitsCommit     bool   // the command in flight seeks or takes deliveries back; see markWriter.fence
+	interruptThrough uint64 // the next batch counts a delivery attempt (an interruption) for the messages up to this seq
+	awaitsCommit     bool   // The command in flight seeks, or takes deliveries away from a link; see markWriter.stopUntilApplied.
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
-	pendingDisposals int  // the number of this cursor's messages in dispatcher.disposals
+	pendingDisposals int  // this cursor's messages that wait in dispatcher.disposals for a drop or move
 	dropping         bool // the command in flight drops messages from this backlog
 
 	waitsFor        dispatch.Reason // why dispatch last stopped; valid unless ready is set
-	ready           bool            // in dispatcher.ready
-	active          bool            // in dispatcher.active
-	atHead          bool            // in feedDispatch.waiters
-	expiryChecked   bool            // the oldest message was checked for expiry, and nothing was delivered since
+	ready           bool            // queued to be served, in dispatcher.ready
+	active          bool            // included in periodic work, in dispatcher.active
+	atHead          bool            // waits for a new message, in feedDispatch.waiters
+	expiryChecked   bool            // The limiter has checked the oldest message for expiry, and nothing has been delivered since.
 	warnedOversized bool
 
 	gaps     dispatch.GapReports
@@ -72,7 +74,7 @@ type cursor struct {
 	report   statusReport   // owned by statusNotifier
 }
 
-// noEnd is the end of a backlog that is not suspended.
+// noEnd is the value of cursor.end unless the subscription is suspended, which means that it is full and takes no new messages.
 const noEnd = uint64(math.MaxUint64)
 
 // memberKey identifies a link across sessions. The key includes the router, so that the routers of a shared subscription can
@@ -146,8 +148,8 @@ func (c *cursor) find(seq uint64) *dispatch.Entry {
 	return c.core.Find(seq)
 }
 
-// out yields the entries of the messages that are out, in no particular order. A message is out unless its entry is Waiting: the
-// message is with a consumer, locked by a transaction, or withheld. c may be nil.
+// out yields the entries of the messages that are "out", in no particular order. A message is out if it is with a consumer, is
+// locked by a transaction, or is withheld because it awaits a drop or a move. c may be nil.
 func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 	if c != nil {
 		c.core.Out(yield)
@@ -155,11 +157,11 @@ func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 }
 
 // maxDispatchedSeq returns the highest seq that this leader or an earlier leader may have dispatched. The result is at least 1,
-// because a high-water mark of 0 in a command means "unchanged".
+// because callers put it into a command as the new high-water mark, where 0 means "unchanged".
 func (c *cursor) maxDispatchedSeq() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
-// payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. The ID is 0 if no other subscription can share
-// the payload, so that neither the leader nor the router caches the payload.
+// payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. The ID lets the leader and the router cache a
+// payload that several subscriptions receive. It is 0, for no caching, if no other subscription can receive the payload.
 func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
 	mayBeShared := m.Shared || c.feed.dispatch.links > c.links
 	if len(payload) == 0 || !mayBeShared {
@@ -168,11 +170,12 @@ func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
 	return m.Seq
 }
 
-// feedDispatch is the dispatch state of a feed.
+// feedDispatch is the dispatch state of a feed, which is the log of stored messages that one or more cursors read.
 type feedDispatch struct {
 	links int // the number of links to the feed's subscriptions
 
-	// waiters are the cursors that have credit and have scanned up to the feed's head. A new message wakes only these cursors.
+	// waiters are the cursors that have credit and have reached the feed's head (its newest message). A new message wakes only
+	// these cursors.
 	waiters []*cursor
 	minMark uint64 // the lowest high-water mark among waiters
 

@@ -8,7 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file keeps the cursors consistent with the state machine.
+// This file keeps the leader's in-memory cursors consistent with the replicated state machine. It creates and removes cursors,
+// and tells a cursor's core (the dispatch.Cursor that assigns messages to consumers) when a command has changed the backlog, the
+// position or the limits, and when a consumer joins or leaves. The core scans the backlog in order, and keeps an entry for each
+// unsettled message that it has passed. Throughout, c is the in-memory cursor and cur is the replicated shard.Cursor.
 
 // add creates a cursor from the applied state.
 func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
@@ -17,8 +20,9 @@ func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
-	// The limiter may have checked the oldest message's TTL before this cursor existed. Without the flag, the first delivery
-	// would not schedule a new check, and an expired message behind the delivered message would stay in the backlog.
+	// The limiter may have checked the oldest message's TTL before this cursor existed, so assume that it has. With expiryChecked
+	// set, the first delivery schedules a check of the next message. Without that check, the next message could expire and stay
+	// in the backlog.
 	c.expiryChecked = true
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
@@ -45,7 +49,8 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	return dispatch.Start{Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastHistory: lastHistory}
 }
 
-// copyHolder copies the link generation, the router that has that generation, and the high-water marks from cur.
+// copyHolder copies from cur the generation of the newest link, that link's router (the holder), and the high-water marks, which
+// are the seqs up to which the cursor may send.
 func (c *cursor) copyHolder(cur *shard.Cursor) {
 	c.gen = cur.Gen
 	c.highWaterMark = cur.HighWaterMark
@@ -66,14 +71,14 @@ func (d *dispatcher) remove(c *cursor) {
 	delete(d.cursors, c.sub)
 }
 
-// moveTo switches a cursor to feed t after a rebind. The subscription's messages have the same seqs and totals in t, so the core
-// and the links continue unchanged.
+// moveTo switches a cursor to feed t after a rebind (a change of the subscription's address or selector). The subscription's
+// messages have the same seqs and totals in t, so the core and the links continue unchanged.
 func (d *dispatcher) moveTo(sub uint64, t *feed) {
 	c := d.cursors[sub]
 	if c == nil || c.feed == t {
 		return
 	}
-	d.feedGrew(c.feed) // removes c from the old feed's waiters
+	d.feedGrew(c.feed) // The old feed has not grown, but this call empties its list of waiting cursors, which may include c.
 	c.feed.dispatch.links -= c.links
 	t.dispatch.links += c.links
 	c.feed = t
@@ -82,8 +87,8 @@ func (d *dispatcher) moveTo(sub uint64, t *feed) {
 	d.changed(c)
 }
 
-// restart makes the core discard its entries and scan again from the floor, as after a seek. The links keep their deliveries, but
-// the leader acknowledges and ignores the outcomes, as for dropped messages.
+// restart makes the core discard its entries and scan again from the start of the backlog, as is needed after a seek. The links
+// keep their deliveries, but the leader acknowledges and ignores the outcomes, as for dropped messages.
 func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
 	// The core forgets which messages were sent, so those messages must count as possibly seen (G4).
 	c.maybeSeen = max(c.maybeSeen, c.maxSent)
@@ -93,8 +98,10 @@ func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub,
 	d.changed(c)
 }
 
-// entryRemoved cleans up after a message that has left the backlog: it ends the message's move, returns the gap report, and
-// acknowledges a pending outcome.
+// entryRemoved cleans up after a message that has left the backlog:
+//   - If the message was withheld for a move (to a dead-letter address, for example), moveDropped ends the move.
+//   - If the delivery carried a gap report, the report is freed for another delivery.
+//   - If an outcome was waiting to be committed, the router gets its acknowledgement.
 func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint64)) {
 	if e.State == dispatch.Withheld {
 		moveDropped(c.sub, e.Seq)
@@ -110,15 +117,16 @@ func ackUncommitted(e *dispatch.Entry) {
 	}
 }
 
-// releaseIdle frees the memory that cursors no longer need, and removes the idle cursors from dispatcher.active. While the
-// DispatchBudget enforces the shares, releaseIdle also discards the waiting entries of subscriptions without links. The next link
-// scans those messages again.
+// releaseIdle frees the memory that cursors no longer need, and removes the idle cursors from dispatcher.active. While memory is
+// low (the DispatchBudget limits each cursor to its share), releaseIdle also restarts the cursors without consumers, to discard
+// the entries of their waiting messages. The next link scans those messages again.
 func (d *dispatcher) releaseIdle() {
 	isLowOnMemory := d.cfg.DispatchBudget.EnforcesShares()
 	// Build a new map, because iterating over a Go map costs as much as when the map was largest.
 	active := map[*cursor]struct{}{}
 	for c := range d.active {
-		// A restart must lose only waiting entries, which a scan can find again.
+		// A restart discards all entries, and a scan can rebuild only those of waiting messages. So skip a cursor that has a
+		// message in flight, locked or withheld (hasOut).
 		if isLowOnMemory && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
 			// A restart also needs c to be consistent with the state machine, so no command may be in flight.
 			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
@@ -141,7 +149,8 @@ func (d *dispatcher) releaseIdle() {
 	d.active = active
 }
 
-// isIdle reports whether periodic work would find nothing in c: no entry to count, shed or alarm about, and no stall to explain.
+// isIdle reports whether periodic work can skip c. That is so if the core has no entries, and there is no stall (a backlog whose
+// messages do not flow) to explain to operators.
 func (d *dispatcher) isIdle(c *cursor) bool {
 	if c.ready || c.core.Len() > 0 {
 		return false
@@ -157,7 +166,7 @@ func (c *cursor) hasOut() bool {
 	return false
 }
 
-// timelineChanged makes the cursors recompute their deadlines.
+// timelineChanged makes the cursors recompute their deadlines, after the mapping from wall time to elapsed time has changed.
 func (d *dispatcher) timelineChanged() {
 	d.timers.fireAll()
 	for _, c := range d.cursors {
@@ -168,8 +177,9 @@ func (d *dispatcher) timelineChanged() {
 	}
 }
 
-// collectClock adds a no-op to an empty batch if a cursor waits for the state machine's time to advance. collectClock must run
-// last, because markWriter finds its own operations by their positions in the command.
+// collectClock adds a no-op to an empty batch if a cursor waits for the state machine's time to advance, which only a command can
+// cause. collectClock must be the last step in building the batch. The no-op is a RaiseHighWaterMark, and markWriter expects its
+// own operations to come first in that list.
 func (d *dispatcher) collectClock(b *batch.Batch) {
 	waitsForClock := len(d.needClock) > 0 || b.NeedsClock
 	if waitsForClock && b.Cmd.Empty() {
@@ -177,8 +187,9 @@ func (d *dispatcher) collectClock(b *batch.Batch) {
 	}
 }
 
-// proposing stops the cursors from which the batch evicts messages, until backlogChanged is called. Otherwise, if the command
-// were lost, a message sent in the meantime would have overtaken the messages that were to be evicted.
+// proposing is called just before a batch is proposed. It stops each cursor from which the batch evicts messages, until
+// backlogChanged is called. Otherwise the cursor could send a later message meanwhile. If the command were then lost, the
+// messages that were to be evicted would be delivered after that message, out of order.
 func (d *dispatcher) proposing(b *batch.Batch) {
 	for sub, change := range b.Changes {
 		if c := d.cursors[sub]; c != nil {
@@ -206,7 +217,8 @@ func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDroppe
 	if c == nil {
 		return
 	}
-	// Make leaderState.Step serve the cursor before the next batch can stop the cursor again.
+	// The eviction has stopped this cursor, and the next batch may evict again. d.evicted makes leaderState.Step serve the
+	// cursors first, so that this one is not starved.
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
 	c.dropping = false
@@ -216,7 +228,8 @@ func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDroppe
 	}
 }
 
-// gapsGrew updates the cursors whose gaps have grown although their backlogs have lost nothing.
+// gapsGrew updates the cursors whose gaps have grown because another cluster dropped messages instead of forwarding them here.
+// The backlogs have lost nothing, so backlogChanged does not cover this case.
 func (d *dispatcher) gapsGrew(subs []uint64) {
 	for _, sub := range subs {
 		c := d.cursors[sub]
@@ -260,7 +273,8 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 
 // inheritedMark returns the highest seq that an earlier leader may have sent.
 func (d *dispatcher) inheritedMark(cur *shard.Cursor) uint64 {
-	// Marks are reserved ahead, so they may lie above the last message that an earlier leader had.
+	// A high-water mark is set ahead of the messages that are sent, so it may lie above inheritedSeq, the last message that an
+	// earlier leader had.
 	return min(max(cur.HighWaterMark, cur.PriorityMarks.Max()), d.inheritedSeq)
 }
 
@@ -278,10 +292,11 @@ func (d *dispatcher) release(c *cursor, e *dispatch.Entry) {
 	d.wake(c)
 }
 
-// join adds a member for a link. h is nil if the cursor is exclusive.
+// join adds a member (a consumer of the cursor) for a link. h is the link's router, or nil if the cursor is exclusive.
 func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
 	m := &member{memberKey: memberKey{l.session.RouterID, l.gen}, holder: h, selector: l.selector}
-	// A link's claim to be the active consumer counts only if the link's router was a holder under the previous leader.
+	// A reattaching link reports whether it was an active consumer or a standby. Trust a claim to be active only if the link's
+	// router was a holder under the previous leader.
 	wasActive := h == nil || (l.report.active && h.inherited)
 	m.consumer = d.coreOf(c).Join(dispatch.JoinOptions{Data: m, HasSelector: m.selector != nil, WasActive: wasActive})
 	c.members[m.memberKey] = m

@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// cursorPort gives the limiter and ingest access to the components that send messages.
+// cursorPort gives the subpackages limiter (which enforces the retention limits) and ingest (which stores publishes) access to
+// the feeds, the dispatcher and the dead letters of this package.
 type cursorPort struct {
 	feeds       *feedTable
 	dispatcher  *dispatcher
@@ -45,7 +46,8 @@ func (p *cursorPort) Suspended(sub, end uint64) {
 	}
 }
 
-// Resumed implements limiter.Cursors. BacklogChanged reports the messages that were dropped while the subscription was suspended.
+// Resumed implements limiter.Cursors. It only lets the cursor send new messages again. The cursor learns of the messages that
+// were dropped during the suspension separately, through BacklogChanged.
 func (p *cursorPort) Resumed(sub uint64) {
 	if c := p.dispatcher.find(sub); c != nil {
 		c.end = noEnd
@@ -53,7 +55,10 @@ func (p *cursorPort) Resumed(sub uint64) {
 	}
 }
 
-// isFree implements lastvalue.Config.IsFree. A message is free unless it is out, in doubt or locked.
+// isFree implements lastvalue.Config.IsFree. A message is free unless one of these holds:
+//   - It is out: in flight, or withheld for a drop or a move.
+//   - It is in doubt: an earlier leader may have delivered it to a router that has not reattached.
+//   - It is locked by a transaction.
 func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priority) bool {
 	d := p.dispatcher
 	e := d.find(cur.Sub).find(seq)
@@ -66,7 +71,8 @@ func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priori
 // Appending implements ingest.Dispatch.
 func (p *cursorPort) Appending(b *batch.Batch, id, last uint64) ingest.Feed {
 	t := p.feeds.open(id)
-	// Raise the high-water marks in this command, so that the waiting consumers do not need a second command.
+	// A cursor may send only up to its committed high-water mark. Raise the marks in the command that stores the messages, so
+	// that waiting consumers do not have to wait for a second command.
 	p.dispatcher.marks.collectAtHead(b, t, last)
 	return t
 }

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// maxMoveMessages bounds the messages of one move.Job.
+	// maxMoveMessages bounds the messages that one move.Job publishes to another address, such as a dead-letter queue.
 	maxMoveMessages = 64
 	// maxMoveJobs bounds the jobs that run at a time.
 	maxMoveJobs = 4
@@ -39,12 +39,13 @@ const (
 //  2. A move.Job publishes the message to the destination, with a deduplication key.
 //  3. Once the destination has stored the message, a batch drops the message from the backlog.
 //
-// If the leader fails before step 3, the next leader finds the message by its flags in the state machine, or finds the message
-// expired again. That leader repeats the move with the same key, so the destination stores only one copy. An operator's requeue
-// or skip is not resumed in this way; the request fails instead.
+// If the leader fails before step 3, the next leader finds the message again: the state machine has flagged it as rejected or as
+// out of deliveries, or it is still expired. That leader repeats the move with the same key, so the destination stores only one
+// copy. An operator's requeue or skip is not resumed in this way; the request fails instead.
 //
-// The key includes the cursor's number of seeks, because a message that a seek has brought back may be moved again. A seek waits
-// for the moves in progress, and abandons any moves that begin while the seek commits, so the key of a move never changes.
+// A seek can bring a moved message back, and a second move of that message must not count as a duplicate. So the key includes the
+// cursor's number of seeks. That number never changes during a move, because a seek waits for the moves in progress, and abandons
+// any moves that begin while the seek commits.
 //
 // Each user has one move.Job at a time, so that large or numerous dead letters do not delay other users (G15). For example, 150
 // small dead letters of one subscription take three consecutive jobs, of 64, 64 and 22 messages. While the destination refuses
@@ -60,7 +61,7 @@ type deadLetters struct {
 	running map[string]bool        // the users that have a running move.Job
 	moved   []*moveState           // subscriptions with moved messages for the next batch to drop
 
-	requeues map[*requeue]struct{} // the requests that are not yet answered
+	requeues map[*requeue]struct{} // operators' requeues and skips that are not yet answered
 	finished []*requeue            // requests to answer once the next batch has dropped the moved messages
 	proposed []*requeue
 }
@@ -71,7 +72,7 @@ type moveState struct {
 	queued   bool // in deadLetters.queue
 	hasMoved bool // in deadLetters.moved
 
-	// The withheld messages, by seq.
+	// The withheld messages, by seq: those that await step 2, and those that await step 3.
 	toMove btree.Map[uint64, pendingMove]
 	toDrop btree.Map[uint64, pendingMove] // already stored at the destination
 
@@ -100,7 +101,8 @@ func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
 // hasPending reports whether some subscriptions still have to be scanned.
 func (d *deadLetters) hasPending() bool { return len(d.pending) > 0 }
 
-// scanLater schedules a scan, because max-deliveries may have been lowered or a transaction has flagged messages.
+// scanLater schedules a scan of a subscription for messages to dead-letter. It is called when max-deliveries may have been
+// lowered, and when a transaction has rejected messages.
 func (d *deadLetters) scanLater(sub uint64) { d.pending = append(d.pending, sub) }
 
 func (d *deadLetters) cursorDeleted(sub uint64) {
@@ -154,7 +156,7 @@ func (d *deadLetters) beginMove(c *cursor, e *dispatch.Entry, m pendingMove) {
 	}
 	c.gaps.Returned(&e.GapTicket)
 	d.dispatcher.coreOf(c).Withhold(e)
-	d.dispatcher.wake(c) // the message may have blocked its message group
+	d.dispatcher.wake(c) // later messages of the same message group may be sendable now
 	s := d.stateOf(c)
 	s.toMove.Set(e.Seq, m)
 	if !s.queued {
@@ -202,7 +204,8 @@ func (d *deadLetters) dropMoved(b *batch.Batch, s *moveState) {
 	}
 }
 
-// drop makes the batch drop messages that dispatch would not send.
+// drop makes the batch drop messages. The messages must be ones that dispatch would not send, such as withheld messages, because
+// drop does not stop the cursor while the command is in flight.
 func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messages ...shard.Range) {
 	change := b.Change(sub)
 	for _, x := range messages {
@@ -215,7 +218,8 @@ func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messag
 // maxDisposalsPerBatch bounds the messages that collectDisposals handles.
 const maxDisposalsPerBatch = 4096
 
-// collectDisposals moves or drops the messages that dispatch has withheld because they have expired or failed too often.
+// collectDisposals moves or drops the disposals, which are the messages that dispatch has withheld because they have expired or
+// failed too often.
 func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	type dropKey struct {
 		sub   uint64
@@ -243,8 +247,8 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 		case c.movesDrops(d.cfg, cause):
 			d.begin(c, e, cause)
 		default:
-			// The message has no dead-letter address, or the subscription is a non-durable reader of a history.
-			// order keeps the command independent of the map's iteration order.
+			// Drop the message, because it has no dead-letter address or the subscription never dead-letters (see movesDrops).
+			// The slice order records the keys, so that the command does not depend on the map's iteration order.
 			if drops[key] == nil {
 				order = append(order, key)
 			}
@@ -261,9 +265,9 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	}
 }
 
-// scan disposes of the messages of a subscription that an earlier leader has flagged. If the subscription has no link, scan also
-// disposes of the messages that exceed max-deliveries; with a link, dispatch finds those messages. scan returns false if the
-// budget ran out.
+// scan disposes of a subscription's messages that the state machine has flagged as dead letters, for example under an earlier
+// leader. If the subscription has no link, scan also disposes of the messages that exceed max-deliveries; with a link, dispatch
+// finds those messages. scan returns false if it has used up its time for this batch, and must be called again.
 func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget) bool {
 	cur, ok := d.machine.Cursor(sub)
 	if !ok {
@@ -311,8 +315,9 @@ func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 	return d.moving(cur.Sub) >= maxExpiring && d.MovesExpired(cur)
 }
 
-// movesDrops reports whether a subscription dead-letters the messages that are dropped for cause. A non-durable reader of a
-// history never dead-letters, because a reader only looks at messages that other subscriptions process.
+// movesDrops reports whether a subscription moves messages to a dead-letter address when they are to be dropped for the given
+// cause. A non-durable subscriber that replays a history never does, because it only looks at messages that other subscriptions
+// process.
 func movesDrops(cfg *Config, cur *shard.Cursor, cause model.Cause) bool {
 	_, source := cur.RuleKey(cur.CoveredAddresses())
 	return cause.IsLoss() && !model.IsReaderName(cur.Name) && cfg.Mover.DeadLetterAddress(source, cause) != ""
@@ -323,8 +328,8 @@ func (c *cursor) movesDrops(cfg *Config, cause model.Cause) bool {
 	return movesDrops(cfg, &shard.Cursor{Name: c.name, BoundQueue: c.boundQueue, View: c.feed.view}, cause)
 }
 
-// MoveExpired starts moving the messages in x, until maxExpiring moves are pending. The limiter passes only free messages, which
-// no consumer or transaction holds.
+// MoveExpired starts moving the messages in x, until maxExpiring moves are pending. The caller, package limiter, passes only
+// messages that no consumer or transaction holds.
 func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error {
 	c := d.links.openCursor(cur.Sub)
 	it, err := d.machine.Messages(cur.Feed, x.From)
@@ -338,7 +343,7 @@ func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.
 	return it.Close()
 }
 
-// startMove starts a move.Job for the next queued subscription of each user that has no running job, up to maxMoveJobs.
+// startMove starts move.Jobs for the queued subscriptions, at most one for each user and maxMoveJobs in total.
 func (d *deadLetters) startMove() {
 	var served []*moveState
 	for n := d.queue.Len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
@@ -393,7 +398,7 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 	delete(d.running, s.cursor.payer)
 	c := s.cursor
 	if !d.dispatcher.isLive(c) || c.seeks != job.Seeks {
-		return // a deletion or seek has abandoned the moves and answered the requeues
+		return // A deletion or a seek has abandoned these moves, and has answered the requests that waited for them.
 	}
 	if job.Denied > 0 {
 		d.log.Warn("dropping dead letters, because the user may not receive from their address; "+
@@ -413,7 +418,8 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 		s.toMove.Delete(m.Seq)
 		d.requeueResult(pending.request, m.Seq, m.Err)
 		if m.Err != nil {
-			// The operator gets the error, so the move is not retried.
+			// This failed move was an operator's request. The operator gets the error, so do not retry, and make the message
+			// available again.
 			d.dispatcher.release(c, c.find(m.Seq))
 			continue
 		}

@@ -15,8 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// requeue is an operator's request to move messages of a subscription back to their origin or to another address. The request is
-// answered when each message has either failed to move, or has been moved and dropped from this backlog.
+// requeue is an operator's request to move messages of a subscription, typically a dead-letter queue, back to their origin or to
+// another address. The moves take the steps described at deadLetters. The request is answered when each message has either failed
+// to move, or has been moved and dropped from the subscription's backlog.
 type requeue struct {
 	to       string
 	reply    replyFunc
@@ -27,7 +28,8 @@ type requeue struct {
 // errDropped is the result for a message that was dropped while it was being requeued.
 var errDropped = errors.New("the message was dropped in the meantime")
 
-// requeue handles pb.RequeueRequest. The messages are found off the loop.
+// requeue handles pb.RequeueRequest. It searches for the messages on another goroutine, and then calls beginRequeue on the
+// leader's loop.
 func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	if _, ok := d.machine.Cursor(req.Sub); !ok {
 		reply(nil, errNoCursor(req.Sub))
@@ -63,7 +65,8 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Me
 		m := &messages[i]
 		e := c.find(m.Seq)
 		isOut := e != nil && e.State != dispatch.Waiting
-		// A consumer or a transaction may have the message, or the message was settled after FindRequeueable ran off the loop.
+		// Leave the message alone if a consumer, a transaction or another move may have it, or if it has left the backlog since
+		// the search.
 		if m.Seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.Seq) || d.dispatcher.locks.has(sub, m.Seq) {
 			r.response.Busy++
 			continue
@@ -90,16 +93,18 @@ func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	}
 	d.requeues[r] = struct{}{}
 	e := d.dispatcher.track(c, m)
-	// The skip overrides an outcome that is not yet committed.
+	// The skip overrides a consumer's outcome that is not yet committed, so tell the router that the outcome is ignored.
 	ackUncommitted(e)
 	d.beginMove(c, e, pendingMove{cause: model.CauseOperator, request: r})
 }
 
-// moveDropped records that a batch has dropped a withheld message.
+// moveDropped records that a batch has dropped a message that was withheld from dispatch. Normally that is the last step of the
+// message's move.
 func (d *deadLetters) moveDropped(sub, seq uint64) {
 	if s := d.moves[sub]; s != nil {
 		s.toDrop.Delete(seq)
-		// A message that is still in toMove was dropped before the move finished, so the requeue counts a failure.
+		// If the message is still in toMove, something else dropped it before the move finished. A requeue that waits for the
+		// message counts that as a failure.
 		pending, _ := s.toMove.Delete(seq)
 		d.requeueResult(pending.request, seq, errDropped)
 	}

@@ -13,14 +13,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// dispatcher holds the cursors, calls Step on their cores in turn, and carries out the actions that the cores return. The rules
-// for which consumer gets which message are in package dispatch.
+// dispatcher sends the stored messages to the consumers. Each cursor has a core (a dispatch.Cursor), which decides which consumer
+// gets which message but does no I/O. The dispatcher calls Step on the cores in turn, and carries out the actions that they
+// return.
 //
-// A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call wake, which adds
-// the cursor to that queue.
+// A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call dispatcher.wake,
+// which adds the cursor to that queue.
 //
-// Periodic work visits only the active cursors. wake makes a cursor active, and the cursor stays active until releaseIdle finds
-// it idle. Periodic work only reports state and frees memory, so no delivery or expiry depends on cursor.active.
+// Periodic work visits only the active cursors. Waking a cursor makes it active, and the cursor stays active until releaseIdle
+// finds it idle. Periodic work only reports state and frees memory, so no delivery or expiry depends on cursor.active.
 type dispatcher struct {
 	*env
 	reads    *readAhead
@@ -28,24 +29,31 @@ type dispatcher struct {
 	marks    *markWriter
 	timers   wakeTimers
 
-	maybeResume func(sub uint64) // see limiter.Limiter.MaybeResume
+	// maybeResume makes the next batch check whether a suspended (full) subscription can take new messages again.
+	maybeResume func(sub uint64)
 	lastValues  *lastvalue.Table
 
-	cursors   map[uint64]*cursor // by subscription
-	active    map[*cursor]struct{}
-	ready     queue.Fair[string, *cursor] // fair by payer, so that one user's many subscriptions do not stall other users (G15)
-	paused    map[*cursor]struct{}        // cursors whose pause has an end time
-	retry     map[*cursor]struct{}        // cursors for the next tick to wake, after a failed read or for lack of memory
-	needClock map[*cursor]struct{}        // cursors with a delayed message that is due once any command is applied
+	cursors map[uint64]*cursor // by subscription
+	active  map[*cursor]struct{}
+	// ready serves the users in turn, so that one user's many subscriptions do not stall other users (G15).
+	ready  queue.Fair[string, *cursor]
+	paused map[*cursor]struct{} // cursors whose pause has an end time
+	retry  map[*cursor]struct{} // cursors for the next tick to wake, after a failed read or for lack of memory
+	// needClock has the cursors that wait for the state machine's time to reach a delayed message's delivery time. Any command
+	// advances that time.
+	needClock map[*cursor]struct{}
 	locks     lockTable
 	pool      dispatch.Pool
 
-	appliedTime int64         // the last command's time; a copy, because the state machine is locked during Apply
-	work        time.Duration // the estimated time that this step has taken, excluding sends
+	// appliedTime is the time of the last applied command. It is a copy, because asking the state machine would block while a
+	// command is being applied.
+	appliedTime int64
+	work        time.Duration // the estimated time that the current call of run has taken, excluding sends
 	described   dispatch.Message
 	scratch     rpc.Deliver
 
-	evicted   bool                        // an eviction in the last batch stopped a cursor, which has not been served since
+	// evicted is set if the last batch stopped a cursor in order to evict messages, and the cursor has not been served since.
+	evicted   bool
 	disposals queue.Ring[pendingDisposal] // messages for the next batch to drop or move
 }
 
@@ -84,9 +92,9 @@ func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	return c.core
 }
 
-// sendLimit returns the highest seq that may be sent now, which is normally mark. While drops are about to be committed, the
-// newest message of the backlog is held back, so that a delivery remains to carry the gap report (G6). Older messages do not wait
-// for the drops.
+// sendLimit returns the highest seq that may be sent now. Normally that is the parameter mark, a committed high-water mark. But
+// while drops are about to be committed, the newest message of the backlog is held back. A gap report needs a delivery to carry
+// it (G6), and if everything were sent before the drops, no delivery would be left.
 func (c *cursor) sendLimit(mark uint64) uint64 {
 	if c.pendingDisposals > 0 || c.dropping {
 		return min(mark, max(min(c.feed.head, c.end), 1)-1)
@@ -127,7 +135,8 @@ func (d *dispatcher) changed(c *cursor) {
 
 func (d *dispatcher) retryLater(c *cursor) { d.retry[c] = struct{}{} }
 
-// tick wakes the cursors whose pause has ended and the cursors in d.retry, and then sheds memory if necessary.
+// tick wakes the cursors whose pause has ended and the cursors in d.retry, and then frees memory if the DispatchBudget is nearly
+// full.
 func (d *dispatcher) tick() {
 	for c := range d.paused {
 		if inspect.PauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
@@ -146,7 +155,8 @@ func (d *dispatcher) tick() {
 func (d *dispatcher) charge(c *cursor) {
 	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
 	if finder := c.backlog.finder; !c.charge.MayOvertake && finder.Bytes() > 0 {
-		// Pause the finder, or the same search would take the freed memory again before the scan could use that memory (G14).
+		// Memory is short, so give up the search for urgent messages (the finder). Also pause it, or the same search would take
+		// the freed memory again before the core's in-order scan could use that memory (G14).
 		finder.Release()
 		finder.Pause(d.epoch.Now())
 		d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
@@ -156,7 +166,8 @@ func (d *dispatcher) charge(c *cursor) {
 // maxShedMessages bounds the messages that shed examines in one tick, which limits shed to a few milliseconds.
 const maxShedMessages = 16 << 10
 
-// shed discards entries of the large cursors while the DispatchBudget is nearly full, so that every cursor can get its share.
+// shed frees memory while the DispatchBudget is nearly full, so that every cursor can get its share. The cursors that hold too
+// much discard entries (the core's state for individual messages), and later scan those messages again.
 func (d *dispatcher) shed() {
 	budget := d.cfg.DispatchBudget
 	left := maxShedMessages
@@ -171,7 +182,7 @@ func (d *dispatcher) shed() {
 		entries := c.core.Len()
 		left -= d.coreOf(c).Shed(excess, left)
 		if c.core.Len() < entries {
-			// The scan has to return to the shed messages, so the read-ahead buffers are useless.
+			// The scan has to go back to the shed messages, so the later messages that were read ahead are of no use now.
 			d.reads.discard(c)
 			d.charge(c)
 			d.wake(c)
@@ -205,7 +216,8 @@ func (d *dispatcher) passCredit(l *link) {
 	d.wake(l.cursor)
 }
 
-// raiseWindow raises a session's delivery window, and wakes the stalled links in order.
+// raiseWindow raises a session's delivery window (the total deliveries that the router accepts), and wakes the links that waited
+// for room in the window, in order.
 func (d *dispatcher) raiseWindow(s *session, m *pb.DeliveryWindow) {
 	window := shard.Totals{Messages: m.Deliveries, Bytes: m.Bytes}
 	if s.links.window.Covers(window) {
@@ -249,10 +261,10 @@ func (d *dispatcher) waitAtHead(c *cursor) {
 	t.waiters = append(t.waiters, c)
 }
 
-// The dispatcher time-slices the cursors, so that a long replay or search delays neither other consumers nor publishers. A cursor
-// gets one quantum before the next cursor is served, and all cursors together get one step before the loop checks its inbox. A
-// quantum or step ends at the first bound that is reached. For example, with messages of 4 KiB, a quantum ends after 32 messages
-// (128 KiB), and a step after 16 quanta (2 MiB).
+// The dispatcher time-slices the cursors, so that a long replay or search delays neither other consumers nor publishers. A
+// quantum is one cursor's turn. A step is one call of dispatcher.run, after which the leader's loop handles incoming events; it
+// is not the core's Step, which yields a single action. A quantum or step ends when it reaches any of its three bounds. For
+// example, with messages of 4 KiB, a quantum ends after 32 messages (128 KiB), and a step after 16 quanta (2 MiB).
 const (
 	maxQuantumMessages = 64
 	maxQuantumBytes    = 128 << 10
@@ -275,7 +287,8 @@ func (d *dispatcher) run() bool {
 	d.work = 0
 	for !d.ready.IsEmpty() && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
 		c := d.ready.Pop()
-		quantum, more := d.serve(c) // c.ready stays set, so that makeRoom does not discard the buffers of c
+		// c.ready stays set during serve, because readAhead.makeRoom may discard the buffers of cursors that are not ready.
+		quantum, more := d.serve(c)
 		d.reads.cancelAdmission(c)
 		sent = sent.Add(quantum)
 		c.ready = more
@@ -289,27 +302,29 @@ func (d *dispatcher) run() bool {
 	return !d.ready.IsEmpty()
 }
 
-// serve steps a cursor for one quantum. more reports that the cursor used up the quantum and may have more to send.
+// serve runs a cursor for one quantum. The result more is true if the cursor used up the quantum and may have more to send.
 func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	if !d.isLive(c) {
 		return sent, false
 	}
 	d.charge(c)
 	if c.evicting || c.awaitsCommit || c.interruptThrough != 0 {
-		// A command is about to evict messages, seek, or remove a holder and interrupt the holder's deliveries. Each of these
-		// changes which messages may be sent, or the delivery counts. The cursor is woken once the command is applied.
+		// A command is about to evict messages, seek, or take back a router's deliveries. Each of these changes which messages
+		// may be sent, or their delivery counts, so send nothing. The cursor is woken once the command is applied.
 		c.waitsFor = dispatch.WaitCommit
 		return sent, false
 	}
 	if d.lastValues.IsLoading(c.sub) {
-		// Until the last-value index is loaded, any message may turn out to be superseded.
+		// On a last-value subscription, a newer message supersedes older ones with the same key. Send nothing until the index of
+		// keys is loaded, because any message may turn out to be superseded.
 		c.waitsFor = dispatch.WaitRead
 		return sent, false
 	}
 	defer d.charge(c)
 	core := d.coreOf(c)
 	if c.end != noEnd {
-		// The subscription is suspended. New credit exempts more messages from max-messages, which may end the suspension.
+		// The subscription is suspended because it is full. Messages that the consumers have credit for do not count toward
+		// max-messages, so new credit may end the suspension.
 		d.maybeResume(c.sub)
 	}
 	workLimit := d.work + maxQuantumWork
@@ -359,19 +374,21 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	c.waitsFor = a.Reason
 	switch a.Reason {
 	case dispatch.WaitMessage:
-		// A suspended subscription gets no new messages, so cursorPort.Resumed wakes the cursor instead.
+		// A suspended subscription gets no new messages, so there is no point in waiting for the feed to grow. cursorPort.Resumed
+		// wakes the cursor when the suspension ends.
 		if c.end == noEnd {
 			d.waitAtHead(c)
 		}
 	case dispatch.WaitRead:
 		d.reads.requestNew(c)
 	case dispatch.WaitMark:
-		// The core also reports WaitMark when sendLimit is below the mark. That wait needs no new mark.
+		// Request a higher high-water mark only if the message lies above the mark. The core also reports WaitMark when sendLimit
+		// holds the message back, and a higher mark would not help then.
 		if e := a.Entry; e.Seq > c.markOf(e.Priority) {
 			d.marks.request(c, e.Priority, e.Seq)
 		}
 	case dispatch.WaitMemory, dispatch.WaitFind:
-		d.retryLater(c) // other cursors may free memory, and the wait for a search can time out
+		d.retryLater(c) // Poll, because nothing wakes c when other cursors free memory or the wait for a search times out.
 	case dispatch.WaitResume:
 		// A pause with a duration ends without a command, so tick has to poll for the end.
 		if c.status.Paused != rpc.UntilResumed {
@@ -403,21 +420,22 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq, e.Priority)
 	}
 	if m.Copy != nil {
-		// m is a redelivered copy, whose original may have been processed (G4). JMS detects that only by the delivery-count.
+		// An operator has redelivered a dropped message, and m is the copy. A consumer may have processed the original (G4).
+		// Raise the delivery-count as well as setting the flag, because JMS clients look only at the count.
 		out.Redelivered = true
 		out.Interrupted++
 	}
 	if c.forwards {
 		out.Stamp = new(d.machine.Stamp(c.sub))
 		out.Stamp.Number = m.After.Messages
-		out.Stamp.Link = l.gen // the state machine may already have applied the attach of a newer link
+		out.Stamp.Link = l.gen // Use this link's generation, because the state machine's may already be that of a newer link.
 		out.Stamp.Size = uint64(len(m.Payload)) + m.TailSize
 		out.Stamp.Checksum = m.Checksum()
 		out.Stamp.Unsettled = uint64(c.core.Unsettled())
 	}
 	if c.expiryChecked {
-		// The limiter has checked the oldest message that was not in flight. After this delivery, that may be a different
-		// message.
+		// The limiter's last expiry check looked at the oldest message that was not in flight. After this delivery, a different
+		// message may be the oldest, so ask for a new check.
 		c.expiryChecked = false
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
@@ -435,7 +453,8 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	return size
 }
 
-// returned must be called when a delivery returns from the consumer to the backlog.
+// returned must be called when a delivered message goes back to the backlog. It frees the delivery's gap report for another
+// delivery, and has the message checked for expiry.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	c.gaps.Returned(&e.GapTicket)
 	d.recheckExpiry(c, e)

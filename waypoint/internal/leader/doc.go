@@ -54,16 +54,17 @@
 //   - high-water mark, or mark: the replicated seq up to which a cursor may send (markWriter). A new leader assumes that
 //     consumers may have seen the messages up to the mark.
 //   - in doubt: an earlier leader may have delivered the message to a holder that is not reconciled yet.
-//   - interruption: a delivery attempt that is counted because the holder was lost (shard.Interrupt). It is not a failure.
+//   - interruption: a delivery attempt that is counted without an outcome, as when a holder dies or a link is taken over
+//     (shard.Interrupt). It is not a failure.
 //   - part, locked: a part is a transaction's publishes and outcomes in one shard. The messages that a part would settle are
 //     locked until the transaction ends, which means that they are not sent or dropped (lockTable).
 //   - move, withheld: a move publishes a message to another address, as a dead letter or for a requeue, and then drops the
 //     original; it is not the glossary's move of a replica. A withheld message is not sent, because it awaits a move or a drop.
-//   - out, free: a message is out if it is in flight, locked or withheld. Any other message of the backlog is free.
+//   - out, free: a message is out if it is in flight, locked or withheld. A message is free if it is neither out nor in doubt.
 //   - suspended, low mark: a suspended subscription is full, and new messages count as dropped instead of entering the backlog.
 //     The low mark is 90% of a limit (shard.LowMark), and is unrelated to the high-water mark.
-//   - fence: three separate mechanisms, none of them the glossary's. markWriter.fence stops a cursor until the batch is applied,
-//     control.checkLinks refuses old link generations, and ingest.Transactions keeps a transaction from ever committing.
+//   - fence: two separate mechanisms, neither of them the glossary's. control.checkLinks refuses old link generations, and
+//     ingest.Transactions keeps a transaction from ever committing.
 //   - stall: a reason, reported to operators, why a subscription's messages do not flow (pb.Stall).
 //
 // # The life of a link

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// env holds the dependencies that all components of an epoch share. The fields never change.
+// env holds the dependencies that all components share during an epoch (one period of leadership). The fields never change.
 type env struct {
 	cfg      *Config
 	log      *slog.Logger
@@ -22,12 +22,12 @@ type env struct {
 	machine  *shard.Machine
 	reader   *message.Reader
 	rates    *inspect.Rates
-	refusing *atomic.Value // Leader.refusing
+	refusing *atomic.Value // the subscriptions that refuse publishes; points to Leader.refusing
 	epoch    *loop.Epoch
 
-	// searcher runs the searches for urgent messages, separately from reader. A search takes far longer than a read, and a queued
-	// read holds some of the shard's read memory. So reads that were queued behind searches would stall the backlogs of all
-	// users, in spite of fair queuing (G15).
+	// searcher runs the disk searches for urgent (high-priority) messages, so that they do not queue with the ordinary reads in
+	// the field reader. A search takes far longer than a read, and a queued read holds some of the shard's read memory. So reads
+	// that were queued behind searches would stall the backlogs of all users, in spite of fair queuing (G15).
 	searcher *message.Reader
 
 	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message with a higher seq.
@@ -40,8 +40,8 @@ type env struct {
 // verifyTimeout bounds how long a read waits for a quorum.
 const verifyTimeout = 3 * time.Second
 
-// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no stale
-// data. read must either call reply or return an error.
+// readVerified calls the function read on a new goroutine, after a quorum has confirmed the leadership, so that a deposed leader
+// returns no stale data. That function must either call reply or return an error.
 func (e *env) readVerified(reply replyFunc, read func() error) {
 	e.epoch.Go(func() {
 		ctx, cancel := context.WithTimeout(e.epoch.Context(), verifyTimeout)

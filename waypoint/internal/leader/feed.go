@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// feed is the leader's in-memory state for a shard.Feed, which is the stored messages of one view (address and selector). The
-// state exists once the feed has had a publish or a link in this epoch.
+// feed is the leader's in-memory state for a shard.Feed, which is the stored messages of one view (an address with an optional
+// selector). The state exists once the feed has had a publish or a link under this leader.
 type feed struct {
 	id     uint64
 	view   shard.View
@@ -25,14 +25,15 @@ type feed struct {
 func (t *feed) deliveredAddress(m *message.Message) string {
 	address := cmp.Or(m.Address, t.view.FirstAddress)
 	if address == "" && strings.HasPrefix(t.view.Address, model.ExchangePrefix) {
-		// The consumer of a bound queue knows only the queue's name, even if the queue has a single binding.
+		// This is the feed of a bound queue. Its consumer knows only the queue's name, so report the address even if the queue
+		// has a single binding.
 		return t.view.Address
 	}
 	return address
 }
 
-// feedTable holds the feeds and the cache of recent messages. A feed is opened before the epoch's first message is stored in the
-// feed, so feed.head and feed.recent miss no message.
+// feedTable holds the feeds and the cache of recent messages. This leader opens a feed (adds it to the table) before storing any
+// message in it, so feed.head and feed.recent miss no message.
 type feedTable struct {
 	*env
 	byID  map[uint64]*feed
@@ -58,8 +59,9 @@ func (tt *feedTable) open(id uint64) *feed {
 	return t
 }
 
-// applied invalidates the cache for the ranges that a command has prepended to feeds. The cache may still hold messages that were
-// trimmed from such a range, and that were either not restored or restored with different totals.
+// applied invalidates the cached messages in each range that cmd has prepended to a feed, which extends the feed backward with
+// older messages. The cache may date from before that range was trimmed off the feed. It could then have messages that cmd did
+// not put back, or put back with different running totals.
 func (tt *feedTable) applied(cmd *shard.Command) {
 	for _, op := range cmd.Prepend {
 		if recent := tt.recent(op.Feed); recent != nil {

@@ -18,12 +18,12 @@ import (
 // holder before the router's first delivery, and only the router knows which link has which message. After a leader change or the
 // loss of a session, a message that a holder may have goes to no other router until either
 //
-//   - the holder is reconciled: the router has reattached its links and sent ReattachDone; or
+//   - the holder is reconciled: the router has reattached its links, reported their deliveries, and sent pb.ReattachDone; or
 //   - the holder is known to be dead: the router has restarted or lost its lease.
 //
 // For example, a new leader inherits the holders A and B, and messages up to seq 900 may have been sent. A reattaches and reports
-// that it holds message 850, but B stays absent. The leader can send 901 at once, unless 901 is in a message group. The unsettled
-// messages up to 900, other than 850, wait until B reattaches or is known to be dead.
+// that it holds message 850, but B stays absent. The unsettled messages up to 900, other than 850, wait until B reattaches or is
+// known to be dead. The leader can send 901 at once, unless 901 is in a message group, of which B may hold an earlier message.
 type holderTracker struct {
 	*env
 	sessions   *peer.Table
@@ -43,11 +43,11 @@ type holder struct {
 	peer.RouterID
 	joined      bool // the state machine lists the router as a holder
 	inherited   bool // the router was a holder under the previous leader
-	joining     bool // the batch adds the router to the state machine
+	joining     bool // the current batch adds the router to the state machine's list
 	reconciled  bool // the cursor knows every delivery that the router holds
 	loading     int  // the number of the router's links that are still attaching
 	members     int
-	unusedSince time.Time // when members became 0
+	unusedSince time.Time // when the router's last member (consumer of the cursor) left
 }
 
 type leavingHolder struct {
@@ -95,8 +95,8 @@ func (t *holderTracker) isAwaiting(c *cursor) bool {
 	return ok
 }
 
-// beginLoading registers a new link with the holder for the link's router. It reports whether the router is already a committed
-// holder. If not, the batch adds the router.
+// beginLoading counts l as attaching at its router's holder, which it creates if necessary. It reports whether the router is
+// already a committed holder. If not, the batch adds the router.
 func (t *holderTracker) beginLoading(b *batch.Batch, c *cursor, l *link) (joined bool) {
 	id := l.session.RouterID
 	h := c.holders[id]
@@ -124,7 +124,8 @@ func (t *holderTracker) joinApplied(c *cursor, id peer.RouterID) {
 	}
 }
 
-// endLoading is called when a link has attached or has ended.
+// endLoading undoes beginLoading when a link has attached or has ended. If this was the router's last attaching link, the router
+// may now be reconciled.
 func (t *holderTracker) endLoading(l *link) {
 	h := l.loadingFor
 	if h == nil {
@@ -165,8 +166,8 @@ func (t *holderTracker) checkUnused(c *cursor, h *holder) {
 	}
 }
 
-// reattachDone handles pb.ReattachDone, by which a router reports that all its links are reattached. The message takes effect in
-// processReattached, after the attaches that preceded the message.
+// reattachDone handles pb.ReattachDone, by which a router reports that it has sent an attach for each of its links. Those
+// attaches are queued until the next batch is built, so the report is queued too, and processReattached handles it after them.
 func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reattached, s) }
 
 func (t *holderTracker) processReattached() {
@@ -212,7 +213,8 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 func (t *holderTracker) removeDeadHolder(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
 		"subscription", c.name, "router", h.Router, "incarnation", h.Incarnation)
-	// A dead router reports no outcomes, so the leader records an attempt for each message that the router may have held (G4).
+	// A dead router reports no outcomes, but its consumers may have seen messages. So raise the delivery-count of each message
+	// that the router may have held (G4).
 	t.dispatcher.marks.interrupt(c, h)
 	t.removeUnlinked(c, h)
 	t.leave(c, h)
@@ -225,8 +227,9 @@ func (t *holderTracker) leave(c *cursor, h *holder) {
 	t.leaving = append(t.leaving, leavingHolder{c, h})
 }
 
-// collect adds the removal of the leaving holders to the batch. Removing the last holder lowers the high-water mark, as a detach
-// does.
+// collect adds the removal of the leaving holders to the batch. Removing the last holder also lowers the high-water mark (the seq
+// up to which the cursor may send) to the last seq that was sent, so that a later leader does not flag unsent messages as
+// redelivered.
 func (t *holderTracker) collect(b *batch.Batch) {
 	for _, x := range t.leaving {
 		c, h := x.cursor, x.holder
@@ -248,7 +251,7 @@ func (t *holderTracker) applied() {
 			c.mark.wanted = 0
 			c.mark.byPriority = cur.PriorityMarks
 			c.mark.wantedByPriority = nil
-			t.dispatcher.wake(c) // a link that has joined since may need a higher mark
+			t.dispatcher.wake(c) // A link that attached while the command was in flight may need the lowered mark raised again.
 		}
 	}
 	t.proposedLeaves = queue.Emptied(t.proposedLeaves)
@@ -257,7 +260,7 @@ func (t *holderTracker) applied() {
 // holderLinger is how long a router stays a holder without links, so that short-lived links cost no commands.
 const holderLinger = time.Second
 
-// removeUnused removes the holders that have had no links for at least linger.
+// removeUnused removes the holders that have had no links for at least the given duration.
 func (t *holderTracker) removeUnused(linger time.Duration) {
 	for c := range t.hasUnused {
 		lingering := false

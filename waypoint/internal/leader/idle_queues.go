@@ -13,7 +13,11 @@ import (
 )
 
 // idleQueues finds the queues that have been idle for longer than their expires-after limit allows, and reports them to meta.
-// Meta then makes publishers look the address up again, and asks the shard to delete the cursor if the queue is still idle.
+// Meta then makes publishers look the address up again, and asks the shard to delete the queue's cursor if the queue is still
+// idle.
+//
+// A queue is idle if it has no backlog and no holders (routers that may have consumers or unsettled deliveries of the queue).
+// Every idleScanInterval, tick examines the queues that have changed, and reports the expired ones.
 type idleQueues struct {
 	*env
 	links *linkManager
@@ -25,10 +29,12 @@ type idleQueues struct {
 	nextScan   time.Time
 }
 
-// idleQueue is a queue without backlog or holders.
+// idleQueue is the state of one idle queue.
 type idleQueue struct {
-	since        time.Time     // when the queue became idle, as observed in this epoch
-	head         uint64        // the feed's head; a change means that messages were published and consumed between two scans
+	since time.Time // when this leader first saw the queue idle
+	// head is the seq of the newest message that the queue has stored. A change means that messages were published and consumed
+	// between two scans, so the idle time starts again.
+	head         uint64
 	expiresAfter time.Duration // 0 for never
 }
 
@@ -87,8 +93,8 @@ func (iq *idleQueues) schedule(q idleQueue) {
 	}
 }
 
-// expired returns the queues that have been idle for too long. Each call returns a queue again, until the queue is deleted or
-// used.
+// expired returns the queues that have been idle for too long. Later calls return the same queues again, until they are deleted
+// or used.
 func (iq *idleQueues) expired(now time.Time) (subs []uint64) {
 	if iq.nextExpiry.IsZero() || now.Before(iq.nextExpiry) {
 		return nil
@@ -114,10 +120,12 @@ func (iq *idleQueues) isPaused(sub uint64) bool {
 
 func (iq *idleQueues) remove(sub uint64) { delete(iq.idle, sub) }
 
-// openHeld opens the cursors of the empty queues that have holders. A holder from an earlier leader may no longer have a link,
-// and holderTracker removes such a holder only from an open cursor.
+// openHeld opens (loads into memory) the cursors of the empty queues that have holders. A holder from an earlier leader may no
+// longer have a link. holderTracker removes such a holder only from an open cursor, so without openHeld the queue would never
+// become idle.
 //
-// No command may be in flight, or a cursor could start from a state that already includes the command.
+// Call openHeld only while no command is in flight. Otherwise a cursor could be loaded from a state that already includes the
+// command, before the leader has processed the command's result.
 func (iq *idleQueues) openHeld() {
 	for _, sub := range iq.held {
 		iq.links.openCursor(sub)

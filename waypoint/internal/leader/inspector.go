@@ -21,6 +21,9 @@ import (
 )
 
 // inspector answers the read-only requests of operators: statistics, peeks, diagnoses and dry runs. It proposes nothing.
+//
+// An answer often has two sources. The in-memory dispatch state may be read only on the loop (the leader's main goroutine). The
+// stored state may need the disk, so env.readVerified reads it on another goroutine.
 type inspector struct {
 	*env
 	dispatcher   *dispatcher
@@ -39,7 +42,8 @@ type inspector struct {
 	diagnosisChanges, sampleChanges, historyChanges shard.ChangeReader
 }
 
-// stallInterval is how often the stalls for the metrics and for Leader.Rejecting are diagnosed.
+// stallInterval is how often the inspector looks for stalls (reasons why a subscription's messages do not flow), for the metrics
+// and for Leader.Rejecting.
 const stallInterval = 2 * time.Second
 
 func (in *inspector) tick() {
@@ -132,7 +136,7 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 		if err != nil {
 			return err
 		}
-		// Only the loop may look at the dispatch state.
+		// addMessageStates reads the dispatch state, so go back to the loop.
 		in.epoch.PostOr(func() {
 			in.addMessageStates(req.Sub, response.Messages...)
 			reply(response, nil)
@@ -158,8 +162,8 @@ func (in *inspector) find(req *pb.FindRequest, reply replyFunc) {
 	})
 }
 
-// addMessageStates fills in the dispatch state of each peeked message. If the subscription's cursor is not open in this epoch, c
-// is nil, and so is every e.
+// addMessageStates fills in the dispatch state of each peeked message. If this leader has not loaded the subscription's cursor, c
+// is nil, and c.find returns nil for every message.
 func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
@@ -189,8 +193,8 @@ func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage)
 	}
 }
 
-// dryRunLimits handles pb.DryRunLimitsRequest, which asks what the proposed limits would drop. dryRunLimits stops after
-// loop.MaxScan, and the caller asks again for the remaining subscriptions.
+// dryRunLimits handles pb.DryRunLimitsRequest, which asks what the proposed limits would drop. So as not to block the loop,
+// dryRunLimits stops once it has run for loop.MaxScan, and the caller asks again for the remaining subscriptions.
 func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) {
 	response := new(pb.DryRunLimitsResponse)
 	budget := batch.NewScanBudget(in.cfg.Clock, in.cfg.CommandBytes)
@@ -247,8 +251,9 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	reply(response, nil)
 }
 
-// stalls returns the state of a backlog that is at a limit, followed by the reasons why the subscription gets no messages, the
-// most specific first. The result is empty if the backlog has room, and messages flow or are about to flow.
+// stalls returns a subscription's stalls in this order: first the limits that the backlog has reached, and then the reasons why
+// consumers get no messages, the most specific first. The result is empty if the backlog has room, and messages flow or are about
+// to flow.
 func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	c := in.dispatcher.find(cur.Sub)
 	unmatched := in.ingest.Unmatched(cur.Feed)
@@ -259,13 +264,15 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	}
 	stalls = append(stalls, in.dispatcher.stalls(c, cur.Backlog.Messages, in.holders.isAwaiting(c))...)
 	if i := slices.IndexFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallTooLarge }); i > 0 {
-		// Move StallTooLarge to the front, because it also explains why the last link detached without these messages.
+		// Move StallTooLarge (messages exceed a consumer's max-message-size) to the front. It is the most specific reason, and
+		// also explains why a consumer that has detached left these messages behind.
 		tooLarge := stalls[i]
 		stalls = slices.Insert(slices.Delete(stalls, i, i+1), 0, tooLarge)
 	}
 	if s, ok := in.transactions.Stall(cur.Sub); ok {
 		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
-			return other.Reason == rpc.StallUnacked && other.Count <= s.Count // the consumer has acknowledged the locked messages
+			// Do not blame the consumer for messages that it has acknowledged in the unfinished transaction.
+			return other.Reason == rpc.StallUnacked && other.Count <= s.Count
 		})
 		stalls = slices.Insert(stalls, 0, s)
 	}
@@ -276,15 +283,18 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	admission := inspect.Admission{IsRefusing: in.backpressure.IsRefusing(cur), RoomNeeded: in.backpressure.RoomNeeded(cur.Sub)}
 	limitStalls := inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission)
 	if len(limitStalls) > 0 {
-		// If nothing has been stored yet, the limit is the reason, so the advice to check the address would mislead.
+		// StallNoMessagesYet advises the operator to check the address. That would mislead here, because a limit is the reason
+		// why nothing has been stored.
 		stalls = slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallNoMessagesYet && s.Count == 0 })
 	}
 	return append(limitStalls, stalls...)
 }
 
-// publishStalls updates the metrics with the stalls that a scrape cannot derive from the state machine.
+// publishStalls gives the metrics the stalls that depend on the leader's in-memory state. A metrics scrape derives the remaining
+// stalls from the state machine.
 func (in *inspector) publishStalls() {
-	// A new message stalls a cursor that is paused or has no credit, but does not wake the cursor. Mark such cursors as active.
+	// Only active cursors are diagnosed below, and a cursor normally becomes active by being woken. A new message does not wake a
+	// cursor that is paused or has no credit, although that cursor is now stalled. So mark such cursors as active here.
 	for _, sub := range in.machine.Changed(&in.diagnosisChanges) {
 		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)
@@ -306,7 +316,8 @@ func (in *inspector) publishStalls() {
 // browse handles pb.BrowseRequest.
 func (in *inspector) browse(req *pb.BrowseRequest, reply replyFunc) {
 	cur, ok := in.machine.Cursor(req.Sub)
-	if !ok || cur.Owner != model.QueueOwner || cur.Address != req.Address { // only req.Address was authorized, not req.Sub
+	// The client was authorized for req.Address only, so req.Sub must be the queue at that address.
+	if !ok || cur.Owner != model.QueueOwner || cur.Address != req.Address {
 		reply(nil, errNoCursor(req.Sub))
 		return
 	}

@@ -18,13 +18,15 @@ import (
 
 // Leader leads one shard while its replica is the Raft leader. It is safe for concurrent use.
 type Leader struct {
-	cfg       Config
-	log       *slog.Logger
-	metrics   *metrics.Metrics
-	reader    *message.Reader
-	searcher  *message.Reader
-	rates     inspect.Rates
-	refusing  atomic.Value // the latest result of pressure.Backpressure.RefusingSubs, for use off the loop
+	cfg      Config
+	log      *slog.Logger
+	metrics  *metrics.Metrics
+	reader   *message.Reader
+	searcher *message.Reader
+	rates    inspect.Rates
+	// refusing is the set of subscriptions that refuse publishes, a map[uint64]bool. The loop (the leader's main goroutine)
+	// stores it periodically, for Rejecting to read on other goroutines.
+	refusing  atomic.Value
 	loop      *loop.Loop
 	closeOnce sync.Once
 }
@@ -69,8 +71,9 @@ type NamedSubscription struct {
 	Name string
 }
 
-// Dropping returns the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and the subscriptions that
-// are suspended instead. The result comes from the state machine, and so includes the drops under earlier leaders.
+// Dropping returns the subscriptions that lose messages at a limit. The result suspended has those that are full and count every
+// new message as dropped. The result recent has the others that have dropped messages within inspect.DropPeriod. Both come from
+// the state machine, and so include the drops under earlier leaders.
 func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	for _, drop := range l.cfg.Machine.LimitDropTimes() {
 		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
@@ -92,8 +95,8 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 // Rejecting returns the subscriptions that reject publishes at a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
-	// An empty backlog rejects only a publish that alone exceeds the limits, such as a large transaction. refusing lists the
-	// backlogs that have done so.
+	// Skip the empty backlogs, except those in the set refusing. An empty backlog rejects only a publish that alone exceeds the
+	// limits, such as a large transaction, and a backlog that has done so is in that set.
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
@@ -103,14 +106,15 @@ func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	return subs
 }
 
-// OmittedBacklogs returns metrics.Metrics.OmittedBacklogs.
+// OmittedBacklogs returns how many non-empty backlogs get no series in the metrics because of Config.MaxSeries.
 func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }
 
 // Busy returns the age of the oldest unfinished work: an iteration of the loop, a command in flight or a read. Waiting
 // for messages, credit or memory does not count. Busy never blocks.
 func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy(), l.searcher.Busy()) }
 
-// ReleaseHolders commits the removal of the holders whose links have all detached, without waiting for holderLinger. It returns
+// ReleaseHolders commits the removal of the holders whose links have all detached. A holder is a router that is recorded as
+// possibly having unsettled deliveries, and normally stays recorded for holderLinger after its last link. ReleaseHolders returns
 // when the removal is committed, when the replica does not lead, or when ctx is done.
 //
 // Call ReleaseHolders before a planned stop. The node's own router stops too, and so cannot report its deliveries to the next

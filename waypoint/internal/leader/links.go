@@ -14,12 +14,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// linkManager attaches and detaches links.
+// linkManager attaches and detaches the consumers' links. A request is queued, decided when the next batch is built, and, if it
+// needs a command, completed when the batch has been applied.
 //
-// An exclusive subscription has one link, identified by a generation that meta assigns. A link with a higher generation takes
-// over once that generation is committed. A shared subscription has any number of links; see holderTracker. In both cases, a link
-// that reattaches after a leader change or a lost session reports its unsettled deliveries, and gets no new deliveries until the
-// report is reconciled with the cursor (reconcile.go).
+// An exclusive subscription has one link, identified by a generation, a number that meta assigns. A link with a higher generation
+// takes over once that generation is committed. A shared subscription has any number of links, and the state machine records only
+// their routers, called holders; see holderTracker.
+//
+// In both cases, a link that reattaches after a leader change or a lost session reports its unsettled deliveries. The link gets
+// no new deliveries until the report is reconciled (compared) with the cursor; see reconcile.go.
 type linkManager struct {
 	*env
 	feeds      *feedTable
@@ -33,17 +36,17 @@ type linkManager struct {
 	pending   []*link // in linkPending, for the next batch
 	detaching []*link // in linkDetaching, for the next batch
 
-	proposedAttaches []*link // parallel to the command's Attach
-	proposedJoins    []*link // links that wait for the JoinShared of their router
+	proposedAttaches []*link // the link for each element of the command's Attach list
+	proposedJoins    []*link // links that wait until their router is committed as a holder
 	proposedDetaches []*link
 }
 
-// sessionLinks is the dispatch state of a session.
+// sessionLinks is the dispatch state of a session, which is the connection between this leader and one router.
 type sessionLinks struct {
 	byKey    map[linkKey]*link
-	prefixes map[linkKey]*pb.AttachPrefix // received ahead of the link's Attach
+	prefixes map[linkKey]*pb.AttachPrefix // the first parts of large Attach messages
 
-	window  shard.Totals // the running totals up to which the router accepts deliveries; see pb.DeliveryWindow
+	window  shard.Totals // window is the total of messages and bytes, since the session began, that the router accepts.
 	sent    shard.Totals
 	stalled []*link // links that wait for the window to open
 }
@@ -61,7 +64,7 @@ type linkState uint8
 
 const (
 	linkPending   linkState = iota // waits for the next batch, or for the batch to be applied
-	linkLoading                    // the records of the link's reported deliveries are being read
+	linkLoading                    // the metadata of the messages that the link reported is being read
 	linkAttached                   // gets deliveries
 	linkDetaching                  // waits for the link's outcomes to be committed
 	linkClosed
@@ -74,30 +77,32 @@ type link struct {
 	name    string
 	state   linkState
 	cursor  *cursor // nil in linkPending
-	member  *member // nil in linkPending
+	member  *member // the consumer, which outlives a session; nil in linkPending
 
-	// implicit marks a link that ended before this session began. The router has not attached the link in this session, but has
-	// sent outcomes or a detach for the link. An implicit link gets no deliveries.
+	// implicit marks a stand-in for a link that ended before this session began. The router does not attach such a link again,
+	// but still sends its last outcomes or its detach, and the leader creates the stand-in to process them. An implicit link gets
+	// no deliveries.
 	implicit bool
 
 	selector *selector.Selector // the selector of a queue's consumer; may be nil
 
 	creditLimit        uint64 // the total number of deliveries allowed
-	deferred           uint64 // see pb.Credit
+	deferred           uint64 // credit beyond creditLimit, which the router withholds until it has room
 	sent               uint64 // the total number of deliveries sent or drained
 	drain              bool   // the drain flag that the router last sent
 	stalled            bool   // in sessionLinks.stalled
-	lastOutcomeOverdue bool   // the latest outcome exceeded the ack-timeout; only for diagnosis
+	lastOutcomeOverdue bool   // the latest outcome had rpc.FlagOverdue (ack-timeout); only for diagnosis
 
-	// Used until the link is attached.
+	// These fields are used until the link is attached. Outcomes and a detach that arrive before then are "early", and are
+	// buffered here.
 	report        attachReport
 	earlyOutcomes []*rpc.Outcome
-	earlyChecked  int // how many of earlyOutcomes have been checked for unknown messages
+	earlyChecked  int // how many of earlyOutcomes appendEarlyUnknown has examined
 	earlyDetach   bool
 	loadingFor    *holder
 
-	fetches  []tailFetch // owned by readAhead; the first fetch is in progress
-	fetching bool        // a chunk is being read or waits for memory
+	fetches  []tailFetch // fetches are the router's requests for parts of large messages. readAhead owns them, and serves the first.
+	fetching bool        // the next chunk of fetches[0] is being read or waits for memory
 }
 
 // ignoreEarlyOutcomes acknowledges the link's early outcomes without applying them.
@@ -174,7 +179,8 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	lm.add(l)
 	if m.Selector != "" {
 		var err error
-		if l.selector, err = selector.Parse(m.Selector); err != nil { // the router supports a newer selector syntax
+		// Parsing fails only if the router supports a newer selector syntax than this leader.
+		if l.selector, err = selector.Parse(m.Selector); err != nil {
 			lm.refuse(l, amqp.ErrCondInvalidField, err.Error())
 		}
 	}
@@ -233,8 +239,8 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		}
 		s := l.session
 		c := lm.openCursor(l.sub)
-		// When meta has found the subscription unused, a fence refuses the generations whose attach could race with the removal
-		// of the subscription; see control.checkLinks.
+		// Before meta removes an unused subscription, it sets a fence: the highest link generation to refuse. That keeps a link
+		// from attaching between meta's check and the removal; see control.checkLinks.
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
@@ -242,10 +248,11 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		case c != nil && c.shared:
 			lm.admitShared(b, c, l)
 		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
-			postponed = append(postponed, l) // the previous link's outcomes are valid, and must be processed first
+			// The previous link is still attaching, and its buffered outcomes must be processed before l takes over.
+			postponed = append(postponed, l)
 		case c == nil || (c.status.Removed && !l.implicit):
-			// The subscription is gone. An implicit link gets no deliveries, and so may still commit outcomes on a removed
-			// subscription.
+			// The subscription is gone, or is removed but can still be restored. In the latter case an implicit link is let
+			// through, because it only commits outcomes and gets no deliveries.
 			lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 		case l.gen == c.gen && c.holder.Router == s.Router && c.holder.Incarnation == s.Incarnation:
 			// The committed link is reattaching after a leader change or a lost session, which needs no command.
@@ -272,14 +279,16 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 	switch {
 	case l.implicit:
-		// The link has ended, and has not reported its deliveries. holderTracker arranges the redelivery.
+		// An implicit link has not reported its deliveries, so its outcomes are ignored. holderTracker has the messages
+		// redelivered once the router has finished reattaching.
 		lm.refuse(l, "", "")
 	case c.status.Removed:
 		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
 		lm.bind(c, l, l.loadingFor)
 	default:
-		// A new leader waits only for committed holders, so the router must get no delivery before JoinShared is committed.
+		// The link must wait until its router is committed as a holder. Otherwise a new leader would not know that the router has
+		// deliveries, and would send the same messages to other consumers.
 		lm.proposedJoins = append(lm.proposedJoins, l)
 	}
 }
@@ -300,11 +309,13 @@ func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string
 	lm.close(l)
 }
 
-// interruptRefused records an attempt for the deliveries of a shared link whose reattach was refused, because the link's outcomes
-// will never count (G4). For an exclusive cursor, the attach of the next link records the attempt; see collectDepartures.
+// interruptRefused raises the delivery-count of the messages that a shared link held when its reattach was refused. The consumer
+// may have seen those messages, and the link's outcomes will never count (G4). For an exclusive cursor, the attach of the next
+// link raises the counts; see collectDepartures.
 func (lm *linkManager) interruptRefused(l *link) {
 	cur, _ := lm.machine.Cursor(l.sub)
-	// The router may have no permission at all, and so must not affect a subscription of which it is not a holder.
+	// The link may have been refused because its router has no permission for the subscription. Such a router must not be able to
+	// raise delivery-counts, so act only if the router is a committed holder.
 	isHolder := slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool { return h.Router == l.session.Router })
 	if !cur.Shared || cur.Status.Removed || !isHolder {
 		return
@@ -319,12 +330,12 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 	if old := c.exclusiveLink(); old != nil {
 		lm.close(old) // the same link in an earlier session
 	}
-	l.selector = nil // the view has applied the selector of an exclusive subscription
+	l.selector = nil // an exclusive subscription's selector is applied when messages are stored
 	lm.bind(c, l, nil)
 }
 
-// bind connects a link to its member, which an earlier session may have created, and starts reconciling the link. h is nil if the
-// cursor is exclusive.
+// bind connects a link to its member, which an earlier session may have created, and starts reconciling the link. h is the holder
+// for the link's router, or nil if the cursor is exclusive.
 func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 	m := c.members[memberKey{l.session.RouterID, l.gen}]
 	if m == nil {
@@ -351,7 +362,8 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 	l.report = attachReport{}
 	l.state = linkAttached
 	if !c.shared {
-		// No other link can hold a delivery of an exclusive cursor. A shared cursor has to wait for all holders.
+		// An exclusive cursor has no other link, so all its deliveries are now known. For a shared cursor, holderTracker makes
+		// this call once all holders have reported.
 		c.core.Reconciled()
 	}
 	if !l.implicit {
@@ -359,7 +371,7 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 		c.core.SetConnected(l.member.consumer, true)
 		lm.dispatcher.passCredit(l)
 	}
-	// The core knows the link's deliveries at this point, so process the buffered outcomes, detach and fetches.
+	// The cursor now knows the link's deliveries, so process the buffered outcomes, detach and fetches.
 	early := l.earlyOutcomes
 	l.earlyOutcomes = nil
 	l.earlyChecked = 0
@@ -373,23 +385,31 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 	lm.holders.endLoading(l)
 }
 
-// collectDepartures adds the operations for links and routers that lose their deliveries: links that are replaced by a newer
-// link, links whose subscription is removed, dead routers, and links that detach.
+// collectDepartures adds the operations for the links and routers that lose their deliveries. In order, these are:
+//  1. links that are replaced by a newer link;
+//  2. links whose subscription is removed;
+//  3. dead routers;
+//  4. links that detach, and routers that stop being holders.
+//
+// In the first three cases the deliveries get no outcome, so they are interrupted, which means that their delivery-count is
+// raised.
 func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
 		if c := lm.dispatcher.find(l.sub); !c.awaitsCommit && c.holder != (shard.Holder{}) {
-			marks.stopUntilApplied(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more deliveries
+			// Stop the cursor even if the old link holds nothing, because that link must get no more deliveries.
+			marks.stopUntilApplied(b, c, c.maybeHeld(nil))
 		}
 	}
 	for _, op := range b.Cmd.SetStatus {
-		// After a leader change, routers can hold deliveries of a cursor that is not open yet.
+		// Look at the state machine's holders, because after a leader change, routers can hold deliveries of a cursor that this
+		// leader has not opened yet.
 		cur, _ := lm.machine.Cursor(op.Sub)
 		if isRemoval := op.Status.Removed && !cur.Status.Removed; !isRemoval || len(cur.Holders) == 0 {
 			continue
 		}
 		if c := lm.openCursor(op.Sub); c != nil {
-			marks.interruptAll(b, c) // an undelete would redeliver the messages
+			marks.interruptAll(b, c) // if the subscription is restored, these messages are redelivered
 		}
 	}
 	marks.collectInterrupts(b)
@@ -413,8 +433,9 @@ func (lm *linkManager) tryDetach(b *batch.Batch, l *link) bool {
 		// The batch had no room for all outcomes. The detach must not be committed before the outcomes.
 		return false
 	default:
-		// Lower the high-water mark to the highest seq that was dispatched, so that messages that arrive while the subscription
-		// has no link are not flagged as redelivered by a later leader.
+		// Lower the high-water mark (the seq up to which the cursor may send) to the highest seq that was dispatched. A later
+		// leader flags all messages up to the mark as redelivered, which would be wrong for messages that arrive while the
+		// subscription has no link.
 		b.Cmd.Detach = append(b.Cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.maxDispatchedSeq()})
 		lm.proposedDetaches = append(lm.proposedDetaches, l)
 	}
@@ -442,9 +463,9 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 		if c := lm.dispatcher.find(op.Sub); c != nil {
 			isRestored := c.status.Removed && !op.Status.Removed
 			if m := c.soleMember(); isRestored && !c.shared && m != nil && m.link == nil {
-				// The subscription was undeleted. The deletion ended the link, but the member kept the deliveries so that late
-				// outcomes would count. Take the deliveries back, or they would stay in flight and escape the limits until the
-				// next attach.
+				// The removed subscription has been restored. The removal ended the link, but the member kept the deliveries so
+				// that outcomes that were still to come would count. Put the deliveries back into the backlog, or they would stay
+				// in flight, and exempt from the limits, until the next attach.
 				lm.dispatcher.leave(c, m)
 			}
 			c.status = op.Status
@@ -456,7 +477,8 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 	}
 }
 
-// attachApplied hands an exclusive cursor to a new generation. accepted is the state machine's result.
+// attachApplied hands an exclusive cursor to a new generation. The parameter accepted says whether the state machine accepted the
+// link's Attach.
 func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	c := lm.dispatcher.find(l.sub)
 	cur, ok := lm.machine.Cursor(l.sub)
@@ -465,8 +487,8 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 		return
 	}
 	if !accepted && c.gen == cur.Gen {
-		// The cursor has a newer generation, or has this generation through an earlier session of the router. Let the next batch
-		// decide again.
+		// The state machine refused the Attach, because the cursor already has a newer generation, or got this generation through
+		// an earlier session of the router. Queue the link again, so that collectAttaches tells these cases apart.
 		lm.pending = append(lm.pending, l)
 		return
 	}
@@ -475,7 +497,7 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 		lm.closeWithError(old, amqp.ErrCondStolen, textStolen)
 	}
 	lm.endGeneration(c, &cur)
-	c.core.Reconciled() // a new generation holds nothing
+	c.core.Reconciled() // a new link has no earlier deliveries to report
 	// If the session has ended in the meantime, the router finds the generation committed when it reattaches.
 	if !l.session.Closed {
 		lm.bindExclusive(c, l)
@@ -487,7 +509,8 @@ func (lm *linkManager) detachApplied(l *link) {
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	}
-	// If the cursor has a link, the same batch has attached a newer generation, which must keep its member.
+	// End the generation only if the cursor has no link. If it has one, the same batch has attached a newer generation, whose
+	// member must stay.
 	if cur, ok := lm.machine.Cursor(l.sub); ok && l.cursor.links == 0 {
 		lm.endGeneration(l.cursor, &cur)
 	}

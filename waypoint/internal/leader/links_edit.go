@@ -4,8 +4,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 )
 
-// editsApplied updates the links of the subscriptions that the batch has shared or rebound. The links keep their deliveries
-// (G16).
+// editsApplied updates the links of the subscriptions that the batch has edited: turned from exclusive into shared, or rebound to
+// another address or selector. The links stay attached and keep their deliveries (G16).
 func (lm *linkManager) editsApplied(b *batch.Batch) {
 	for _, sub := range b.Cmd.Share {
 		c := lm.dispatcher.find(sub)
@@ -26,8 +26,9 @@ func (lm *linkManager) editsApplied(b *batch.Batch) {
 	}
 }
 
-// recheckGrants resets the sessions of the routers that are not granted the new address of c (G13). As after a change of grants,
-// each router reattaches all its links, and the link to c is refused.
+// recheckGrants resets the session of each router that has a link to c but whose grant does not cover the new address of c (G13).
+// The router then reconnects and reattaches all its links, as it does when its grant changes, and the leader refuses the link to
+// c.
 func (lm *linkManager) recheckGrants(c *cursor) {
 	for _, m := range c.members {
 		if l := m.link; l != nil && l.session.CheckAttach(c.sub) != nil {

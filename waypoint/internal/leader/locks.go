@@ -10,12 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// lockTable holds, by subscription and seq, the messages that a transaction may settle. A part is a transaction's publishes and
-// outcomes in one shard. Both the prepared parts and the parts in the batch lock messages. A locked message is not dispatched,
-// dropped, moved, or settled by another transaction.
+// lockTable holds, by subscription and seq, the messages for which an unfinished transaction has an outcome. A transaction's part
+// (its publishes and outcomes in this shard) locks those messages from when it is added to a batch until it commits or aborts. A
+// locked message is not dispatched, dropped, dead-lettered, or settled by another transaction.
 //
-// A lock is independent of the message's delivery, which stays with the link and returns to the backlog as usual. A locked
-// message blocks its message group, because an abort must not reorder the group (G3).
+// A lock does not affect the message's current delivery, which stays with the link, and goes back to the backlog if the link
+// ends. A locked message blocks its message group, because after an abort the message would otherwise be delivered behind later
+// messages of the group (G3).
 type lockTable map[uint64]map[uint64]shard.Range
 
 func (t lockTable) any(sub uint64) bool { return len(t[sub]) > 0 }
@@ -43,7 +44,8 @@ type sessionDeliveries struct {
 	from *session
 }
 
-// Ready reports whether the outcomes can be checked, which requires that the outcomes' links have been reconciled.
+// Ready reports whether Check may be called for the outcomes. That requires that each outcome's link has finished attaching, so
+// that the leader knows the link's deliveries, or that the router will not attach the link any more.
 func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
 		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
@@ -56,12 +58,12 @@ func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	return true
 }
 
-// Check converts outcomes into settlements. It returns a refusal unless each delivery is unsettled and still belongs to the
-// outcome's link.
+// Check converts outcomes into settlements, which are the operations that take effect when the transaction commits. It returns a
+// refusal unless each delivery is unsettled and still belongs to the outcome's link.
 //
-// An outcome is also refused if a limit has dropped the message. The shard cannot distinguish a dropped message from a message
-// that another consumer has settled. Moreover, a gap reports the message as dropped, so the message must not also count as
-// processed.
+// That includes a message that a retention limit has dropped, for two reasons. The shard cannot distinguish a dropped message
+// from a message that another consumer has settled. And a gap reports the message as dropped, so the message must not also count
+// as processed.
 func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
@@ -71,7 +73,7 @@ func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutco
 			e = l.cursor.core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		}
 		isUnsettled := e != nil && e.State == dispatch.Sent
-		// The entry shows neither the lock of another transaction nor a drop in this batch.
+		// The state of e does not reflect a lock by another transaction or a drop in this batch, so check those separately.
 		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.Changes[o.Sub].Drops(o.Seq) {
 			refusal := &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)}
 			if cur, ok := s.machine.Cursor(o.Sub); ok && l != nil {
@@ -84,8 +86,8 @@ func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutco
 	return list, nil
 }
 
-// settlement returns the operation for an outcome. A rejected message is always flagged. After the commit, deadLetters moves or
-// drops the message according to the policy at that time.
+// settlement returns the operation for an outcome. A rejected message is only flagged as rejected, whether or not it has a
+// dead-letter address. After the commit, deadLetters moves or drops the message according to the policy at that time.
 func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *shard.Settlement {
 	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: e.After.Messages, Bytes: e.After.Bytes}
 	x.Size = e.Range().Totals().Bytes
@@ -118,7 +120,8 @@ func (s *settlements) Lock(list []*shard.Settlement) {
 // Commit records that the batch applies the settlements.
 func (s *settlements) Commit(b *batch.Batch, list []*shard.Settlement) {
 	for _, x := range list {
-		// Skip rejected messages, which stay in the backlog until they are moved, and settled messages, which have already left.
+		// Count only the messages that leave the backlog with this batch. A rejected message (Failures is not 0) stays until
+		// deadLetters disposes of it, and a settled message has already left.
 		if change := b.Change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
 			change.Settled = change.Settled.Add(shard.SettlementRange(x).Totals())
 		}
@@ -144,8 +147,8 @@ func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 			case committed && !isRejected:
 				c.gaps.Accepted(&e.GapTicket)
 			case !committed && e.State == dispatch.Locked:
-				// The delivery returned to the backlog while the message was locked. An entry that is still Sent stays with the
-				// link.
+				// The message went back to the backlog while it was locked, so make it available again. A message that is still
+				// in flight (dispatch.Sent) stays with its link instead.
 				s.dispatcher.release(c, e)
 			}
 		}
@@ -153,13 +156,14 @@ func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 			delete(s.locks, sub)
 		}
 		if rejected {
-			s.deadLetters.scanLater(sub) // the commit has only flagged the messages
+			s.deadLetters.scanLater(sub) // the commit has only flagged the rejected messages, not moved them
 		}
-		s.machine.Expiries.FrontMoved(sub) // expiry checks have skipped the locked messages
+		s.machine.Expiries.FrontMoved(sub) // Ask for an expiry check, because earlier checks have skipped the locked messages.
 		if c != nil && committed {
-			// Rejected messages lose their entries too, but stay in the backlog, where deadLetters.scan finds them.
+			// Remove all of the messages from dispatch, including the rejected ones. Those stay in the stored backlog, where
+			// deadLetters.scan finds them.
 			s.dispatcher.removeRanges(c, ranges, s.deadLetters.moveDropped)
-			s.outcomes.schedule(c) // the cursor may have a gap acknowledgement to commit
+			s.outcomes.schedule(c) // Accepting a delivery also acknowledges its gap report, if any, and that has to be committed.
 		}
 	}
 }

@@ -13,20 +13,21 @@ import (
 // markWriter commits the high-water marks and interruptions that tell a future leader which messages consumers may have seen
 // (G4).
 //
-// A cursor's high-water mark is committed before any message up to the mark is sent. The mark is set ahead of dispatch by a
-// reserve, so that raising the mark rarely needs a separate command. The reserve is bounded, because after a leader change all
-// stored messages below the mark are flagged as redelivered, seen or not. A cursor that delivers by priority raises the mark of
-// each priority separately; see shard.PriorityMarks.
+// A cursor's high-water mark is the seq up to which the cursor may send, and is committed before any message up to the mark is
+// sent. The mark is set ahead of dispatch by a reserve, so that raising the mark rarely needs a separate command. The reserve is
+// bounded, because after a leader change all stored messages below the mark are flagged as redelivered, seen or not. A cursor
+// that delivers by priority raises the mark of each priority separately; see shard.PriorityMarks.
 //
-// For example, a link attaches to a large backlog whose floor is 0, and gets the mark 1024. The reserve is 512. When seq 769 is
-// sent, less than half the reserve remains, so the leader requests the mark 769 + 256 + 512 = 1537. Each request doubles the
-// reserve, up to 8192. If the leader fails after that mark is committed, the next leader flags the unsettled messages up to 1537.
+// For example, a link attaches to a large backlog that starts at seq 1, and gets the mark 1024. The reserve is 512. When seq 769
+// is sent, less than half the reserve (256) remains, so the leader requests a mark that is one reserve beyond that margin: 769 +
+// 256 + 512 = 1537. Each request doubles the reserve, up to 8192. If the leader fails after that mark is committed, the next
+// leader flags the unsettled messages up to 1537.
 //
-// When a link ends, the router reports an outcome for each unsettled delivery, which raises the delivery-count of exactly those
-// messages. A router that dies reports nothing. The leader then commits a shard.Interrupt, in the command that removes the router
-// from the cursor's holders, and sends nothing from the cursor until the command is applied. So a message that may have been seen
-// is never redelivered with the same delivery-count, whichever node leads next. An interruption is not a failure and does not
-// count toward max-deliveries.
+// An interruption (shard.Interrupt) raises the delivery-count of messages that got no outcome. When a link ends, the router
+// reports an outcome for each unsettled delivery, but a router that dies reports nothing. The leader then commits an
+// interruption, in the command that removes the router from the cursor's holders (the routers that may have deliveries), and
+// sends nothing from the cursor until the command is applied. So a message that may have been seen is never redelivered with the
+// same delivery-count, whichever node leads next. An interruption is not a failure and does not count toward max-deliveries.
 //
 // A leader change alone interrupts nothing, because a surviving router reports its deliveries to the new leader.
 type markWriter struct {
@@ -36,7 +37,7 @@ type markWriter struct {
 	wanted      []*cursor // cursors that need a higher high-water mark
 	interrupted []*cursor // shared cursors that have lost a router
 
-	proposedMarks []*cursor // parallel to the command's RaiseHighWaterMark
+	proposedMarks []*cursor // the cursor for each element of the command's RaiseHighWaterMark list
 	proposedStops []*cursor
 }
 
@@ -46,11 +47,12 @@ type cursorMark struct {
 	reserve uint64 // how far ahead of the requested seq the next mark is set
 	queued  bool   // in markWriter.wanted
 
-	byPriority       shard.PriorityMarks // a copy of the applied state
+	byPriority       shard.PriorityMarks // a copy of the committed marks of the priorities
 	wantedByPriority shard.PriorityMarks // the marks that are requested or proposed, or nil
 }
 
-// startMarks are the high-water marks that a cursor had when the core started or restarted.
+// startMarks are the high-water marks that a cursor had when it was opened or restarted, as after a seek. No message above these
+// marks had been sent by then.
 type startMarks struct {
 	all        uint64
 	byPriority shard.PriorityMarks
@@ -73,8 +75,8 @@ func (m *cursorMark) wantedFor(p shard.Priority) uint64 {
 const (
 	minMarkReserve = 512
 	maxMarkReserve = 8192
-	// headMarkReserve is the reserve for cursors that wait at the feed's head, whose marks are raised in the same command as a
-	// publish.
+	// headMarkReserve is the reserve for cursors that have caught up and wait at the feed's head (its newest message). Their
+	// marks are raised in the same command as a publish.
 	headMarkReserve = 512
 )
 
@@ -105,12 +107,14 @@ func (w *markWriter) request(c *cursor, p shard.Priority, seq uint64) {
 	}
 }
 
-// sent requests the next mark when less than half the reserve remains, so that dispatch does not have to wait for the commit.
+// sent is called after each delivery. It requests the next mark when less than half the reserve remains, so that dispatch does
+// not have to wait for the commit.
 func (w *markWriter) sent(c *cursor, e *dispatch.Entry) {
 	mark := c.markOf(e.Priority)
 	soon := e.Seq + c.mark.reserve/2
 	isRequested := c.mark.wantedFor(e.Priority) > mark
-	// If no stored message lies above the mark, collectAtHead raises the mark together with the next publish.
+	// No request is needed unless a stored message lies above the mark, because collectAtHead raises the mark together with the
+	// next publish.
 	if soon > mark && c.feed.head > mark && !isRequested {
 		w.request(c, e.Priority, soon)
 	}
@@ -124,7 +128,8 @@ func (w *markWriter) collect(b *batch.Batch) {
 		if c.links > 0 && isWanted {
 			w.add(b, c)
 		} else {
-			// The mark is high enough, or the cursor has no link. A higher mark would only flag more messages as redelivered.
+			// The mark is high enough, or the cursor has no link. Cancel the request, because a higher mark would only make the
+			// next leader flag more messages as redelivered.
 			c.mark.wanted = 0
 			c.mark.wantedByPriority = nil
 		}
@@ -132,11 +137,11 @@ func (w *markWriter) collect(b *batch.Batch) {
 	w.wanted = queue.Emptied(w.wanted)
 }
 
-// collectAtHead raises the high-water marks of the cursors that wait at the head of t, to which the batch appends
-// messages up to last. Those messages can then be dispatched as soon as they are stored.
+// collectAtHead raises the high-water marks of the cursors that wait at the head of t. The batch appends messages to t, and the
+// parameter last is the seq of the last one. The messages can then be dispatched as soon as they are stored.
 func (w *markWriter) collectAtHead(b *batch.Batch, t *feed, last uint64) {
 	td := &t.dispatch
-	// minMark lets most publishes skip the loop over the waiters.
+	// Usually even the lowest mark of the waiting cursors covers the new messages, and the loop can be skipped.
 	if len(td.waiters) == 0 || last <= td.minMark {
 		return
 	}
@@ -188,7 +193,8 @@ func (w *markWriter) collectInterrupts(b *batch.Batch) {
 // maybeHeld returns the highest seq that a lost router may have held, or 0. h is nil for an exclusive cursor.
 func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	if !c.core.IsReconciled() {
-		through = c.maybeSeen // only an earlier leader knew what the router held
+		// The routers have not all reported their deliveries, so assume everything that an earlier leader may have sent.
+		through = c.maybeSeen
 	}
 	for _, m := range c.members {
 		if m.holder != h {
@@ -203,7 +209,8 @@ func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	return through
 }
 
-// stopUntilApplied stops dispatch from c until the batch is applied, and adds an interruption unless through is 0.
+// stopUntilApplied stops dispatch from c until the batch is applied. If the parameter through is not 0, it also adds an
+// interruption of the messages up to that seq.
 func (w *markWriter) stopUntilApplied(b *batch.Batch, c *cursor, through uint64) {
 	c.awaitsCommit = true
 	w.proposedStops = append(w.proposedStops, c)

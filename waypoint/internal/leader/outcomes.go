@@ -13,15 +13,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// outcomeQueue commits the outcomes of deliveries. An outcome that changes replicated state is acknowledged to the router when
-// the batch has been applied. Any other outcome is acknowledged at once.
+// outcomeQueue commits the outcomes of deliveries. An outcome takes three steps:
+//
+//  1. outcomeQueue.add passes the outcome to the cursor's core (the dispatch.Cursor that tracks the deliveries).
+//  2. outcomeQueue.collect adds the outcome to the next batch.
+//  3. outcomeQueue.applied acknowledges the outcome to the router.
+//
+// An outcome that changes no replicated state is acknowledged at once, in step 1.
 type outcomeQueue struct {
 	*env
 	dispatcher *dispatcher
 
 	queue           []*cursor // cursors with outcomes to propose
-	annotationBytes int64     // the size of all queued annotations
-	warned          bool      // annotations have been discarded since annotationBytes was last 0
+	annotationBytes int64     // the size of the message annotations that the queued outcomes carry
+	// warned is set once discarding annotations has been logged, and is cleared when annotationBytes falls to 0.
+	warned bool
 
 	proposed            []*cursor
 	proposedDeadLetters []proposedDeadLetter
@@ -34,7 +40,8 @@ type cursorOutcomes struct {
 	annotations map[uint64][]byte // by seq, the encoded annotations of the outcomes that are not proposed yet
 }
 
-// proposedDeadLetter is a message that the command in flight flags as a dead letter. The move starts when the command is applied.
+// proposedDeadLetter is a message that the command in flight flags as a dead letter. Its move to the dead-letter address starts
+// when the command is applied.
 type proposedDeadLetter struct {
 	cursor  *cursor
 	message dispatch.Message
@@ -60,12 +67,13 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 			// The message was dropped or has gone to another link, or the outcome is for an earlier attempt.
 			ignored.Items = append(ignored.Items, id)
 		case e.State == dispatch.Settling:
-			// The router has resent the outcome in a new session. The first copy will be acknowledged.
+			// The outcome is already being committed, and the router has resent it in a new session. The acknowledgement follows
+			// that commit.
 		default:
 			// The router sets FlagOverdue when a delivery of the link has exceeded its ack-timeout.
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
-			// Released says nothing about the consumer, because the router also releases deliveries that the consumer has not
-			// seen.
+			// Update the diagnosis of a slow consumer, except for a released outcome. The router also releases deliveries that
+			// the consumer has never seen, so that outcome says nothing about the consumer.
 			if o.State != rpc.Released {
 				l.lastOutcomeOverdue = o.Flags&rpc.FlagOverdue != 0
 			}
@@ -80,8 +88,8 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	if len(ack.Items) > 0 {
 		l.session.Send(&ack)
 	}
-	// The consumer may be hung, so other consumers take over its role and message groups. An exclusive cursor has no other
-	// consumers.
+	// A consumer that has exceeded the ack-timeout may be hung, so let other consumers take over its message groups and its role
+	// as an active consumer. An exclusive cursor has no other consumers.
 	if overdue && c.shared {
 		core.Demote(l.member.consumer)
 	}
@@ -96,14 +104,15 @@ func (q *outcomeQueue) settleLate(c *cursor, x *dispatch.Consumer, o *rpc.Outcom
 	switch e := c.core.PastDelivery(x, o.Seq, o.Attempts); {
 	case e == nil:
 	case o.State == rpc.Accepted:
-		c.gaps.Returned(&e.GapTicket) // the gap report was attached to a different delivery of the message
+		// x has not seen the gap report of the message's current delivery, so free that report to be sent again.
+		c.gaps.Returned(&e.GapTicket)
 		c.core.AcceptLate(x, e)
 	case c.core.Reclaim(x, e):
 		q.settle(c, e, o)
 	}
 }
 
-// schedule makes the next batch collect a cursor's outcomes and gap acknowledgement.
+// schedule makes the next batch collect a cursor's outcomes, and record which gap reports the consumers have acknowledged.
 func (q *outcomeQueue) schedule(c *cursor) {
 	if !c.outcomes.queued {
 		c.outcomes.queued = true
@@ -119,7 +128,8 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
 	case o.State == rpc.Rejected:
 		c.gaps.Returned(&e.GapTicket)
-		// Only a dead letter can show the annotations. Without a dead-letter address, the message is dropped.
+		// Keep the outcome's annotations only if the message becomes a dead letter. Otherwise the message is dropped, and nobody
+		// would see them.
 		if q.hasDeadLetterAddress(c, model.CauseRejected) {
 			q.queueAnnotations(c, o)
 		}
@@ -128,7 +138,8 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 	// The outcome is released or modified, so the message returns to the backlog.
 	q.dispatcher.returned(c, e)
 	if o.Flags&rpc.FlagOversized != 0 {
-		// The router returned the message without sending it to the client, so there is no attempt to commit.
+		// The message exceeds the client's max-message-size, so the router has given it back unsent. There is no delivery attempt
+		// to commit.
 		if !c.warnedOversized {
 			c.warnedOversized = true
 			q.log.Warn("a message exceeds its receiver's max-message-size; it stays stored",
@@ -138,7 +149,8 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		return false
 	}
 	if c.forwards && o.State == rpc.Released {
-		// The forwarding rule paces its own retries. A redelivery delay would keep the rule waiting after the cause is gone.
+		// The consumer is a forwarding rule, which paces its own retries. So make the message available at once, because a
+		// redelivery delay would keep the rule waiting after its problem is solved.
 		e.Redelivered = true
 		c.core.Lost(e)
 		return false
@@ -168,7 +180,8 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	}
 	values := message.DecodeAnnotations(o.Encoded)
 	if cur, _ := q.machine.Cursor(c.sub); cur.Limits.MaxFailures() == 0 {
-		delete(values, amqp.AnnotationDeliveryError) // the error is only for the dead letter after the last failure
+		// The error is shown only on a message that has reached max-deliveries, and there is no such limit here.
+		delete(values, amqp.AnnotationDeliveryError)
 	}
 	encoded := message.EncodeAnnotations(values)
 	if encoded == nil {
@@ -176,8 +189,8 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	}
 	hasMemory := q.annotationBytes+int64(len(encoded)) <= q.cfg.ReadBytes
 	if !hasMemory || !q.hasDiskForAnnotations(c.sub) {
-		// Outcomes have no flow control, so the only way to bound the annotations is to discard some. The message is still
-		// redelivered.
+		// The leader cannot slow outcomes down, so the only way to bound the annotations is to discard some. The rest of the
+		// outcome still takes effect.
 		if !q.warned {
 			q.warned = true
 			q.log.Warn("memory or disk space is low; discarding the annotations of some outcomes", "subscription", c.name)
@@ -187,7 +200,8 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if c.outcomes.annotations == nil {
 		c.outcomes.annotations = map[uint64][]byte{}
 	}
-	// Annotations from an earlier delivery of the message may still be queued, if a seek has voided that delivery's outcome.
+	// Subtract the size of any annotations that this replaces. Those of an earlier delivery may still be queued if a seek has
+	// voided that delivery's outcome.
 	q.annotationBytes += int64(len(encoded) - len(c.outcomes.annotations[o.Seq]))
 	c.outcomes.annotations[o.Seq] = encoded
 	return true
@@ -211,13 +225,13 @@ func (q *outcomeQueue) collect(b *batch.Batch) {
 		if q.dispatcher.isLive(c) {
 			q.collectCursor(b, c)
 			if c.core.Queued() > 0 {
-				// Queue c behind the other cursors, because the consumers of c may send outcomes as fast as batches commit them
-				// (G15).
+				// The batch is out of room. Move c behind the other cursors, or its consumers could fill every batch with
+				// outcomes and starve the others (G15).
 				q.queue = append(q.queue, c)
 				break
 			}
 		}
-		// Annotations that are left belong to outcomes that will not be committed.
+		// c has no more outcomes to collect, so any annotations that are left belong to outcomes that will never be committed.
 		c.outcomes.queued = false
 		q.discardAnnotations(c)
 	}
@@ -251,7 +265,8 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 		case result == dispatch.Returned:
 			q.collectReturn(b, c, e)
 		case q.hasDeadLetterAddress(c, causeOf(result)):
-			// The result is Rejected or Exhausted. Without a dead-letter address, the cases below drop the message.
+			// The result is Rejected or Exhausted (max-deliveries is reached), here and in the two cases below. Those cases have
+			// no dead-letter address, and drop the message.
 			q.collectDeadLetter(b, c, e)
 		case result == dispatch.Rejected:
 			settle(&rejected, e)
@@ -284,7 +299,8 @@ func causeOf(result dispatch.Result) model.Cause {
 	return model.CauseMaxDeliveries
 }
 
-// collectReturn adds the failure and the annotations of a message that is delivered again.
+// collectReturn adds to the batch the new delivery counts, the retry time and the annotations of a message that goes back to the
+// backlog.
 func (q *outcomeQueue) collectReturn(b *batch.Batch, c *cursor, e *dispatch.Entry) {
 	switch {
 	case e.Outcome.Counted:
@@ -292,7 +308,7 @@ func (q *outcomeQueue) collectReturn(b *batch.Batch, c *cursor, e *dispatch.Entr
 	case e.Outcome.Failed:
 		addFailure(b, c, e, e.Attempts+1, e.Failures)
 	case e.Outcome.Delay != 0:
-		// No count changes, but a new leader must know when the message is due.
+		// No count changes, but the operation also stores the retry time, which a new leader must know.
 		addFailure(b, c, e, e.Attempts, e.Failures)
 	}
 	q.collectAnnotations(b, c, e.Seq)
@@ -331,7 +347,7 @@ func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64)
 	b.Size += len(encoded) + batch.OpBytes
 }
 
-// applied acknowledges the batch's outcomes, and calls move for each new dead letter.
+// applied acknowledges the batch's outcomes, and calls the parameter move for each new dead letter.
 func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
 	for _, c := range q.proposed {
 		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
@@ -352,7 +368,8 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 	}
 	for i := range q.proposedDeadLetters {
 		x := &q.proposedDeadLetters[i]
-		// Committed has discarded the entry, but the message stays in the backlog until it is moved.
+		// The call of Committed above has discarded the core's entry for the message. Track the message again, because it stays
+		// in the backlog until it is moved.
 		move(x.cursor, x.cursor.core.Track(&x.message), x.cause)
 	}
 	q.proposed = queue.Emptied(q.proposed)
@@ -381,8 +398,8 @@ func (e *env) hasDiskForAnnotations(sub uint64) bool {
 	return cur.Status.DiskLimit == 0 && !exceedsShare
 }
 
-// withStoredAnnotations merges encoded into a message's stored annotations. The read happens on the loop, but is probably served
-// from cache, because the record was read for the delivery.
+// withStoredAnnotations merges the parameter encoded into a message's stored annotations, and returns the result. Reading them
+// blocks the leader's loop, but is probably served from cache, because the message was recently read for its delivery.
 func (e *env) withStoredAnnotations(sub, seq uint64, encoded []byte) []byte {
 	if e.machine.AnnotationVersion(sub, seq) == 0 {
 		return encoded

@@ -18,23 +18,31 @@ import (
 // minReadMessages is the minimum number of messages that a read for dispatch requests, unless other reads wait for memory.
 const minReadMessages = 64
 
-// readAhead supplies the dispatcher with messages, so that the loop does not wait for the disk. Messages come from the feed's
-// cache if possible, and are otherwise read from disk into per-cursor buffers. readAhead also reads the tails of large messages.
+// readAhead supplies the dispatcher with messages, so that the leader's loop does not wait for the disk. Messages come from the
+// feed's cache if possible, and are otherwise read from disk. There are three kinds of reads:
 //
-// The buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed. Each running
-// read reserves message.ChunkBytes, so the default of 16 MiB allows 64 reads of 256 KiB, or 16 reads when 12 MiB are buffered.
-// When memory runs out, the buffers of blocked cursors are discarded. If that is not enough, cursors and links wait in queues
-// that serve the users round-robin, and no new read overtakes a waiter (G15). A paced replay asks for memory only once the pacer
-// allows the read, because the pacer may delay the read for seconds.
+//   - Reads for the scan, in which a cursor's core (dispatch.Cursor) goes through the backlog in order.
+//   - Reads of waiting messages, which the scan has passed but no consumer has taken yet.
+//   - Reads of tails, for routers. The tail is the part of a large message that is stored separately, in chunks.
+//
+// The cursors' buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed. Each
+// running read reserves message.ChunkBytes, so the default of 16 MiB allows 64 reads of 256 KiB, or 16 reads when 12 MiB are
+// buffered. When memory runs out, the buffers of blocked cursors (those that cannot send now) are discarded. If that is not
+// enough, cursors and links become waiters, in queues that serve the users round-robin, and no new read overtakes a waiter (G15).
+//
+// The pacer slows the reads of replays in favor of live traffic. A paced read asks for memory only once the pacer allows the
+// read, because the delay may last seconds.
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
 	pacer            *replay.Pacer
 
-	used           int64 // buffered bytes, plus message.ChunkBytes for each running read and each admitted cursor
+	// used is the buffered bytes, plus message.ChunkBytes for each running read and for each cursor that has been granted a read
+	// (cursorReads.admitted).
+	used           int64
 	buffered       map[*cursor]struct{}
-	waitingCursors queue.Fair[string, *cursor] // cursors that wait for memory, by payer
-	waitingLinks   queue.Fair[string, *link]   // links that wait for memory, by the payer of the cursor
+	waitingCursors queue.Fair[string, *cursor] // cursors that wait for memory, by user
+	waitingLinks   queue.Fair[string, *link]   // links that wait for memory to read a tail, by user
 	linkIsNext     bool                        // the last waiter to get memory was a cursor
 }
 
@@ -43,7 +51,7 @@ type cursorReads struct {
 	// The state of the reads for the core's sequential scan.
 	ahead   readBuffer
 	after   uint64 // the scan has passed this seq
-	scanned uint64 // ahead has every unsettled message between after and this seq
+	scanned uint64 // cursorReads.ahead has every unsettled message above cursorReads.after, up to this seq
 	running bool
 	id      uint64 // identifies the latest read; the results of earlier reads are ignored
 	turn    replay.Turn
@@ -60,7 +68,8 @@ type cursorReads struct {
 	postponed *waitingRead // a read that the core has requested and that waits for memory, or nil
 }
 
-// waitingRead is a request to read waiting messages: the message at wanted, and as many others of seqs as fit.
+// waitingRead is a request to read waiting messages. The read must include the seq in the field wanted, and includes as many
+// others of seqs as fit.
 type waitingRead struct {
 	seqs   []uint64
 	wanted uint64
@@ -82,15 +91,16 @@ func (b readBuffer) len() (n int) {
 	return n
 }
 
-// next returns the first message with a seq above after, if that message is in memory. If m is nil, either the backlog has no
-// further message (atEnd), or a read is needed.
+// next returns the first message whose seq is above the parameter after, if that message is in memory. If m is nil, either the
+// backlog has no further message (atEnd), or a read is needed.
 func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd bool) {
 	cr := &c.reads
 	if after < cr.after {
 		r.discardAhead(c) // the scan has started again
 	}
 	r.passed(c, after)
-	// Reads have covered the backlog up to scanned. If ahead is empty, no unsettled message is left in that range.
+	// Reads have covered the backlog up to cr.scanned. If cr.ahead is empty, no unsettled message is left in that range, so look
+	// beyond it.
 	from := max(after, cr.scanned)
 	switch {
 	case len(cr.ahead) > 0:
@@ -98,14 +108,14 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd boo
 	case from >= min(c.feed.head, c.end):
 		return nil, true
 	case !c.feed.recent.Covers(from):
-		// The cache begins later, so the first cached message may not be the next message.
+		// The feed's cache does not reach back to this position, so it may lack the next message.
 		return nil, false
 	default:
 		m = c.feed.recent.After(from)
 	}
 	switch {
 	case m == nil || m.Seq > c.end:
-		// The feed continues beyond the end of a suspended backlog.
+		// There is no further message, or the subscription is suspended (full), and messages above c.end are not in its backlog.
 		return nil, true
 	case m.Payload == nil:
 		// The cache has no payload, as for a message that was stored while the feed had no link.
@@ -126,7 +136,7 @@ func (r *readAhead) passed(c *cursor, seq uint64) {
 // waiting returns a waiting message with its current annotations, or nil if a read is needed.
 func (r *readAhead) waiting(c *cursor, seq uint64) *message.Message {
 	for _, m := range [...]*message.Message{c.feed.recent.At(seq), c.reads.waitingCache[seq]} {
-		// An outcome may have changed the annotations since the message was read.
+		// Use a copy only if its annotations are current, because an outcome may have changed them since the message was read.
 		if m != nil && m.Payload != nil && m.AnnotationVersion() == r.machine.AnnotationVersion(c.sub, seq) {
 			return m
 		}
@@ -158,7 +168,8 @@ func (r *readAhead) waitingCacheHasRoom(c *cursor, size int64) bool {
 // evicted to make room, because consumers need the older messages first.
 func (r *readAhead) cacheIfRoom(c *cursor, m *message.Message) {
 	cached := c.feed.recent.At(m.Seq)
-	// The feed's cache serves all subscriptions of the feed, and so has no annotations.
+	// A message that is in the feed's cache needs no second copy, unless it has annotations. Annotations belong to one
+	// subscription, so the feed's cache lacks them.
 	isCached := cached != nil && cached.Payload != nil && m.Annotations == nil
 	if !isCached && r.waitingCacheHasRoom(c, m.Memory()) {
 		r.addToWaitingCache(c, m)
@@ -173,7 +184,7 @@ func (r *readAhead) addToWaitingCache(c *cursor, m *message.Message) {
 		cr.waitingCache = map[uint64]*message.Message{}
 	}
 	retained := *m
-	retained.Payload = bytes.Clone(m.Payload) // the payload shares an allocation with the rest of the read
+	retained.Payload = bytes.Clone(m.Payload) // Copy the payload, or it would keep the allocation of the whole read alive.
 	cr.waitingCache[m.Seq] = &retained
 	cr.waitingCacheSize += m.Memory()
 	cr.size += m.Memory()
@@ -254,7 +265,7 @@ func (r *readAhead) clearWaitingCache(c *cursor) {
 	}
 }
 
-// yield discards the buffers of a blocked cursor if other cursors or links wait for memory.
+// yield is called for a cursor that cannot send now. It discards the cursor's buffers if other cursors or links wait for memory.
 func (r *readAhead) yield(c *cursor) {
 	if c.reads.size > 0 && r.hasWaiters() {
 		r.discard(c)
@@ -292,7 +303,7 @@ func (r *readAhead) mayRead(c *cursor) bool {
 	return r.makeRoom()
 }
 
-// cancelAdmission frees the memory that admit has reserved for a cursor, if any.
+// cancelAdmission frees the memory that readAhead.admit has reserved for a cursor, if any.
 func (r *readAhead) cancelAdmission(c *cursor) {
 	if c.reads.admitted {
 		c.reads.admitted = false
@@ -327,11 +338,12 @@ func (r *readAhead) admit(c *cursor) {
 	}
 	c.reads.postponed = nil
 	if c.links > 0 {
-		// Start the postponed read directly. If the core had to ask again, the core would request messages for the next consumer
-		// in turn, and the consumer that this read is for could starve (G14).
+		// Start the postponed read directly, instead of letting the core ask again. The core would ask on behalf of the next
+		// consumer in turn, so the consumer that this read is for could starve (G14).
 		r.readWaiting(c, *read)
 	} else {
-		// The core assumes that the read is running, and requests no other read until ReadDone is called.
+		// The cursor has no link, so skip the read. Report it as done, because the core assumes that the read is running and
+		// requests no other until then.
 		c.core.ReadDone()
 	}
 }
@@ -363,8 +375,8 @@ func (r *readAhead) isPaced(c *cursor) bool {
 }
 
 // mayOverflow reports whether a replay's backlog gets new messages and is more than half full. Such a replay is not paced,
-// because messages may arrive faster than the pace. The subscription would then drop or reject messages although the consumer
-// could keep up.
+// because new messages may arrive faster than the pacer lets old ones out. The subscription would then drop or reject messages
+// although the consumer could keep up.
 func (r *readAhead) mayOverflow(c *cursor) bool {
 	if c.feed.head <= c.replayEnd {
 		return false
@@ -419,8 +431,9 @@ func (r *readAhead) readNew(c *cursor) {
 	wanted := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
-		// Read only what the cursor can send, because yield would discard the rest. Skipped messages use no credit, so the size
-		// of the reads doubles while the scan is skipping messages.
+		// Memory is short, so read only what the cursor can send: readAhead.yield would discard the rest. But a scan that skips
+		// messages needs more than the consumers' credit, so read at least as many as it has skipped. That doubles the size of
+		// successive reads.
 		n = min(max(1, wanted, cr.skipped), maxQuantumMessages)
 	}
 	if r.isPaced(c) {
@@ -438,7 +451,7 @@ func (r *readAhead) readNew(c *cursor) {
 		}
 		r.epoch.Post(func() {
 			if cr.id != id {
-				r.endRead(c, nil) // canceled; there may be no newer read that would wake the cursor
+				r.endRead(c, nil) // The read was canceled. Wake the cursor anyway, because there may be no newer read that would.
 				return
 			}
 			cr.running = false
@@ -458,7 +471,7 @@ func (r *readAhead) readNew(c *cursor) {
 func (r *readAhead) endRead(c *cursor, err error) {
 	r.used -= message.ChunkBytes
 	if err != nil {
-		r.retryLater(c) // a storage failure is about to end the process
+		r.retryLater(c) // Do not retry at once. The storage has failed, which is about to end the process.
 		r.log.Error("cannot read messages for dispatch", "subscription", c.name, "error", err)
 	} else {
 		r.wake(c)
@@ -479,8 +492,8 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	r.reader.Do(c.payer, func(m *shard.Machine) {
 		messages, deleted, err := message.ReadAt(m, sub, feed, read.seqs, read.wanted)
 		r.epoch.Post(func() {
-			// If the last link closed during the read, the cursor has released its buffers and needs no messages. If the cursor
-			// has moved to another feed, the result may be incomplete, and the core asks again.
+			// Discard the result in two cases. If the last link closed during the read, the cursor needs no messages. If an edit
+			// of the subscription has moved the cursor to another feed, the result may be incomplete, and the core asks again.
 			if err == nil && c.links > 0 && c.feed.id == feed {
 				r.bufferWaiting(c, messages, deleted)
 			}
@@ -490,10 +503,11 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	})
 }
 
-// bufferWaiting adds the result of a read to the waiting cache, and withholds the deleted messages, which the read did not find.
+// bufferWaiting adds the result of a read to the waiting cache. The parameter deleted lists the messages that the read did not
+// find, which the core is told not to send.
 func (r *readAhead) bufferWaiting(c *cursor, messages []message.Message, deleted []uint64) {
 	if !r.waitingCacheHasRoom(c, 0) {
-		r.clearWaitingCache(c) // no consumer has taken the cached messages so far
+		r.clearWaitingCache(c) // Make room by evicting the cached messages, which no consumer has wanted so far.
 	}
 	for i := range messages {
 		r.addToWaitingCache(c, &messages[i])
@@ -518,7 +532,8 @@ type tailFetch struct {
 // maxFetches bounds the outstanding fetches of a link.
 const maxFetches = 256
 
-// fetchTail queues a fetch. The leader need not know the delivery, which an earlier leader may have made.
+// fetchTail queues a router's request for part of a tail. It does not check that this leader delivered the message, because an
+// earlier leader may have.
 func (r *readAhead) fetchTail(s *session, m *pb.FetchTail) {
 	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
 	if l == nil || l.implicit {
@@ -558,7 +573,7 @@ func (r *readAhead) readChunk(l *link) {
 		r.epoch.Post(func() {
 			r.used -= message.ChunkBytes
 			if l.state != linkClosed && l.cursor.feed.id != feed {
-				r.readChunk(l) // the cursor has moved, and the old feed may have deleted the message
+				r.readChunk(l) // The cursor has moved to another feed, and the old feed may have deleted the message, so read again.
 				return
 			}
 			r.sendChunk(l, chunk, last, err)
@@ -580,7 +595,8 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
-	// payloadID needs only the seq, and whether other feeds store the message. The latter is known only for a cached message.
+	// cursor.payloadID needs only the message's seq, and whether other feeds store the message too. The latter is known only for
+	// a cached message, so otherwise pass a stub with the seq.
 	m := cmp.Or(l.cursor.feed.recent.At(f.seq), &message.Message{Seq: f.seq})
 	l.session.Send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,

@@ -8,9 +8,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// rebinder changes the address or selector of cursors, one at a time. A cursor that shares a feed first needs a private copy of
-// the feed, called a fork; see shard/rebind.go. Each step is derived from the applied state, so a new leader continues the rebind
-// when meta retries the request.
+// rebinder changes the address or selector of cursors (a "rebind"), one cursor at a time.
+//
+// If the cursor shares its feed (the log of its messages) with other cursors, it first needs a private copy, called a fork. Each
+// batch copies some of the messages' records (their metadata), until the fork is complete; see shard/rebind.go. A final
+// shard.Rebind operation makes the change. Each step is derived from the applied state, so a new leader continues the rebind when
+// meta retries the request.
 type rebinder struct {
 	*env
 	onRebound func(before, after *shard.Cursor) // called after a batch has rebound a cursor
@@ -18,7 +21,8 @@ type rebinder struct {
 	pending  []rebindJob   // the first job is in progress
 	proposed *shard.Cursor // the cursor that the batch rebinds, as of before the batch; nil if none
 
-	// mustYield is set from a Rebind until a batch has been open to publishes, so that many rebinds cannot starve publishers (G15).
+	// mustYield is set after a Rebind, whose batch can take no publishes. If publishes are waiting, the rebinder then skips one
+	// batch, so that many rebinds cannot starve publishers (G15).
 	mustYield bool
 }
 
@@ -58,8 +62,8 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	case job.Address == "" || cur.IsHistory() || cur.IsQueue():
 		return true, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a subscription, or its new address is empty", cur.Name)
 	}
-	// A record is smaller than the publish that created it, so with half of each command, the fork catches up at any publish
-	// rate.
+	// The fork must catch up with a feed that is still growing. Half of each command is enough at any publish rate, because
+	// copying a record takes fewer bytes than the publish that created it.
 	fork, size, err := r.machine.ReadFork(job.Sub, r.cfg.CommandBytes/2)
 	if err != nil {
 		return true, &rpc.UnavailableError{Text: err.Error()}
@@ -67,7 +71,8 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	if fork != nil {
 		b.Cmd.Fork = append(b.Cmd.Fork, fork)
 		b.Size += size
-		// The Rebind takes a separate command. Otherwise a read could find the new feed before the last records are in storage.
+		// Even if the fork is now complete, leave the Rebind to the next command. Otherwise a concurrent read could be directed
+		// to the new feed before the last records are in storage.
 		feed, _ := r.machine.Feed(cur.Feed)
 		b.CompletesFork = fork.Through == feed.Head.Seq
 		return false, nil
@@ -86,14 +91,15 @@ func (r *rebinder) applied() {
 		return
 	}
 	r.proposed = nil
-	// The state machine ignores the Rebind if, for example, the same command added a cursor to the feed. The next step then
-	// begins a fork.
+	// Check that the Rebind has taken effect. The state machine ignores it if, for example, the same command added another cursor
+	// to the feed. The request is still pending then, and its next step begins a fork.
 	if after, ok := r.machine.Cursor(before.Sub); ok && after.BindingVersion != before.BindingVersion {
 		r.onRebound(before, &after)
 	}
 }
 
-// failAll fails all requests at the end of the epoch.
+// failAll fails all requests when this replica stops leading. The parameter unknown is the error, which leaves open whether a
+// request has taken effect.
 func (r *rebinder) failAll(unknown error) {
 	for _, job := range r.pending {
 		job.reply(nil, unknown)

@@ -11,23 +11,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// When a link attaches, the router reports the link's unsettled deliveries. The leader reconciles the report with the cursor in
-// two steps, and then activates the link:
+// When a link attaches, the router reports the link's unsettled deliveries. The leader reconciles the report with the cursor's
+// core (dispatch.Cursor), which has an entry for each message that it tracks. That takes two steps, after which the link is
+// activated:
 //
-//  1. The messages that have an entry in the core are corrected at once.
-//  2. The reported messages without an entry ("unknown" messages) were sent by an earlier leader. Their records are read from
-//     disk, and entries are created.
+//  1. The existing entries are corrected at once.
+//  2. The reported messages without an entry ("unknown" messages) were sent by an earlier leader. Their records (metadata) are
+//     read from disk, and entries are created.
 //
 // For example, the leader has sent 11 and 12 to a link, which loses its session, reattaches and reports only 11. In step 1,
 // message 11 stays in flight, and message 12, which was lost with the session, becomes available again. If the link reattaches to
-// a new leader instead, 11 has no entry. In step 2, that leader reads the record of 11, and the link adopts the delivery.
+// a new leader instead, 11 has no entry. In step 2, that leader reads the record of 11, and the link adopts the delivery: the new
+// entry is in flight on that link.
 
 // attachReport is what a router reports about a link's earlier deliveries in an Attach.
 type attachReport struct {
 	unacked map[uint64]*pb.UnackedDelivery // by seq
 	refused map[uint64]bool                // the seqs that the consumer has marked as undeliverable to this link
 
-	forwarder uint64 // see pb.Attach
+	forwarder uint64 // nonzero if the link belongs to a forwarding rule; identifies the rule's site
 	active    bool   // the link was an active consumer, not a standby
 	buckets   []*pb.BucketClaim
 }
@@ -61,11 +63,11 @@ func (r *attachReport) seqs() []uint64 {
 	return slices.Compact(seqs)
 }
 
-// reconcile applies the report of a link that has just been bound, and activates the link.
+// reconcile applies the report of a link that linkManager.bind has just connected to its cursor, and then activates the link.
 func (lm *linkManager) reconcile(l *link) {
 	c := l.cursor
 	core := lm.dispatcher.coreOf(c)
-	if !l.implicit { // an implicit link has made no report
+	if !l.implicit { // An implicit link is a stand-in for a link that has ended, and so has sent no Attach and no report.
 		for e := range l.member.consumer.Deliveries {
 			if e.State == dispatch.Sent && !l.report.holds(e) {
 				// This leader sent the message in an earlier session, but the router does not have the delivery.
@@ -92,8 +94,8 @@ func (lm *linkManager) reconcile(l *link) {
 func (lm *linkManager) applyReport(l *link, e *dispatch.Entry) {
 	switch {
 	case l.report.holds(e):
-		// If e is not Waiting, either l already has the message, or the router was presumed dead and another link got the
-		// message.
+		// Adopt the message only if it is waiting. Otherwise either l already has the message, or the router was presumed dead
+		// and another link got the message.
 		if e.State == dispatch.Waiting {
 			lm.adopt(l, e)
 		}
@@ -117,12 +119,13 @@ func (lm *linkManager) appendIfUnknown(unknown []uint64, c *cursor, seq uint64) 
 	return unknown
 }
 
-// appendEarlyUnknown appends the unknown messages of the early outcomes that have arrived since the last call.
+// appendEarlyUnknown appends the unknown messages that the link's early outcomes refer to. An outcome is early if it arrives
+// before the link is activated. Each call examines only the outcomes that have arrived since the previous call.
 func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
 	for _, m := range l.earlyOutcomes[l.earlyChecked:] {
 		for i := range m.Items {
 			if m.Items[i].Flags&rpc.FlagLate != 0 {
-				continue // the link does not hold the message of a late outcome, and must not adopt it
+				continue // The ack-timeout had revoked this delivery, so the link does not hold the message and must not adopt it.
 			}
 			if seq := m.Items[i].Seq; l.report.unacked[seq] == nil && !l.report.refused[seq] {
 				unknown = lm.appendIfUnknown(unknown, l.cursor, seq)
@@ -133,7 +136,8 @@ func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
 	return unknown
 }
 
-// load reads the records of a link's unknown messages and the age of the backlog, and then calls loaded.
+// load reads, on another goroutine, the records of a link's unknown messages, and the time of the backlog's oldest message for
+// the attach response. It then calls linkManager.loaded.
 func (lm *linkManager) load(l *link, unknown []uint64) {
 	c := l.cursor
 	unknown = lm.appendEarlyUnknown(unknown, l)
@@ -156,7 +160,8 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 				return
 			}
 			if l.state == linkLoading && c.feed.id != feed {
-				lm.load(l, unknown) // the cursor has moved, and the old feed may have deleted the messages
+				// The cursor has moved to another feed, and the old feed may have deleted the messages, so read again.
+				lm.load(l, unknown)
 				return
 			}
 			lm.loaded(l, messages, old)
@@ -180,11 +185,11 @@ func (lm *linkManager) loaded(l *link, messages []message.Message, old message.O
 		if isReported {
 			lm.applyReport(l, e)
 		} else if e.State == dispatch.Waiting {
-			lm.adopt(l, e) // the link has sent an early outcome for the message
+			lm.adopt(l, e) // The message is not in the report, but the link has sent an early outcome for it, and so held it.
 		}
 	}
-	// An outcome that arrived during the read may be for another unknown message. Without an entry, the outcome would be
-	// acknowledged but not committed.
+	// An outcome that arrived during the read may be for another unknown message, so load that message too. Without an entry, the
+	// outcome would be acknowledged but not committed.
 	if unknown := lm.appendEarlyUnknown(nil, l); len(unknown) > 0 {
 		lm.load(l, unknown)
 		return

@@ -16,9 +16,11 @@ import (
 )
 
 // seeker moves cursors to another position (pb.SeekRequest). A seek takes effect in a single command without publishes, so that
-// the new backlog is known exactly. Before that, a request may have to wait for the subscription's pending dead letters and
-// transactions, or for a backfill, which extends the feed backward from the history. After each wait, the request is decided
-// afresh on the applied state.
+// the new backlog is known exactly.
+//
+// Before that, a request may have to wait for the subscription's pending dead letters and transactions, or for a backfill. A
+// backfill is needed if the position is older than the cursor's feed (its log of messages), and extends the feed backward with
+// messages from the address's history. After each wait, the request is decided afresh on the applied state.
 type seeker struct {
 	*env
 	dispatcher  *dispatcher
@@ -30,8 +32,8 @@ type seeker struct {
 	pending  []*seekJob // to be decided in the next batch
 	proposed []*seekJob
 
-	// mustYield is set from a seek until a batch has been open to publishes, so that continual seeks cannot starve publishers
-	// (G15).
+	// mustYield is set after a seek, whose batch can take no publishes. If publishes are waiting, the seeker then skips one
+	// batch, so that continual seeks cannot starve publishers (G15).
 	mustYield bool
 }
 
@@ -44,8 +46,9 @@ type seekJob struct {
 	response *pb.SeekResponse // set once the seek is proposed
 }
 
-// seekTimeout bounds a request, so that a seek does not take effect long after the caller has timed out, and so that a refusal
-// arrives while the caller still waits. A retry continues where the backfill has stopped.
+// seekTimeout bounds how long a request waits. It is shorter than the caller's timeout, so that a refusal still reaches the
+// caller, and a seek does not take effect long after the caller has given up. If the caller retries, the backfill continues where
+// it stopped.
 const seekTimeout = rpc.AttemptTimeout - 2*time.Second
 
 // seek handles pb.SeekRequest.
@@ -61,7 +64,7 @@ func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
 	s.pending = append(s.pending, &seekJob{SeekRequest: req, start: start, deadline: s.epoch.Now().Add(seekTimeout), reply: reply})
 }
 
-// collect decides the pending requests. It must follow every step that settles messages.
+// collect decides the pending requests. leaderState.buildBatch must call it after every component that settles messages.
 func (s *seeker) collect(b *batch.Batch, publishesWait bool) {
 	s.backfill.Collect(b)
 	if b.ChangesSubscriptions() {
@@ -98,7 +101,7 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		job.reply(replay.Result(&cur, new(pb.SeekResponse)), nil) // a retry of a seek that has taken effect
 		return nil
 	case cur.Seeks != job.Seeks:
-		// The request carries the number of seeks that the caller saw, as a compare-and-set.
+		// The request carries the number of seeks that the caller saw, and is valid only if that number has not changed.
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
@@ -126,7 +129,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 			return nil
 		}
 		if stall, isStuck := s.deadLetters.stall(c.sub); isStuck {
-			// The error below advises pausing the subscription, which would not help here.
+			// The dead-letter address refuses the messages. Say so, because the usual advice to pause the subscription would not
+			// help.
 			return rpc.Errorf("amqp:resource-locked", "subscription %q cannot seek until its dead letters have been moved: %s", cur.Name, stall.Detail)
 		}
 		return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
@@ -166,7 +170,8 @@ func (s *seeker) blockedReason(b *batch.Batch, c *cursor) string {
 	flagsDeadLetter := func(f shard.FailDelivery) bool {
 		return f.Sub == c.sub && f.Failures&(shard.FlagRejected|shard.FlagExhausted) != 0
 	}
-	// A move may be running, committed as a flag, or about to be flagged by this batch.
+	// Dead letters block a seek at any stage: their move is running, they are flagged in the state machine, or this batch flags
+	// them.
 	moving := s.deadLetters.moving(c.sub) > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0 ||
 		slices.ContainsFunc(b.Cmd.FailDelivery, flagsDeadLetter)
 	switch {
@@ -197,7 +202,8 @@ func (s *seeker) applied() {
 	s.proposed = queue.Emptied(s.proposed)
 }
 
-// failAll is like control.failAll.
+// failAll fails all requests when this replica stops leading. The waiting requests get a not-leader error. The proposed requests
+// get the parameter unknown as their error, because their command may still be applied.
 func (s *seeker) failAll(unknown error) {
 	for _, job := range s.proposed {
 		job.reply(nil, unknown)

@@ -7,14 +7,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// session is a session with one router's store client, together with the state of the router's publishes and links.
+// session is the connection between this leader and one router, together with the state of the router's publishes and links.
 type session struct {
 	*peer.Session
 	stream *ingest.Stream
 	links  sessionLinks
 }
 
-// server implements rpc.Server. It runs on the sessions' goroutines and posts each event to the loop.
+// server implements rpc.Server. It runs on the sessions' goroutines, and posts each event to the loop (the goroutine that owns
+// leaderState).
 type server struct{ state *leaderState }
 
 func (v *server) Opened(s *rpc.Session, hello *pb.Hello) { s.Data = v.open(s, hello) }
@@ -42,7 +43,8 @@ func (v *server) open(conn peer.Conn, hello *pb.Hello) *session {
 
 func (v *server) receive(s *session, messages []rpc.Message) {
 	if s.stream.Charge(messages) > v.state.cfg.InboxBytes {
-		// The store client has ignored its publish window. Abort the session before the queue exhausts this node's memory.
+		// The router has sent more publishes than its flow control allows. Abort the session before the queued publishes exhaust
+		// this node's memory.
 		s.Abort("too many queued publishes")
 		v.close(s)
 		return

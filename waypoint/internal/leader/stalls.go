@@ -13,7 +13,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file derives statistics and stalls from the dispatch state. A stall tells operators why messages are not being delivered.
+// This file derives statistics and stalls from the dispatch state. A stall (pb.Stall) tells operators why messages are not being
+// delivered. The main function is dispatcher.stalls, which asks the cursor's core (dispatch.Cursor) for an Explanation, and
+// converts each reason in it to a stall.
 
 // unacked returns the number of unacknowledged deliveries of all subscriptions.
 func (d *dispatcher) unacked() (n int) {
@@ -33,7 +35,7 @@ func (d *dispatcher) heldBy(user string) (bytes int64) {
 	return bytes
 }
 
-// subscribed yields the state of each active cursor that has a subscriber.
+// subscribed yields the state of each cursor that has a subscriber and is not idle.
 func (d *dispatcher) subscribed(yield func(alarm.DispatchState) bool) {
 	for c := range d.active {
 		if !c.hasSubscriber() {
@@ -62,7 +64,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	}
 	for _, m := range c.members {
 		if m.link == nil || m.link.implicit {
-			// An implicit link ended before the session began, and so is not a consumer.
+			// Count only the consumers that are attached. An implicit link is a stand-in for a link that has already ended.
 			continue
 		}
 		s.Consumers++
@@ -89,7 +91,8 @@ func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
 	}
 }
 
-// hasDiagnosis reports whether dispatch may know why a backlog of c is stalled. c may be nil.
+// hasDiagnosis reports whether dispatch may know why the backlog of c is stalled: c has a subscriber, or has had a message that
+// was too large for one. c may be nil.
 func (c *cursor) hasDiagnosis() bool { return c != nil && (c.hasSubscriber() || c.warnedOversized) }
 
 // diagnosis is the state of one cursor's dispatch at one moment.
@@ -103,8 +106,8 @@ type diagnosis struct {
 // stalls explains why the messages of a backlog are not being sent, the most specific reason first. A cursor that is sending, or
 // is blocked only briefly, has no stall other than a slow consumer.
 //
-// c may be nil. awaitingRouter means that a holder of the shared cursor has not reported its deliveries since a leader change or
-// the loss of a session.
+// c may be nil. awaitingRouter means that a router that may hold deliveries of the shared cursor has not reported them since a
+// leader change or the loss of its session.
 func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*pb.Stall {
 	if c == nil || backlog == 0 {
 		return nil
@@ -126,7 +129,8 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		// A consumer has credit and room in its window, but the router has no memory for more deliveries.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
-		// The absent router may hold old messages, or the groups that the present consumers wait for.
+		// The router that has not reported may hold messages from an earlier leader, or own the message groups that the attached
+		// consumers wait for.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
 		s := x.unacked(rpc.StallConsumerBusy)
@@ -172,7 +176,8 @@ func (c *cursor) isAttaching() bool {
 	return true
 }
 
-// idleConsumerStalls explains why a consumer that has credit and room gets nothing. The result may contain nil.
+// idleConsumerStalls explains why a consumer that has credit and room in its window gets nothing. The result may contain nil
+// elements.
 func (x *diagnosis) idleConsumerStalls() []*pb.Stall {
 	c := x.cursor
 	var stalls []*pb.Stall
@@ -180,8 +185,8 @@ func (x *diagnosis) idleConsumerStalls() []*pb.Stall {
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallMemory, Count: uint64(c.core.Waiting()), Size: uint64(c.charge.Total)})
 	}
 	stalls = append(stalls, x.byTime(rpc.StallBackoff, x.Backoff))
-	// An ordered cursor has one message group. If the group's next message is available but not taken, another consumer still
-	// owns the group.
+	// An ordered cursor treats all messages as one message group. If the group's next message is available but the idle consumer
+	// does not get it, another consumer still owns the group, and has yet to hand it over.
 	isHandover := x.Ordered && x.Grouped.Seq != 0
 	if !x.Ordered && x.Grouped.Seq != 0 {
 		stalls = append(stalls, x.count(rpc.StallReserved, rpc.DetailGroup, x.Grouped))
@@ -212,8 +217,8 @@ func (x *diagnosis) unacked(reason string) *pb.Stall {
 	return s
 }
 
-// slowConsumer describes the consumer that is most likely to be hung, or returns nil. The other stalls do not reveal a hung
-// consumer while the remaining consumers make progress.
+// slowConsumer describes the consumer that is most likely to be hung, or returns nil. This check is separate because one hung
+// consumer causes no other kind of stall as long as the remaining consumers make progress.
 func (x *diagnosis) slowConsumer() *pb.Stall {
 	core := x.cursor.core
 	e, since := core.SlowestDelivery()
@@ -226,7 +231,7 @@ func (x *diagnosis) slowConsumer() *pb.Stall {
 	}
 }
 
-// count returns the stall for a tally, or nil if the tally is empty.
+// count returns a stall for the messages that t counts, or nil if there are none.
 func (x *diagnosis) count(reason, detail string, t dispatch.Tally) *pb.Stall {
 	if t.Count == 0 {
 		return nil
@@ -271,7 +276,7 @@ func (x *diagnosis) tooLarge() *pb.Stall {
 	return s
 }
 
-// held describes the messages that wait behind failing messages, or returns nil if there are none.
+// held describes the messages that wait behind a failing message of their message group, or returns nil if there are none.
 func (x *diagnosis) held() *pb.Stall {
 	h := x.cursor.hold(x.backlog)
 	if h.Waiting == 0 {
@@ -284,7 +289,8 @@ func (x *diagnosis) held() *pb.Stall {
 	return s
 }
 
-// hold is dispatch.Cursor.Hold, including the messages that an ordered cursor has not scanned.
+// hold describes the messages that wait behind failing messages. An ordered cursor does not read beyond a failing message, so the
+// core does not know the rest of the backlog, and hold adds those messages to the core's count.
 func (c *cursor) hold(backlog uint64) dispatch.Hold {
 	h := c.core.Hold()
 	if h.Groups > 0 && c.core.IsOrdered() {

@@ -22,7 +22,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// leaderState is the leader's in-memory state for one epoch. Only the loop's goroutine may use the state and its components.
+// leaderState is the leader's in-memory state for one epoch (an uninterrupted period of leadership). Only one goroutine, the
+// loop, may use the state and its components.
+//
+// The loop passes the routers' messages to leaderState.receive, and the components queue the resulting work. Whenever no command
+// is in flight, Step has the components add that work to a batch (buildBatch), and proposes the batch as one Raft command. When
+// the command has been applied, batchApplied lets the components act on the result.
 type leaderState struct {
 	*env
 
@@ -54,8 +59,8 @@ type leaderState struct {
 	inspector    *inspector
 
 	batch       batch.Batch           // the batch that is being built or is in flight; reused
-	linger      batch.Linger          // delays the next batch
-	timeline    *clustertime.Timeline // as last passed to Machine.Reschedule
+	linger      batch.Linger          // delays the next batch briefly, so that more publishers can join it
+	timeline    *clustertime.Timeline // the mapping from wall time to elapsed time that the deadlines are based on
 	nextTick    time.Time
 	nextScan    time.Time
 	stopServing func()
@@ -199,7 +204,8 @@ func (s *leaderState) End(reason string) {
 	s.transactions.FailAll(unknown)
 }
 
-// Step implements loop.State.
+// Step implements loop.State. It runs the periodic work, proposes the next batch if possible, and sends deliveries. The result is
+// how long the loop may sleep unless an event arrives.
 func (s *leaderState) Step() time.Duration {
 	if timeline := s.cfg.Raft.Timeline(); timeline != s.timeline {
 		// The mapping from wall time to elapsed time has changed, so recompute the deadlines that are given in wall time.
@@ -233,13 +239,15 @@ func (s *leaderState) Step() time.Duration {
 	case more:
 		return 0
 	case s.epoch.Proposing():
-		// The result of the command wakes the loop. No expiry scan can run before then.
+		// The result of the command wakes the loop. Ignore the next message expiry, because expired messages can be dropped only
+		// by the next batch.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case linger > 0:
-		// All other work for a batch waits too, because a separate command would make the publishers miss a commit.
+		// The next batch is delayed for publishers, and all other work for that batch waits too. If that work got a command of
+		// its own now, the publishers would have to wait for that command before theirs.
 		return min(linger, s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
-		return 0 // no incoming message would start the batch that these components need
+		return 0 // These components need a batch, and no incoming event would wake the loop for them, so do not sleep.
 	}
 	return min(s.nextTick.Sub(now), s.limiter.UntilNextExpiry(), s.dispatcher.timers.untilNext())
 }
@@ -252,21 +260,24 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
 
-	// Attaches come first, because an attach queues the link's early outcomes. Departures come last, because a link detaches only
-	// once all its outcomes are collected, and a delivery with an outcome is not interrupted.
+	// The order of the next three calls matters. Attaches precede outcomes, because an attach queues the outcomes that arrived
+	// while the link was attaching. Departures (links and routers that go away) follow outcomes, because a link detaches only
+	// once all its outcomes are collected, and because a delivery that has an outcome must not also be counted as interrupted.
 	s.links.collectAttaches(b)
 	s.outcomes.collect(b)
 	s.links.collectDepartures(b)
 
-	// While the scan for dead letters is unfinished, no other component may drop messages, because a message that should be moved
-	// could be dropped instead.
+	// deadLetters may need several batches to find the messages that are to be dead-lettered. Until it has finished, no other
+	// component may drop messages, because a message that should be dead-lettered could be dropped instead.
 	s.deadLetters.collect(b)
 	mayDrop := !s.deadLetters.hasPending()
 	if mayDrop {
-		s.control.collectOperations(b) // after outcomes, which are older; before limits, which then have less to drop
+		// Operators' drops follow the outcomes, which are older, and precede the limits, which then have less to drop.
+		s.control.collectOperations(b)
 		s.alarms.Collect(b)
 		s.lastValues.Collect(b)
-		s.limiter.CollectDrops(b) // before publishes, so that a new leader restores the limits first
+		// The limits precede publishes, so that a new leader first brings the backlogs back within their limits.
+		s.limiter.CollectDrops(b)
 		s.deadLetters.collectDisposals(b)
 	}
 	s.limiter.CollectResumes(b)
@@ -278,17 +289,21 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.pruner.Collect(b)
 	s.trimmer.Collect(b)
 
-	// Publishes must see which uploads and deduplication pages the command deletes. A command that changes subscriptions or
-	// limits takes no publishes, because admission would use stale state.
+	// The cleanup precedes publishes, which must see which uploads of large messages and which deduplication state the command
+	// deletes. A command that changes subscriptions or limits takes no publishes, because they would be checked against the old
+	// subscriptions and limits.
 	s.ingest.CollectCleanup(b)
 	if !s.ingest.WaitsForLogSpace() {
 		if mayDrop && !b.ChangesSubscriptions() {
-			// Redeliveries and publishes both predict the positions of new messages, and so cannot share a batch.
+			// A batch takes either redeliveries of dropped messages or publishes. Each predicts the positions that its new
+			// messages will get, and the other's messages would make that prediction wrong.
 			if !s.redeliverer.Collect(b, s.ingest.HasPublishes()) {
 				s.ingest.CollectPublishes(b)
 			}
 		}
-		s.ingest.CollectParts(b) // after publishes, because an upload's first part takes a seq that admission has not predicted
+		// The parts of uploads follow publishes, because an upload's first part takes a seq, which would shift the seqs that were
+		// predicted for the publishes.
+		s.ingest.CollectParts(b)
 	}
 	s.transactions.CollectEnds(b)
 	s.dispatcher.marks.collect(b)
@@ -324,7 +339,7 @@ func (s *leaderState) propose() {
 	b.Reset()
 	s.buildBatch(b)
 	if b.Cmd.Empty() {
-		// The requests need no change of state, so answer without a command.
+		// Any requests that were collected change nothing, so answer them without a command.
 		s.deadLetters.applied()
 		s.control.applied(b, new(shard.Result))
 		return
@@ -335,8 +350,8 @@ func (s *leaderState) propose() {
 	s.epoch.Propose(data, func(result any) {
 		took := s.epoch.Now().Sub(start)
 		s.metrics.BatchApplied(took)
-		// Lingering is useless unless the next batch has room for these publishers' next messages as well as the queued
-		// publishes.
+		// Delay the next batch for the publishers that were just acknowledged only if that batch has room for them. Their next
+		// messages are assumed to be as large as this command, and come on top of the queued publishes.
 		if hasRoom := int64(size)+s.ingest.QueuedBytes() < int64(s.cfg.CommandBytes); hasRoom {
 			s.linger.Applied(s.epoch.Now(), took, s.ingest.ProposedItems())
 		}
@@ -359,8 +374,8 @@ func (s *leaderState) proposalApplied(b *batch.Batch, result any) {
 	s.batchApplied(b, res)
 	b.Reset() // release the payloads
 
-	// A fault means that this leader's in-memory state disagrees with the state machine. Restarting the epoch rebuilds that
-	// state.
+	// A fault is an operation that the state machine has skipped as invalid. It means that this leader's in-memory state
+	// disagrees with the state machine, so restart the epoch, which rebuilds that state.
 	for _, f := range res.Faults {
 		s.metrics.Faults.Inc()
 		s.log.Error("the state machine skipped an operation", "op", f.Op, "item", f.Item, "subscription", f.Sub, "reason", f.Reason)

@@ -5,7 +5,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Each method in this file passes an event to the affected components.
+// Each method in this file passes an event, such as the deletion of a cursor, to all components that the event affects. The
+// component that detects an event calls the method as a callback, and so need not know the other components.
 
 func (s *leaderState) sessionClosed(closed *session) {
 	s.ingest.SessionClosed(closed.stream)
@@ -20,7 +21,8 @@ func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 	s.dispatcher.limitsChanged(cur)
 }
 
-// keysLoaded starts the evictions and deliveries that have waited for a last-value index.
+// keysLoaded is called when a last-value subscription has loaded its index of message keys. It starts the evictions and
+// deliveries that have waited for the index.
 func (s *leaderState) keysLoaded(cur *shard.Cursor) {
 	s.limiter.LimitsChanged(cur)
 	if c := s.dispatcher.find(cur.Sub); c != nil {
@@ -36,7 +38,9 @@ func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
 // cursorSought is called after a seek, with the cursor's new state.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.dispatcher.restart(s.dispatcher.find(cur.Sub), cur, s.deadLetters.moveDropped)
-	s.limiter.CursorDeleted(cur.Sub) // the seek has ended any suspension
+	// The cursor is not deleted. This call only makes the limiter forget that the subscription was suspended (full), which a seek
+	// ends.
+	s.limiter.CursorDeleted(cur.Sub)
 	for cause, dropped := range cur.Causes {
 		s.alarms.CountDropped(cur.Sub, model.Cause(cause), dropped.Messages)
 	}
@@ -45,7 +49,7 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.trimmer.Watch(cur.Feed)
 }
 
-// cursorRebound is called after a rebind has given a cursor another view, and possibly another feed.
+// cursorRebound is called after a cursor has got another address or selector (its view), and possibly another feed.
 func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
 	t := s.feeds.open(after.Feed)
 	t.view = after.View

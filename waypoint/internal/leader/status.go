@@ -14,8 +14,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// statusNotifier sends subscribers the status of their subscription when the status has changed significantly, at most once per
-// statusInterval. Changes are tracked per feed, so the cost of a publish does not depend on the number of subscriptions.
+// statusNotifier sends subscribers the status of their subscription (its backlog, gap, limits and pause) when the status has
+// changed significantly, at most once per statusInterval.
+//
+// A change only marks the subscription's feed (the log of messages that several subscriptions may share) as dirty, so the cost of
+// a publish does not depend on the number of subscriptions. statusNotifier.tick later examines the subscriptions of the dirty
+// feeds.
 type statusNotifier struct {
 	*env
 	dirty []*feed // feeds that have links, and whose backlogs may have changed
@@ -61,8 +65,8 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 	}
 }
 
-// significant reports whether the backlog has changed by more than a tenth since last, or the gap, the limits or the
-// pause have changed at all.
+// significant reports whether the status differs enough from the parameter last, the status that was last sent: the backlog has
+// changed by more than a tenth, or the gap, the limits or the pause have changed at all.
 func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) bool {
 	differs := func(a, b uint64) bool { return max(a, b)-min(a, b) > min(a, b)/10 }
 	backlog, _ := n.machine.Backlog(c.sub)
@@ -76,18 +80,23 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	}
 	if last.StoredAddresses != "" {
 		if cur, _ := n.machine.Cursor(c.sub); cur.StoredAddresses == "" {
-			return true // the links no longer need a permission for the removed addresses
+			// The subscription was edited, and the last message from its earlier addresses is now gone. Tell the routers, because
+			// the links no longer need a permission for those addresses.
+			return true
 		}
 	}
 	if c.forwards {
-		// A rejected message causes no gap in this cluster, but does cause a gap in the cluster that the rule forwards to.
+		// The consumer is a forwarding rule, which must learn of every drop. The gap version above misses rejected messages,
+		// which cause no gap in this cluster, but do cause one in the cluster that the rule forwards to.
 		cur, _ := n.machine.Cursor(c.sub)
 		return last.Dropped != cur.Dropped.Messages
 	}
 	if c.end == noEnd {
 		return false
 	}
-	cur, _ := n.machine.Cursor(c.sub) // the gap of a suspended subscription grows without a new version
+	// The subscription is suspended (full), and counts new messages as dropped without raising the gap version. So compare the
+	// counts.
+	cur, _ := n.machine.Cursor(c.sub)
 	return differs(last.Dropped, cur.Dropped.Messages)
 }
 
@@ -100,7 +109,8 @@ func (n *statusNotifier) update(c *cursor) {
 		// There is no oldest message, or the cache has it.
 		var old message.Oldest
 		if m := recent.After(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
-			old = message.Oldest{Time: m.Time, OK: true} // the first message above the floor is never settled
+			// All messages up to the floor are settled, and the next one never is, so m is the oldest of the backlog.
+			old = message.Oldest{Time: m.Time, OK: true}
 		}
 		n.send(c, old)
 		return
@@ -131,24 +141,25 @@ func (n *statusNotifier) send(c *cursor, old message.Oldest) {
 // attached returns the status for the attach response of a member's link.
 func (n *statusNotifier) attached(c *cursor, m *member, old message.Oldest) *pb.SubscriptionStatus {
 	status := n.status(c, old)
-	if c.links == 1 { // otherwise the other links may still need an update
+	if c.links == 1 { // Record the status as sent only if this is the sole link, because other links have not received it.
 		c.report.last = status
 		c.report.sentAt = n.epoch.Now()
 	}
 	return m.withRole(status)
 }
 
-// edited sends the subscription's new address or sharing to the links, ahead of any further delivery.
+// edited sends the status to the links at once, ahead of any further delivery, when the subscription has got a new address or has
+// become shared.
 func (n *statusNotifier) edited(c *cursor) {
 	n.send(c, message.Oldest{})
-	c.report.last = nil // force another update, which includes the age of the backlog
+	c.report.last = nil // This status lacks the age of the backlog, so force another update.
 	n.markDirty(c.feed)
 }
 
 // roleChanged notifies a member's client that the consumer has become active or a standby.
 func (n *statusNotifier) roleChanged(c *cursor, m *member) {
 	m.sendStatus(n.status(c, message.Oldest{}))
-	c.report.last = nil // force another update, which includes the age of the backlog
+	c.report.last = nil // This status lacks the age of the backlog, so force another update.
 	n.markDirty(c.feed)
 }
 

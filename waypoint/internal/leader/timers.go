@@ -13,14 +13,14 @@ type wakeTimers struct {
 	wake  func(*cursor)
 
 	waiting map[*cursor]struct{} // the cursors with cursor.wakeAt set
-	next    int64                // when to call fire; valid unless waiting is empty
+	next    int64                // the earliest time at which a cursor is woken; unused if waiting is empty
 }
 
 // timerResolution is the minimum time in milliseconds between two passes over the waiting cursors.
 const timerResolution = 5
 
-// set arranges for c to be woken at the given time, unless an earlier time is already set. Each cursor has a single timer, so a
-// cursor that wakes must set the timer again.
+// set arranges for c to be woken at the given time, unless an earlier time is already set. A cursor has a single timer, and the
+// later of the two times is forgotten, so the cursor must request that time again after it wakes.
 func (t *wakeTimers) set(c *cursor, at int64) {
 	if c.wakeAt != 0 && c.wakeAt <= at {
 		return

@@ -17,7 +17,7 @@ import (
 type Epoch struct {
 	loop    *Loop
 	term    uint64
-	id      uint64 // Leadership.Epoch
+	id      uint64 // Raft's number for this period of leadership (raft.Leadership.Epoch)
 	started time.Time
 	ctx     context.Context
 	cancel  context.CancelFunc
@@ -56,8 +56,8 @@ func (e *Epoch) Post(f func()) {
 	})
 }
 
-// PostOr is like Post, but calls ended instead of f if the epoch has ended. If the loop is closed, ended runs on the caller's
-// goroutine.
+// PostOr is like Post, but calls the function ended instead of f if the epoch is over by then. If the loop is already closed,
+// that function runs on the caller's goroutine.
 func (e *Epoch) PostOr(f, ended func()) {
 	queued := e.loop.inbox.put(func() {
 		if e.ended {
@@ -86,7 +86,9 @@ func (e *Epoch) End(reason string) {
 func (e *Epoch) Restart(reason string) {
 	if !e.ended {
 		e.loop.endEpoch(reason)
-		e.loop.lastID-- // lets followLeadership begin an epoch for the same Leadership.Epoch
+		// followLeadership begins an epoch only if Raft's epoch number exceeds lastID. That number has not changed, so lower
+		// lastID.
+		e.loop.lastID--
 		e.loop.inbox.put(e.loop.followLeadership)
 	}
 }
@@ -94,9 +96,9 @@ func (e *Epoch) Restart(reason string) {
 // Proposing reports whether a proposal is in flight.
 func (e *Epoch) Proposing() bool { return e.applied != nil }
 
-// Propose replicates a command and calls applied, on the loop's goroutine, with the result of the state machine's Apply.
-// It retries while Raft is overloaded. Any other error ends the epoch, and applied is never called. Propose takes
-// ownership of data, and panics if a proposal is already in flight.
+// Propose replicates the command in data. Once the state machine has applied the command, Propose passes the result of Apply to
+// the callback applied, on the loop's goroutine. Propose retries while Raft is overloaded. Any other error ends the epoch, and
+// the callback is never called. Propose takes ownership of data, and panics if a proposal is already in flight.
 func (e *Epoch) Propose(data []byte, applied func(result any)) {
 	if e.Proposing() {
 		panic("loop: a proposal is already in flight")
@@ -120,13 +122,14 @@ func (e *Epoch) submit() {
 func (e *Epoch) proposalDone(result any, err error) {
 	switch {
 	case errors.Is(err, raft.ErrOverloaded):
-		// Nothing was appended to the log, so the command is still valid for the applied state.
+		// The same command can safely be retried: Raft has appended nothing to the log, so the state from which the command was
+		// built has not changed.
 		e.retryAt = e.now.Add(retryDelay)
 	case err != nil:
 		// The command may or may not be committed, so the state in memory can no longer be trusted.
 		e.End("proposal failed: " + err.Error())
 	default:
-		// Clear the proposal before calling applied, which may propose again.
+		// Clear the proposal before calling the callback, because the callback may propose again.
 		applied := e.applied
 		e.data = nil
 		e.applied = nil

@@ -9,7 +9,7 @@ import (
 // inbox is a queue of functions for the loop's goroutine. The queue is unbounded so that posting never blocks. The senders must
 // limit what they post, for example by flow control or by having only one request outstanding.
 type inbox struct {
-	ready chan struct{} // holds a token while the queue may be non-empty
+	ready chan struct{} // wakes the loop; holds a value while the queue may be non-empty
 
 	mu     sync.Mutex
 	queue  []func()

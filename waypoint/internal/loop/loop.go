@@ -1,14 +1,15 @@
 // Package loop runs the single-threaded event loop of a Raft group's leader. The shard leader and the meta leader both use this
 // package.
 //
-// A Loop exists on every replica, and sleeps until the replica becomes the leader. The Loop then starts an Epoch, and calls
-// Config.Begin for a State, which holds everything that the leader keeps in memory. The State is built from the applied state
-// machine and is discarded when the epoch ends, so a leader never builds on a decision that may not have been committed.
+// A Loop exists on every replica, and sleeps until the replica becomes the leader. The Loop then starts an Epoch (one
+// uninterrupted period of leadership), and calls Config.Begin for a State, which holds everything that the leader keeps in
+// memory. The State is built from the applied state machine and is discarded when the epoch ends, so a leader never builds on a
+// decision that may not have been committed.
 //
 // Each iteration runs the functions that other goroutines have posted, in order, and then calls State.Step. At most one proposal
-// is in flight, so the next proposal is applied to exactly the state that Step has read between the two proposals. Work that
-// arrives in the meantime is batched: if 50 requests arrive while a proposal is being replicated, Step can put all 50 into the
-// next proposal.
+// is in flight. The state machine therefore cannot change between the time when Step builds a proposal and the time when that
+// proposal is applied. Work that arrives while a proposal is in flight is batched: if 50 requests arrive, Step can put all 50
+// into the next proposal.
 package loop
 
 import (
@@ -43,8 +44,8 @@ const (
 	reasonNotLeader = "not the leader"
 )
 
-// EndLevel returns the level at which to log State.End. A routine end is logged at debug level, because the node logs the
-// new leaders of all groups in one line.
+// EndLevel returns the level at which to log that an epoch has ended for the given reason. A routine end gets only the debug
+// level, because the node already logs the new leaders of all groups in one line.
 func EndLevel(reason string) slog.Level {
 	if reason == reasonClosing || reason == reasonNotLeader || strings.Contains(reason, raft.ErrNotLeader.Error()) {
 		return slog.LevelDebug
@@ -68,18 +69,18 @@ type Loop struct {
 	stopped   chan struct{} // closed when the goroutine has exited
 	closeOnce sync.Once
 
-	iteration, proposal Stopwatch // time the current iteration and proposal, for Busy
+	iteration, proposal Stopwatch // These stopwatches measure the current iteration and the proposal in flight, for Busy.
 
 	mu struct {
 		sync.Mutex
 		leadership raft.Leadership // the latest report to Lead
-		posted     bool            // followLeadership is in the inbox
+		posted     bool            // a call of followLeadership is waiting in the inbox
 	}
 
 	// The loop's goroutine owns the fields below.
 	epoch   *Epoch // nil while this replica is not the leader
 	state   State
-	lastID  uint64 // the highest Leadership.Epoch that has begun
+	lastID  uint64 // Raft's number (Leadership.Epoch) of the latest epoch that has begun
 	closing bool
 }
 
@@ -104,7 +105,7 @@ func (l *Loop) Lead(leadership raft.Leadership) {
 }
 
 // Do runs f with the current State on the loop's goroutine. If the replica is not the leader by then, or the loop is closed, Do
-// calls notLeader instead, with an *rpc.NotLeaderError. Exactly one of the two functions is called. Do never blocks.
+// calls notLeader instead, with an *rpc.NotLeaderError. Exactly one of f and notLeader is called. Do never blocks.
 func (l *Loop) Do(f func(State), notLeader func(error)) {
 	queued := l.inbox.put(func() {
 		if l.epoch == nil {
@@ -178,26 +179,30 @@ func (l *Loop) step() (sleep time.Duration) {
 func (l *Loop) shutDown() {
 	l.endEpoch(reasonClosing)
 	for _, f := range l.inbox.close() {
-		f() // there is no epoch, so this only fails the requests that are left
+		f() // The epoch has ended, so each queued function either fails its request or does nothing.
 	}
 	l.iteration.Stop()
 }
 
-// followLeadership ends or begins an epoch according to the latest report.
+// followLeadership ends or begins an epoch according to the latest raft.Leadership that was passed to Lead.
 func (l *Loop) followLeadership() {
 	l.mu.Lock()
 	leadership := l.mu.leadership
 	l.mu.posted = false
 	l.mu.Unlock()
 	if l.closing {
-		return // shutDown runs the remaining functions, and they must not begin an epoch
+		// The loop is closing, so do not begin an epoch. shutDown can reach this point, because it runs the functions that are
+		// still queued.
+		return
 	}
-	// Reports are coalesced, so a different Leadership.Epoch may be the only sign that the leadership was lost and regained.
+	// End the epoch if the replica no longer leads, or if Raft's epoch number has changed. Only the latest report is kept, so if
+	// the leadership was lost and regained since the previous call, the changed number is the only sign.
 	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
 		l.endEpoch(reasonNotLeader)
 	}
-	// Begin only one epoch for each Leadership.Epoch, unless Restart lowers lastID. After a failed proposal, the latest report
-	// may be stale, and the loop must wait until Raft reports a new Leadership.Epoch.
+	// Begin an epoch only if Raft's epoch number is new. After a failed proposal has ended an epoch, the latest report may still
+	// show the old number, which Raft no longer accepts, so the loop must wait for the next report. Epoch.Restart bypasses this
+	// check by lowering lastID.
 	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
 		l.lastID = leadership.Epoch
 		now := time.Now()
@@ -227,7 +232,7 @@ func (l *Loop) notLeaderError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.mu.leadership.Leader {
-		return &rpc.NotLeaderError{} // this replica is between two epochs
+		return &rpc.NotLeaderError{} // This replica leads but is between two epochs, so there is no other leader to name.
 	}
 	return &rpc.NotLeaderError{Leader: l.mu.leadership.LeaderNode}
 }

@@ -6,10 +6,10 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// A leader uses the local clock only to schedule checks and to limit the duration of scans. Ages, expiry and pauses use a
-// clustertime.Clock.
+// The helpers in this file use the local clock, which a leader may use only to schedule checks and to limit the duration of
+// scans. Ages, expiry and pauses use a clustertime.Clock, which gives the time that a majority of the members agree on.
 
-// TickInterval is the interval of a shard leader's periodic work, which no message triggers.
+// TickInterval is how often a shard leader does the work that is triggered by time, and not by a message.
 const TickInterval = 200 * time.Millisecond
 
 // Due reports whether now has reached *next. If so, Due advances *next to the first multiple of interval after now.
@@ -21,5 +21,6 @@ func Due(next *time.Time, now time.Time, interval time.Duration) bool {
 	return true
 }
 
-// MaxScan bounds the time that one kind of scan may take per batch.
+// MaxScan bounds the time that a shard leader spends on one kind of scan, such as a search for expired messages, while building
+// one proposal or serving one request.
 const MaxScan = 10 * time.Millisecond

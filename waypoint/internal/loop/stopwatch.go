@@ -13,7 +13,8 @@ type Stopwatch struct {
 
 var stopwatchEpoch = time.Now()
 
-// Start starts timing from zero. The stored time has its lowest bit set, because 0 means stopped.
+// Start starts timing from zero. It sets the lowest bit of the start time, so that the stored value is never 0, which would mean
+// stopped.
 func (s *Stopwatch) Start() { s.started.Store(int64(time.Since(stopwatchEpoch)) | 1) }
 
 // Stop stops timing, so that Elapsed returns 0.

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CheckEdit returns an *rpc.Error unless the policy and the kind of subscription allow an edit. requested holds the limits that
-// the operator and the client have set.
+// CheckEdit returns an *rpc.Error unless the policy and the kind of subscription allow an edit of the address, selector or
+// sharing of s. The parameter requested holds the limits that the operator and the client have set on s.
 func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Limits, in *pb.EditSubscriptionRequest) error {
 	refuse := func(format string, args ...any) error {
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, format, args...)
@@ -37,7 +37,8 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	}
 	var addedBindings []string
 	for element := range model.Elements(in.Address) {
-		// Unbinding must always be possible, so only new bindings are checked.
+		// The address of a bound queue is the list of its bindings. Check only new bindings, because unbinding must always be
+		// possible.
 		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
 		if !s.Bound || !isNew {
 			continue
@@ -52,12 +53,13 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
 			return limits.Overflow == model.OverflowReject
 		}
-		// The queue is expected to reject on overflow if any of these has the mode reject:
+		// A new binding must not make a queue drop messages if its users expect it to reject publishes when full. They expect
+		// that if any of these has the overflow mode reject:
 		//
-		//   - The current bindings, even if no binding is left, because the queue may still hold jobs.
+		//   - The queue with its current address, even if that has no binding left, because the queue may still hold messages.
 		//   - The new bindings, so that the result does not depend on the order in which a client binds.
-		//   - The requested limits, because a queue loses the mode with its last binding if the policy's rule covers only that
-		//     binding's key.
+		//   - The requested limits. If the policy allows reject only for one binding's key, the queue loses the mode when that
+		//     binding is removed, and only the request still shows the intent.
 		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
 		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)
@@ -74,8 +76,9 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	return nil
 }
 
-// loweredByMove describes the limits that the policy would lower if a subscription moved between the addresses from and to. The
-// result is empty if there are none. Callers refuse a move that lowers limits, because an edit must not drop messages.
+// loweredByMove describes the limits that the policy would lower if a subscription's address changed. The parameter from is the
+// old address. The result is empty if no limit would be lowered. Callers refuse a move that lowers limits, because an edit must
+// not drop messages.
 func loweredByMove(policy *model.Policy, from, to string, requested model.Limits) string {
 	before, _ := policy.Resolve(from, requested)
 	after, _ := policy.Resolve(to, requested)
@@ -95,8 +98,10 @@ func (s *Subscription) checkPendingEdit(policy *model.Policy, requested model.Li
 	return nil
 }
 
-// edit takes the next step of a request to edit a subscription. Each step is derived from the current state, so a request that is
-// retried after a leader change continues where the first attempt stopped.
+// edit handles a request to edit a subscription. It first changes the address and selector (a rebind), then makes the
+// subscription shared, and finally waits until the shard has the limits. Each call does one of these steps, and arranges to be
+// called again. The step is derived from the current state, so a request that is retried after a leader change continues where
+// the first attempt stopped.
 func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	if q.answered {
 		return
@@ -128,7 +133,8 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	case in.DryRun:
 		q.respond(as.info(s))
 	case in.Shared && !s.Identity.Shared:
-		// Sharing is the last step, because it can be neither refused nor undone.
+		// Share only after any rebind has succeeded. Sharing cannot be undone, so a rebind that was refused afterward would leave
+		// the edit half done.
 		as.proposer.add(&pb.MetaShare{Id: s.ID}, func(outcome) {
 			as.lifecycle.advance(s.ID)
 			retry()
@@ -138,7 +144,8 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	}
 }
 
-// admitRebind begins a rebind (a change of address or selector) if the quotas have room for both the old view and the new view.
+// admitRebind begins a rebind if the quotas have room for the old and the new view (address and selector) at once, because the
+// subscription has both until the rebind finishes.
 func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubscriptionRequest, retry func()) {
 	o := &pb.MetaBeginRebind{Id: s.ID, Address: in.Address, Selector: in.Selector, Version: s.Revision.GetVersion() + 1}
 	target := s.rebound(o)
@@ -151,7 +158,8 @@ func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubs
 		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "subscription %q cannot remember more than %d earlier selectors "+
 			"and removed addresses, which its consumers may still ask for; create another subscription", s.Name(), maxFormer))
 	case refusal != nil && !as.quotas.isExact():
-		// The ledger may be counting a pending operation twice, so retry when the ledger is exact.
+		// The refusal may be wrong, because an operation in flight can be counted twice: as reserved and as applied. Retry after
+		// the current Raft command.
 		as.fairQueue.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))

@@ -50,7 +50,8 @@ func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.Me
 	i := &pb.Identity{Owner: in.Owner, Name: in.Name, Shared: in.Shared}
 	terminus := in.Terminus
 	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
-		// With the AMQP defaults, the subscription would expire before its first link could attach.
+		// The request sets no lifetime, so never expire. With the AMQP defaults, the subscription would expire before its first
+		// link could attach.
 		terminus = neverExpiring(terminus)
 	}
 	if in.Name == "" {
@@ -79,8 +80,9 @@ func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.Me
 	}, nil
 }
 
-// continueCreate takes the next step of a create request. awaited is the ID of the subscription that the request last waited for,
-// or 0.
+// continueCreate creates the subscription, or checks that the existing subscription of that name matches the request. It is
+// called again after each wait. awaited is the ID of the subscription that the request last waited for, or 0, and is used to
+// report a creation that has failed.
 func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool, awaited uint64) {
 	if q.answered {
 		return
@@ -96,7 +98,8 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 	}
 	current, replacement := as.machine.find(c.Identity)
 	if replacement != nil {
-		// The replacement is about to take the name, so compare the request with the replacement.
+		// Another subscription is being created to replace the name's current holder, so compare the request with that
+		// replacement.
 		current = replacement
 	}
 	switch {
@@ -118,7 +121,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, dryRun, out.id) })
 		}
 	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
-		// A volatile subscription ends with its last link, so it cannot stand in for the requested one.
+		// A volatile (non-durable) subscription ends with its last link, so it cannot stand in for the requested one.
 		q.fail(errSharing(current))
 	case current.Address != c.Address:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q",
@@ -197,8 +200,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	if s.Retiring && s.Identity.Bound {
-		// The bound queue's cursor may have ended already, in which case a longer expires-after would not keep the queue. Wait
-		// for the result of the retirement.
+		// The bound queue is retiring: its shard is checking whether the queue is unused, and may already have ended its cursor.
+		// A longer expires-after could then no longer keep the queue, so wait for the shard's answer.
 		as.lifecycle.await(s.ID, q, func() { as.setLimits(q, in) })
 		return
 	}
@@ -208,7 +211,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
 	}
 	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
-	// Limits that were requested earlier may stay capped. Only the limits in this request must be within the caps.
+	// adjusted lists the limits that the policy's caps have lowered. Refuse only for limits in this request, because limits that
+	// were requested earlier may stay capped.
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
@@ -254,8 +258,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 // awaitLimits responds once the subscription is active and its shard has the current limits.
 func (as *adminService) awaitLimits(q *request, id uint64) {
 	s := as.machine.sub(id)
-	// When an edit finishes, the leader proposes the limits of the new address. Until that command is applied, ShardLimitsVersion
-	// still equals LimitsVersion, so comparing the versions is not enough.
+	// Equal versions normally show that the shard has the current limits. But after an edit, the limits for the new address are
+	// proposed separately, and the versions stay equal until that proposal is applied. So also wait while a change is in flight.
 	_, isChanging := as.lifecycle.changing[id]
 	switch {
 	case s == nil:
@@ -267,8 +271,11 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	}
 }
 
-// remove removes a subscription. Unless in.Now is set, a queue must be empty, and an active durable subscription can be restored
-// afterward; see softDelete. With in.Now, remove also purges a subscription that is already deleted.
+// remove removes a subscription or queue.
+//
+//   - Without in.Now, a queue must be empty, and an active durable subscription stays restorable (Deleted) for the undelete
+//     window.
+//   - With in.Now, the removal is permanent, and also applies to a subscription that is already Deleted.
 func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil && in.Now {
@@ -281,7 +288,8 @@ func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	case in.Now && s.State == Deleted:
 		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
 	case in.Now && hasQueueName(s.Identity):
-		// The backlog is lost. A tombstone makes routers reject publishes to the address for the undelete window.
+		// The backlog is lost. The queue leaves a tombstone, a marker that makes routers reject publishes to the address for the
+		// undelete window.
 		as.lifecycle.commitRemoval(q, s, as.lifecycle.queueRemoval(s, removedOnRequest))
 	case in.Now:
 		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
@@ -322,7 +330,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 			limit = maxPage
 		}
 		page := as.machine.pageWhere(in.After, limit, func(s *Subscription) bool {
-			// $operator owns all queues, so a user's queues are the queues that are charged to the user.
+			// Queues belong to $operator rather than to a user, so list a queue under the user whose quota it counts against.
 			owned := in.AnyOwner || s.Identity.Owner == in.Owner || (in.WithQueues && s.payer() == in.Owner)
 			return owned && (s.State == Deleted) == in.Deleted && s.isHistory() == in.Retentions
 		})
@@ -345,7 +353,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		q.respond(out)
 		return
 	}
-	// The calls to the shards block, so they run outside the loop.
+	// The calls to the shards block, so they must not run on the controller's event loop.
 	as.loop.Go(func() {
 		as.addStats(out.Subscriptions, in.UnreachableShards)
 		as.loop.Post(func() { q.respond(out) })
@@ -365,7 +373,7 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo, unreachable map[ui
 			var stats map[uint64]*pb.CursorStats
 			var err error
 			if reason, failedBefore := unreachable[shard]; failedBefore {
-				// Calling the shard again could add statsTimeout to every page, while other list requests wait in line.
+				// Do not call the shard again. That could add statsTimeout to every page, while other list requests wait in line.
 				err = errors.New(reason)
 			} else {
 				stats, err = as.cursorStats(shard, ids)
@@ -381,7 +389,7 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo, unreachable map[ui
 					i.StatsError = "the shard has no cursor for this subscription"
 				default:
 					i.Stats = stats[i.Id]
-					i.Router = stats[i.Id].Router // the shard learns of a link's end before meta does
+					i.Router = stats[i.Id].Router // prefer the shard's value, because it learns of a link's end before meta
 				}
 			}
 		})
@@ -454,8 +462,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		q.fail(err)
 		return
 	}
-	// Only the user's caps are checked, because the cluster's bounds already count a deleted record. The old max-bytes must fit
-	// in full.
+	// Check only the user's caps, which do not count a deleted subscription. The cluster's bounds have counted it all along. The
+	// old max-bytes must fit in full.
 	restored := &Subscription{Identity: s.Identity, Limits: s.Limits}
 	if _, ok := as.admission.admitToCaps(q, restored, true, func() { as.undelete(q, in) }); !ok {
 		return

@@ -25,11 +25,16 @@ var (
 const ownAddresses = "publish to an address for each recipient, such as notifications/ID, and subscribe to it without a selector"
 
 // admission decides whether a user may have another subscription or queue (G15). Every creation that a client or an operator
-// requests passes through admit.
+// requests passes through admit, which checks two kinds of limit:
 //
-// The policy's caps apply to live subscriptions. The cluster's bounds also count ended subscriptions (Deleted or Removing), which
-// cost as much memory and work until their records are gone. If ended subscriptions hold the room that a request needs, the
-// request waits while they are evicted, that is, purged early.
+//   - The policy's caps on each user count live subscriptions.
+//   - The cluster's bounds also count ended subscriptions (Deleted or Removing), which cost as much memory and work until their
+//     records are gone. If ended subscriptions hold the room that a request needs, the request waits while they are evicted, that
+//     is, purged early.
+//
+// The usage comes from the ledger (quotaLedger), which adds the reservations of proposed operations to the applied state. An
+// operation is counted twice from when it is applied until its reservation is released, so the ledger is certain to be exact only
+// between two Raft commands.
 type admission struct {
 	*env
 	quotas    *quotaLedger
@@ -41,7 +46,8 @@ type admission struct {
 // refuses instead of reducing. If the result is false, admit has either failed the request or arranged to call retry later.
 func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
 	if refusal := ad.checkShard(c.Address); refusal != nil {
-		// The record would take quota, and could be neither activated nor removed.
+		// The address's shard is stopped (it has no leader). A new subscription would take quota, but could be neither activated
+		// nor removed.
 		q.fail(refusal)
 		return false
 	}
@@ -62,11 +68,9 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 		c.Limits = s.Limits.Encode()
 		return true
 	case !ad.quotas.isExact():
-		// The ledger may be counting a pending operation twice, so the refusal may be wrong. Retry between two commands, when the
-		// ledger is exact.
+		// The refusal may be due to an operation that is counted twice. Retry between two commands, when the ledger is exact.
 		ad.fairQueue.afterCommand(q, retry)
 	case !ad.evictEnded(q, s, refusal, retry):
-		// No ended subscription can be evicted. Otherwise evictEnded retries the request once the evicted subscription is gone.
 		q.fail(errRefused(refusal))
 	}
 	return false
@@ -79,16 +83,16 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	user := s.payer()
 	caps := policy.CapsFor(user)
 	if s.Identity.Queue && policy.IsDeadLetterAddress(s.Address) {
-		// A user who has reached the caps still needs a dead-letter queue for each queue.
+		// Double the caps for a dead-letter queue, because a user who has reached the caps still needs one for each queue.
 		for _, limit := range []*uint64{&caps.MaxQueues, &caps.MaxSubscriptions, &caps.MaxBytes} {
-			*limit += min(*limit, model.Unlimited-*limit) // doubles the cap without overflow
+			*limit += min(*limit, model.Unlimited-*limit) // saturates at model.Unlimited
 		}
 	}
 	held := ad.quotas.held(user)
 	var inherited uint64
 	if old := ad.machine.sub(s.Replaces); old != nil && !old.State.ended() {
-		// A replacement takes over the quota of the old subscription, so that a user who has reached a cap can still replace a
-		// subscription.
+		// If s replaces a subscription of the same name, s takes over that subscription's quota, so that the replacement succeeds
+		// even if the user has reached a cap.
 		held.subs--
 		inherited = old.Limits.MaxBytes
 	}
@@ -211,14 +215,15 @@ func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Re
 // isEvictable reports whether an ended subscription may be purged to make room for s.
 func isEvictable(ended, s *Subscription, refusal *account.Refusal) bool {
 	claim := refusal.Claim
-	// IsUser exempts anonymous clients and the system, which need not leave a share for others.
+	// A user who holds more than half of the bound must not end the undelete windows of other users. Anonymous clients and the
+	// system, for which IsUser is false, are exempt.
 	holdsMajority := claim.Held+claim.Amount > claim.Bound/2
 	if ended.payer() != s.payer() && holdsMajority && account.IsUser(s.payer()) {
-		return false // A user who has filled the cluster must not end the undelete windows of other users.
+		return false
 	}
 	switch claim.Resource {
 	case resourceQueues:
-		return false // ended queues are not counted
+		return false // ended queues do not count against this bound, so a purge frees nothing
 	case resourceViews, resourceWeight:
 		// These bounds apply per address, and count only subscriptions with a selector or a pattern.
 		overlaps := model.Overlap(ended.Address, s.Address)

@@ -14,7 +14,7 @@ import (
 
 // applyResult is what Apply returns to the proposer of a command.
 type applyResult struct {
-	epoch    uint64    // the epoch after the command
+	epoch    uint64    // the epoch (version of the state that routers copy) after the command
 	outcomes []outcome // in the order of the operations
 	err      error     // the command is malformed, and nothing was applied
 }
@@ -22,11 +22,13 @@ type applyResult struct {
 // outcome is the result of one operation. Every operation checks its own preconditions, and changes nothing if a precondition
 // fails. All replicas reach the same result, so the leader may safely propose on the basis of stale state.
 type outcome struct {
-	code     outcomeCode
-	id       uint64   // For create, id is the new subscription or, with codeNameTaken, the subscription that has the name.
-	gen      uint64   // attach: the new generation; remove: the current one
-	previous routerID // attach, remove: the router that had the link, if any
-	moved    []string // setPolicy, with codeInUse: the addresses that would move to another shard
+	code outcomeCode
+	id   uint64 // For MetaCreate, id is the new subscription or, with codeNameTaken, the subscription that has the name.
+	// gen is the subscription's generation, which numbers its attaches: the new one after MetaAttach, the current one after
+	// MetaRemove.
+	gen      uint64
+	previous routerID // for MetaAttach and MetaRemove: the router that had the link, if any
+	moved    []string // For MetaSetPolicy with codeInUse, moved lists the addresses that would move to another shard.
 }
 
 type outcomeCode uint8
@@ -158,7 +160,8 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
 	if old.Identity.Bound && s.State != old.State {
-		a.logInterestChange(old.queueAddress()) // The bound queue may have taken or released its name.
+		// Routers track which names are bound queues, and with its new state this queue may have taken or released its name.
+		a.logInterestChange(old.queueAddress())
 	}
 	for _, address := range addresses {
 		if a.subscribers.of(address) != before[address] {
@@ -173,7 +176,8 @@ func (a *applyContext) startEpoch() {
 	a.headerChanged = true
 }
 
-// logInterestChange records that an address's interest has changed, so that routers learn of the change, and starts a new epoch.
+// logInterestChange records a change to an address's interest (whether, and for whom, its messages must be stored), and starts a
+// new epoch. Routers catch up from the log of these changes.
 func (a *applyContext) logInterestChange(address string) {
 	a.startEpoch()
 	change := interestChange{a.index, address}
@@ -181,7 +185,7 @@ func (a *applyContext) logInterestChange(address string) {
 	a.interestLogBytes += change.bytes()
 	for a.interestLogBytes > maxInterestLogBytes {
 		oldest := a.interestLog[0]
-		// A router that has not reached this epoch gets the full state instead; see deltaSince.
+		// Trim the oldest change. A router that still needs it gets the full state instead; see deltaSince.
 		a.trimmedEpoch = oldest.epoch
 		a.interestLogBytes -= oldest.bytes()
 		a.interestLog = a.interestLog[1:]
@@ -260,7 +264,7 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 	case err != nil:
 		return outcome{code: codeNotFound}
 	case a.edits.contains(o.EditId):
-		// This retry was proposed before the first attempt was applied.
+		// The edit has already been applied. This operation is a retry that was proposed while the first attempt was in flight.
 		return outcome{}
 	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
 		// The compare-and-set has failed. (An empty BaseVersion skips the comparison, and overwrites any policy.)

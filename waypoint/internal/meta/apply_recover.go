@@ -10,8 +10,8 @@ import (
 
 // This file applies the operations of a recovery or restore, which Recover proposes and meta.proto documents.
 
-// adopt creates an active subscription under the ID of a cursor that has no record. The outcome's id is the subscription that
-// previously had the name, or 0.
+// adopt handles a cursor that a shard has but meta has no record of, by creating an active subscription under the cursor's ID.
+// The outcome's id is the subscription that previously had the name, or 0.
 func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	name := nameKeyOf(o.Create.Identity)
 	holders := []uint64{a.names[name], a.replacements[name]}
@@ -27,7 +27,8 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 			a.softDelete(id, "replaced: a recovery found a newer subscription of the same name", o.UndeleteMs)
 		}
 	}
-	// The cursor exists and no leader is running, so all steps of a creation happen in this entry.
+	// The cursor already exists, and no leader is running to take the subscription through its creation, so do all steps in this
+	// entry.
 	a.insert(o.Id, o.Create)
 	a.addInterest(&pb.MetaAddInterest{Id: o.Id, ShardLimitsVersion: a.index})
 	a.activate(&pb.MetaActivate{Id: o.Id})
@@ -41,13 +42,14 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 		delete(a.routers, id)
 		a.changedRouters.add(id)
 	}
-	// The next leader records the time since this entry as a clock jump, which ages every timestamp up to this entry. Links count
-	// as detached just after this entry, so that the age of a backup does not expire the restored subscriptions.
+	// Restart the expiry of all subscriptions, so that the age of a backup does not expire them. The next leader records the time
+	// since this entry as a clock jump, which ages every timestamp up to this entry. Links therefore count as detached slightly
+	// after this entry.
 	restart := a.time + clustertime.Tolerance
 	for _, id := range slices.Sorted(maps.Keys(a.subs)) {
 		a.update(id, func(s *Subscription) {
-			// Generations continue from the recovery's ID, so that new links have higher generations than the links of the lost
-			// history.
+			// Raise the generation (the fencing token of an attach) to the recovery's ID, so that new links outrank any link that
+			// attached in the log entries that were lost.
 			s.Gen = max(s.Gen, o.Id)
 			s.LinkRouter = routerID{}
 			s.DetachedAt = restart
@@ -55,7 +57,8 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 			s.FirstDetachedAt = 0
 		})
 	}
-	// The interest log cannot bring a router's table from the lost history up to date, so every router gets the full table.
+	// A router's table of stored addresses may reflect log entries that were lost, so incremental updates cannot correct it.
+	// Clear the log of changes, so that every router gets the full table.
 	a.startEpoch()
 	a.interestLog = nil
 	a.trimmedEpoch = a.index

@@ -11,7 +11,9 @@ import (
 // This file applies the operations that remove and restore a subscription. The operations are documented in meta.proto.
 //
 // A subscription is easily removed by mistake, because clients close a link when they only mean to detach. A removal can
-// therefore be soft: the name is freed immediately, but the backlog and the interest stay for an undelete window.
+// therefore be soft (the state Deleted): the name is freed immediately, but for an undelete window the subscription keeps its
+// backlog and its interest, which makes routers store the messages of its address. A permanent removal (the state Removing)
+// releases the interest, and then deletes the record.
 
 func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 	s := a.subs[o.Id]
@@ -19,7 +21,8 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeNotFound}
 	}
 	deadline, expires := s.expiresAt(a.timeline)
-	// The shard found a shared subscription unused at generation o.Gen. That check does not cover a link that attached later.
+	// Each attach raises the generation, Gen. The shard found a shared subscription unused at generation o.Gen, which says
+	// nothing about a link that attached later.
 	attachedSinceCheck := s.Identity.Shared && o.Gen != s.Gen
 	if !expires || attachedSinceCheck {
 		return outcome{code: codeStale} // a link has attached
@@ -29,7 +32,8 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeTooEarly}
 	}
 	if s.expiresOnlyIfEmpty(a.policy) {
-		// A message may have arrived since the leader checked, so the shard decides; see lifecycle.retire.
+		// This bound queue may expire only if it is empty, and a message may have arrived since the leader checked. Mark the
+		// queue as retiring, so that the shard checks again and decides; see lifecycle.retire.
 		a.update(o.Id, func(s *Subscription) { s.Retiring = true })
 		return outcome{}
 	}
@@ -44,14 +48,15 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 		// Removing.
 		return outcome{}
 	}
-	// A removal by a link, or of an unused subscription, is valid only if no link has attached since generation o.Gen. For an
-	// unused subscription, generation 0 is checked too, and means that no link has ever attached.
+	// A removal that a link has requested, or that requires an unused subscription, is valid only if no link has attached since
+	// generation o.Gen. An o.Gen of 0 disables this check, unless o.Unused is set, in which case no link may ever have attached.
 	conditional := o.Gen != 0 || o.Unused
 	if conditional && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
 	if hasQueueName(s.Identity) {
-		// For a queue, UndeleteMs is how long routers reject publishes to the address. If UndeleteMs is 0, there is no tombstone.
+		// A queue cannot be restored. Instead, UndeleteMs is the lifetime of its tombstone, a marker that makes routers reject
+		// publishes to the address. If UndeleteMs is 0, there is no tombstone.
 		a.addTombstone(s, o.UndeleteMs)
 	}
 	a.softDelete(o.Id, o.Reason, o.UndeleteMs)
@@ -103,7 +108,8 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		s.State = Active
 		s.Reason = ""
 		s.Deletion = deletion{}
-		// A MetaShare may have been applied since the leader read the identity.
+		// Keep the subscription shared if a MetaShare, which sets WasExclusive, was applied after the leader copied the identity
+		// into o.
 		s.Identity = proto.CloneOf(o.Identity)
 		s.Identity.Shared = s.Identity.Shared || s.Revision.GetWasExclusive()
 		s.LimitsVersion = a.index // the shard learns of the restore along with the limits
@@ -142,9 +148,11 @@ func (a *applyContext) retireQueue(o *pb.MetaRetireQueue) outcome {
 
 func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	s := a.subs[o.Id]
-	// A queue can also lose its interest while Active: when the policy no longer allows the queue, or so that routers stop
-	// publishing before the shard checks whether the queue is idle. An auto-created queue keeps its interest during that check;
-	// see beginRetiring.
+	// Normally only a subscription in the state Removing loses its interest. An Active queue can too, in two cases:
+	//
+	//   - The policy no longer allows the queue.
+	//   - Routers must stop publishing before the shard checks whether the queue is idle. This does not apply to an auto-created
+	//     queue; see beginRetiring.
 	if s == nil || (s.State != Removing && !(s.State == Active && s.Identity.Queue)) {
 		return outcome{code: codeNotFound}
 	}
@@ -162,7 +170,8 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	return outcome{}
 }
 
-// releaseInterest undoes holdInterest. It returns the epoch that routers must reach, or 0 if routing is unchanged.
+// releaseInterest uncounts a subscription from an address, undoing holdInterest. It returns the epoch (the version of the stored
+// addresses) that routers must acknowledge, or 0 if routing is unchanged.
 func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest.Count--; interest.Count == 0 {

@@ -7,7 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file applies the operations that edit a subscription. The operations are documented in meta.proto.
+// This file applies the operations that edit a subscription. share makes an exclusive subscription shared. A rebind changes the
+// address or selector in two entries: beginRebind adds an interest in the new addresses, so that routers store their messages,
+// and finishRebind switches the subscription over and releases the old addresses. The operations are documented in meta.proto.
 
 // isEditable reports whether s, which may be nil, is a subscription that stores messages (Active or Deleted) and is not a queue.
 func isEditable(s *Subscription) bool {
@@ -29,7 +31,8 @@ func (a *applyContext) share(o *pb.MetaShare) outcome {
 		s.Revision.WasExclusive = true
 		// The shard learns of the sharing along with the limits, and attaches wait until the shard has the limits.
 		s.LimitsVersion = a.index
-		// Only the shard knows the links of a shared subscription; see linkChecker.
+		// Forget the link, because only the shard tracks the links of a shared subscription. Meta polls the shard instead
+		// (linkChecker).
 		s.LinkRouter = routerID{}
 		s.FirstDetachedAt = 0
 	})
@@ -43,7 +46,7 @@ func (a *applyContext) beginRebind(o *pb.MetaBeginRebind) outcome {
 	}
 	isSuperseded := s.Pending != nil || o.Version <= s.Revision.GetVersion()
 	isBeingReplaced := s.State == Active && a.replacements[nameKeyOf(s.Identity)] != 0
-	// The policy may have changed since the leader checked.
+	// Check the shard again, because a policy change since the leader's check may have put the two addresses in different shards.
 	changesShard := a.slots.Shard(a.policy.Namespace(o.Address)) != a.slots.Shard(a.policy.Namespace(s.Address))
 	if isSuperseded || isBeingReplaced || changesShard || a.policy.CheckStoredPattern(o.Address) != nil {
 		return outcome{code: codeStale}
@@ -70,9 +73,9 @@ func (a *applyContext) finishRebind(o *pb.MetaFinishRebind) outcome {
 		if old.hasAddresses(s.Address) {
 			return
 		}
-		// The edit has not waited for lost routers, which therefore may not know the new interest (G2). Record an unknown loss
-		// for each lost router. Each such loss also raises the upper bound by 1, which is how rpc.PartitionLoss.Latest recognizes
-		// the newer state.
+		// The edit has not waited for lost routers (those whose leases have expired), which may therefore accept publishes to the
+		// new addresses without storing them (G2). Record a loss of unknown size for each such router. Count 1 message for each,
+		// because rpc.PartitionLoss.Latest takes the higher count to be the newer state.
 		for _, lost := range a.unknownLosses() {
 			s.Losses = addLoss(s.Losses, lost.routerID, 1, false, true)
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// registerRouter adds or readmits a router. Links that were presumed detached when the router was lost count as attached again.
+// registerRouter adds a router, or readmits a router that was lost, meaning that its lease had expired. Links that were presumed
+// detached when the router was lost count as attached again.
 func (a *applyContext) registerRouter(router routerID) outcome {
 	r := a.routers[router]
 	if r == nil {
@@ -70,12 +71,13 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 	return outcome{}
 }
 
-// reportLoss applies a router's report of the publishes that the router accepted without storing during a partition. The report
-// is added to the losses of:
+// reportLoss applies a router's report of the publishes that the router accepted without storing during a partition. A
+// subscription records a loss (the number of messages that it may have missed) for each such router. A loss is unknown until the
+// router's final report. The report is added to the losses of:
 //
 //   - subscriptions that became active while this router was lost, and so have an unknown loss;
-//   - subscriptions on a reported address or on a pattern that matches a reported address, because meta does not know edges or
-//     routers that started during the partition;
+//   - subscriptions whose address or pattern matches a reported address. These may have no loss yet, because meta does not know
+//     edges, or routers that started during the partition;
 //   - if some publishes were counted without their address (o.Other), subscriptions on every address that the router did not
 //     know.
 //
@@ -95,8 +97,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 	// during the partition, so the counts are too low.
 	final := !o.Incomplete
 	if o.Period != 0 {
-		// A report with a period number comes from a registered router, whose record is used to detect duplicates. Period 0 comes
-		// from an edge or an ended incarnation, which meta may not know.
+		// A registered router numbers its periods without a lease, so that a repeated report can be detected. Period 0 comes from
+		// an edge or from an earlier incarnation (run) of a router, for which meta may have no record.
 		r := a.routers[router]
 		if r == nil {
 			return outcome{code: codeNotFound}
@@ -107,7 +109,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		r.LossPeriods = o.Period
 		r.LossMessages += total
 		a.changedRouters.add(router)
-		// A router that is lost again may be bypassing the subscriptions right now, so the loss stays unknown.
+		// A router that is lost again may be accepting more publishes without storing them, so the loss stays unknown.
 		final = final && r.LostIndex == 0
 	}
 	a.header.LossMessages += total
@@ -121,8 +123,9 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		missed[id] = o.Other
 	}
 	if o.Other > 0 {
-		// These publishes were counted without their address. They may have bypassed any interest that is newer than o.Epoch, the
-		// newest epoch that the router knew during the partition.
+		// These publishes were counted without their address, so any subscription may have missed them if the router did not know
+		// that its address is stored. That is the case if the address became stored after o.Epoch, the newest epoch that the
+		// router knew.
 		for address, interest := range a.interests {
 			if interest.Since > o.Epoch {
 				for id := range a.byAddress[address] {
@@ -131,7 +134,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 			}
 		}
 	}
-	// Each remaining publish counts for the subscriptions on its address and on every matching pattern.
+	// The publishes that were counted by address count for the subscriptions on that address and on every matching pattern.
 	var patterns model.PatternMap[string]
 	for address := range a.byAddress {
 		if len(counts) > 0 && model.IsPattern(address) {
@@ -139,7 +142,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		}
 	}
 	for address, n := range counts {
-		charged := map[uint64]struct{}{} // a set, because several elements of one list may match
+		charged := map[uint64]struct{}{} // a set, so that a subscription with several matching addresses counts once
 		charge := func(subscribed string) bool {
 			maps.Copy(charged, a.byAddress[subscribed])
 			return true
@@ -151,8 +154,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(missed)) {
-		// An incomplete report makes a loss unknown again. The report also raises the count, which is how
-		// rpc.PartitionLoss.Latest recognizes the newer state.
+		// An incomplete report makes a loss unknown again, but only if the report also raises the count. Otherwise
+		// rpc.PartitionLoss.Latest would take the new state for an older one.
 		reopen := o.Incomplete && missed[id] > 0
 		a.update(id, func(s *Subscription) {
 			s.Losses = addLoss(s.Losses, router, min(missed[id], maxReportedLoss), final, reopen)
@@ -186,8 +189,8 @@ const (
 	maxUnknownPerRouter = 8       // unknown entries of one router in Subscription.Losses
 )
 
-// addLoss returns a copy of losses with a router's report added. final makes the router's loss known. reopen makes the loss
-// unknown, and takes precedence.
+// addLoss returns a copy of losses with a router's report added. If final is true, the router's loss becomes known. If reopen is
+// true, the loss becomes unknown, regardless of final.
 func addLoss(losses []routerLoss, router routerID, messages uint64, final, reopen bool) []routerLoss {
 	losses = slices.Clone(losses)
 	i := slices.IndexFunc(losses, func(l routerLoss) bool { return l.routerID == router })
@@ -216,8 +219,8 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 	}
 	losses[i].AtMost += messages
 	losses[i].Known = (losses[i].Known || final) && !reopen
-	// Merging preserves the sum. The merged entry has no router and comes first. Unknown losses are not merged, because a
-	// router's later report must still find the router's entry.
+	// While the list is too long, merge the oldest known loss into the first entry, which has no router and holds the sum.
+	// Unknown losses are not merged, because a router's later report must still find the router's entry.
 	for len(losses) > maxLosses {
 		oldest := slices.IndexFunc(losses, func(l routerLoss) bool { return l.Known && l.routerID != routerID{} })
 		if oldest < 0 {

@@ -8,6 +8,11 @@ import (
 )
 
 // This file applies the operations that create and use a subscription. The operations are documented in meta.proto.
+//
+// A creation takes three entries. create adds the record. addInterest adds the interest, which makes routers store the messages
+// of the address. activate follows when the routers have acknowledged the epoch (the version of the stored addresses) that
+// includes the interest. Each attach then raises the subscription's generation, Gen, by which operations detect that a link has
+// attached since they were proposed.
 
 func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	name := nameKeyOf(o.Identity)
@@ -15,7 +20,8 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	replacement, beingReplaced := a.replacements[name]
 	switch {
 	case beingReplaced:
-		// A name has at most one pending replacement. The requester waits for that replacement and then decides again.
+		// Another subscription is already being created to replace the name's holder, and only one may be. The requester waits
+		// for that replacement and then decides again.
 		return outcome{code: codeNameTaken, id: replacement}
 	case taken && current != o.Replaces:
 		return outcome{code: codeNameTaken, id: current}
@@ -26,7 +32,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	case taken && a.subs[current].Pending != nil:
 		return outcome{code: codeStale} // an edit has begun, which may make the replacement unnecessary
 	case a.created == maxCreatesPerEntry:
-		// The entry has no IDs left; see subscriptionID.
+		// An ID consists of the entry's index and a counter (see subscriptionID), and this entry's counter is used up.
 		return outcome{code: codeTooEarly}
 	case a.policy.CheckStoredPattern(o.Address) != nil:
 		return outcome{code: codeStale} // the policy has changed since the leader checked
@@ -47,7 +53,6 @@ func newSubscription(o *pb.MetaCreate) *Subscription {
 	}
 }
 
-// insert adds a subscription in the state Creating.
 func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 	s := newSubscription(o)
 	s.ID = id
@@ -61,7 +66,8 @@ func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 
 func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	s := a.subs[o.Id]
-	// Besides a new subscription, a retiring queue that turned out to be in use returns to service here.
+	// Besides a new subscription, this operation applies to a retiring queue (one that was to be removed if unused) that turned
+	// out to be in use, and returns to service.
 	if s == nil || (s.State != Creating && !s.isRetiring()) {
 		return outcome{code: codeNotFound}
 	}
@@ -79,8 +85,8 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	a.update(o.Id, func(s *Subscription) {
 		s.HasInterest = true
 		s.Epoch = epoch
-		// The shard received limits when it started the cursor. ShardLimitsVersion never decreases, and never exceeds
-		// LimitsVersion.
+		// Record which version of the limits the shard received when it started the cursor. ShardLimitsVersion never decreases,
+		// and never exceeds LimitsVersion.
 		s.ShardLimitsVersion = min(max(o.ShardLimitsVersion, s.ShardLimitsVersion), s.LimitsVersion)
 	})
 	return outcome{}
@@ -123,7 +129,8 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	old := a.subs[s.Replaces]
 	hasOld := old != nil && !old.State.ended()
 	if s.Identity.Bound && s.Replaces != 0 && !hasOld {
-		return outcome{code: codeStale} // the queue has been deleted since the leader checked; see endUnboundQueue
+		// The queue that this bound queue replaces has been deleted since the leader checked; see endUnboundQueue.
+		return outcome{code: codeStale}
 	}
 	if hasOld {
 		// The old subscription ends in the entry that activates the replacement, so the name always has an active subscription.
@@ -135,14 +142,16 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 		s.Epoch = 0
 		s.DetachedAt = a.time
 		s.DetachEvent = connectionClosed
-		// The activation has not waited for lost routers, which therefore may not know the interest (G2).
+		// The activation has not waited for lost routers (those whose leases have expired), so the subscription may miss their
+		// publishes (G2).
 		s.Losses = a.unknownLosses()
 	})
 	return outcome{}
 }
 
-// unknownLosses returns an unknown loss for each lost router, because such a router may be accepting publishes without storing
-// them. An incarnation that has a successor is skipped: it is certainly dead, because only one process can hold a data directory.
+// unknownLosses returns a loss of unknown size for each lost router, because such a router may be accepting publishes without
+// storing them. An incarnation (one run of a router) is skipped if a later one has registered. The earlier one is then certainly
+// dead, because only one process can hold a data directory.
 func (a *applyContext) unknownLosses() []routerLoss {
 	var losses []routerLoss
 	for id, r := range a.routers {
@@ -178,7 +187,8 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		}
 		s.LinkRouter = routerOf(o)
 		if r := a.routers[s.LinkRouter]; r == nil || r.LostIndex != 0 {
-			// This router has no lease that could expire, so the link counts as attached only once the router registers.
+			// The link's router has no lease, so meta would not notice if that router died. Count the link as detached until the
+			// router registers.
 			s.DetachedAt = a.time
 			s.DetachEvent = routerLost
 		}
@@ -192,7 +202,8 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 	event := detachEvent(o.Event)
 	switch {
 	case s == nil || s.State == Removing || s.Identity.Shared:
-		// A shared subscription may have other links. setInUse records when the last link has left.
+		// The end of one link does not detach a shared subscription, which may have other links. setInUse records when the last
+		// link has left.
 		return outcome{code: codeNotFound}
 	case o.Gen != s.Gen:
 		// The report is about an earlier link, and must not start the expiry while a later link is current.

@@ -15,9 +15,10 @@ import (
 // shard as the exchanges, and stored messages do not move between shards. The first binding therefore replaces the ordinary
 // queue, which must be empty, with a new subscription. Later bindings are edits of that subscription.
 //
-// The subscription keeps the queue's name and payer, and the limits of the policy's rule for that name. Only the overflow mode
-// follows the rules for the bindings. The subscription's owner is the user who bound the queue. Routers learn that the name is a
-// bound queue, so that they can attach consumers to the subscription, and reject publishes to the name.
+// The subscription keeps the queue's name, and counts against the same user's quota. Its limits come from the policy's rule for
+// that name, except that the overflow mode comes from the rules for the bindings. The subscription's owner is the user who bound
+// the queue. Routers learn that the name is a bound queue, so that they can attach consumers to the subscription, and reject
+// publishes to the name.
 
 // queueAddress returns the address at which clients know a queue, bound or not.
 func (s *Subscription) queueAddress() string { return model.QueueAddress(s.Identity.Name) }
@@ -31,7 +32,8 @@ func (m *Machine) isBoundLocked(address string) bool {
 	return s != nil && s.Identity.Bound
 }
 
-// bind gives a queue its first binding. awaited is the ID of the subscription that the request last waited for, or 0.
+// bind gives a queue its first binding. It is called again after each wait. awaited is the ID of the subscription that the
+// request last waited for, or 0, and is used to report a creation that has failed.
 func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, awaited uint64) {
 	if q.answered {
 		return
@@ -42,8 +44,9 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 	}
 	queue := as.machine.sub(in.Binds)
 	if queue == nil || queue.State.ended() || !queue.Identity.Queue {
-		// The queue was replaced, by this request or another, or was removed. Respond once the routers know of the change. The
-		// caller then finds out which happened.
+		// The ordinary queue is gone: either this request or another has replaced it with a bound queue, or it was removed.
+		// Respond with success once the routers know of the change. The caller must then look the queue up to find out which
+		// happened.
 		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(nil) })
 		return
 	}
@@ -112,7 +115,7 @@ func errEndsReject(name, bindings string) *rpc.Error {
 		"or run `posthouse queue set NAME --overflow drop-oldest`, or create the queue with x-overflow: drop-head", name, bindings)
 }
 
-// expiresOnlyIfEmpty is ExpiresOnlyIfEmpty for any subscription. It is false unless s is a bound queue.
+// expiresOnlyIfEmpty reports whether s is a bound queue that must be empty to expire; see ExpiresOnlyIfEmpty.
 func (s *Subscription) expiresOnlyIfEmpty(policy *model.Policy) bool {
 	return s.Identity.Bound && ExpiresOnlyIfEmpty(policy, s.Name(), s.requested(), s.Limits)
 }
@@ -143,11 +146,12 @@ func (a *applyContext) renew(o *pb.MetaRenew) outcome {
 	return outcome{}
 }
 
-// checkBindings refuses a list of bindings to which the policy would not let RabbitMQ's clients publish.
+// checkBindings refuses a list of bindings if the policy makes any of their addresses a queue. RabbitMQ's clients can publish
+// through an exchange only to topics.
 func checkBindings(policy *model.Policy, list string) error {
 	for element := range model.Elements(list) {
-		// makesPartAQueue matches a rule that makes some, but not all, of the element's addresses queues. A rule that covers the
-		// whole element applies only if it is the most specific rule, which policy.For returns.
+		// A binding may be a pattern, so two kinds of rule matter. policy.For returns the most specific rule that covers the
+		// whole binding. makesPartAQueue finds a rule that makes only some of the binding's addresses queues.
 		makesPartAQueue := func(r model.Rule) bool {
 			return r.IsQueue() && model.Overlap(r.Pattern, element) && !model.Match(r.Pattern, element)
 		}
@@ -177,7 +181,7 @@ func CheckBindable(policy *model.Policy, address string) error {
 	return nil
 }
 
-// checkBoundQueues refuses a prepared policy that needs the name or the bindings of a bound queue for something else.
+// checkBoundQueues refuses a new policy, which must be prepared, if CheckBoundQueue fails for any existing bound queue.
 func (as *adminService) checkBoundQueues(policy *model.Policy) error {
 	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Identity.Bound && !s.State.ended() }) {
 		list := s.Address
@@ -191,8 +195,8 @@ func (as *adminService) checkBoundQueues(policy *model.Policy) error {
 	return nil
 }
 
-// CheckBoundQueue refuses a prepared policy that needs the name or the list of bindings of the given bound queue for something
-// else.
+// CheckBoundQueue refuses a prepared policy under which the named queue could not be bound (CheckBindable), or could not have the
+// bindings in list (checkBindings).
 func CheckBoundQueue(policy *model.Policy, name, list string) error {
 	if err := CheckBindable(policy, model.QueueAddress(name)); err != nil {
 		return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q is bound to an exchange, which is impossible if %v; "+
@@ -206,7 +210,8 @@ func CheckBoundQueue(policy *model.Policy, name, list string) error {
 // still arrive.
 func (lc *lifecycle) endUnboundQueue(t *task, s, queue *Subscription, done func()) {
 	if queue == nil || queue.State.ended() {
-		// No client expects s to exist anymore, so s would fill up unnoticed.
+		// The queue was deleted during its first binding. Undo the creation of s, which no client expects to exist, and which
+		// would fill up unnoticed.
 		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has just been deleted; declare it again", s.Name()))
 		return
 	}

@@ -21,13 +21,15 @@ func (l *Leader) boundGauges() []prometheus.Collector {
 	}
 }
 
-// liveMemory returns the memory of all subscriptions except ended ones, which can be evicted to admit new subscriptions.
+// liveMemory returns the memory of all subscriptions except Deleted and Removing ones, which can be evicted to admit new
+// subscriptions.
 func (m *Machine) liveMemory() uint64 {
 	total := m.totalUsage()
 	return total.memory - total.endedMemory
 }
 
-// peakLoad returns the highest load on any address. Only the leader has a viewIndex, so the result is zero on a follower.
+// peakLoad returns the highest load on any address: the number and weight of the patterns and selectors that one message is
+// matched with. Only the leader tracks the load (viewIndex), so the result is zero on a follower.
 func (l *Leader) peakLoad() load {
 	result := make(chan load, 1)
 	l.loop.Do(

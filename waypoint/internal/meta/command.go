@@ -15,7 +15,8 @@ import (
 // modified after proposer.add.
 type op = proto.Message
 
-// maxOps bounds the operations in one command, so that there are enough IDs even if every operation creates a subscription.
+// maxOps bounds the operations in one command. A command is one log entry, and an entry has only maxCreatesPerEntry subscription
+// IDs, which must suffice even if every operation creates a subscription.
 const maxOps = maxCreatesPerEntry
 
 var (
@@ -48,7 +49,8 @@ func encodeCommand(level uint32, ops ...op) ([]byte, error) {
 func decodeCommand(b []byte) (ops []op, level uint32, err error) {
 	var command pb.MetaCommand
 	if err := unmarshal(b, &command); errors.Is(err, errUnknownField) {
-		// The writer should have raised min_version. Stopping is safe, but skipping a command that other replicas apply is not.
+		// An unknown field comes from a newer version that failed to raise min_version. Report ErrNewer, which stops this
+		// replica. A malformed command would be skipped, and this replica would diverge from those that apply the command.
 		return nil, 0, fmt.Errorf("%w: %w", pb.ErrNewer, err)
 	} else if err != nil {
 		return nil, 0, err
@@ -136,7 +138,6 @@ func checkKnownFields(m protoreflect.Message) (err error) {
 	m.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
 		switch {
 		case field.Message() == nil:
-			// A scalar has no fields of its own.
 		case field.IsList():
 			for i := 0; i < value.List().Len() && err == nil; i++ {
 				err = checkKnownFields(value.List().Get(i).Message())

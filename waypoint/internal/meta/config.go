@@ -37,8 +37,8 @@ type Config struct {
 	Hub     *rpc.Hub
 	Shards  rpc.Caller // calls the shard leaders; normally Hub.UnlessStopped
 
-	// Seed initializes a new cluster. In an existing cluster, Seed is only compared with the state, and differences are logged as
-	// warnings.
+	// Seed initializes a new cluster. In an existing cluster, Seed is only compared with the stored state, and differences are
+	// logged as warnings.
 	Seed Seed
 
 	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
@@ -56,7 +56,8 @@ type Config struct {
 	Audit func(actor auth.Actor, message string, attrs ...any)
 	// DeletionLimiter limits the rate of one user's audit records; see auth.Guard.DeletionLimiter.
 	DeletionLimiter func(user string) *rate.Limiter
-	// Keys serves the requests about the keys of token issuers. It may be nil only if no such request is ever sent.
+	// Keys serves the requests to refresh the keys of token issuers and to list the fetches. It may be nil only if no such
+	// request is ever sent.
 	Keys KeyFetcher
 
 	// TestHook, if set, is called with "loop" before each iteration of the loop. A test can block in the hook to stall the
@@ -91,7 +92,7 @@ type Config struct {
 
 // Unsafe disables safety mechanisms, so that tests can show that each mechanism is needed.
 type Unsafe struct {
-	// IgnoreLeases activates subscriptions without waiting for the routers, which breaks G2.
+	// IgnoreLeases activates a subscription before the routers know of it, so later messages may not be stored (breaks G2).
 	IgnoreLeases bool
 }
 

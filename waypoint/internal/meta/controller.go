@@ -13,7 +13,7 @@ import (
 )
 
 // controller is the meta leader's in-memory state for one period of leadership. The controller is built from the applied state
-// when the period begins, and discarded when the period ends. All components run on the loop's goroutine and need no locks.
+// when the period begins, and discarded when the period ends. All components run on one goroutine, the loop, and need no locks.
 //
 // Each component owns its state and depends only on the components that are declared above it.
 type controller struct {
@@ -53,10 +53,10 @@ type env struct {
 }
 
 // audit writes an audit record, under the name of the owner of s, for a committed change that can drop the backlog of s. The
-// caller must respect the owner's Config.DeletionLimiter.
+// caller must apply the owner's rate limit, through allowDeletion or auditRequest.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
-		return // a non-durable backlog is always dropped when the last link ends
+		return // Dropping a non-durable backlog is routine: that happens whenever the last link ends.
 	}
 	subject := []any{"subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner}
 	e.cfg.Audit(auth.Actor{Via: auth.ViaAMQP}, message, append(subject, attrs...)...)
@@ -137,7 +137,8 @@ func (c *controller) Step() (sleep time.Duration) {
 	c.fairQueue.run(c.loop.Proposing())
 	next := c.nextTick
 	next = earlier(next, c.leases.expireLeases(now))
-	// Since the last step, a router may have acknowledged an epoch, or the expiry of its lease may have been applied.
+	// Run the callbacks that wait for all routers to acknowledge an epoch. Since the last Step, a router may have acknowledged,
+	// or may have lost its lease and so no longer be waited for.
 	c.leases.releaseWaiters()
 	next = earlier(next, c.sweep.step(now))
 	next = earlier(next, c.shardOps.flush(now))

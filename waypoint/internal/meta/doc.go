@@ -17,8 +17,8 @@
 //
 //   - elapsed time: the Raft group's monotonic time in milliseconds, which every log entry carries; see package clustertime.
 //   - slot ([Slots]): one of the 256 values that a namespace hashes to. Meta assigns each slot to a shard.
-//   - stopped shard: a shard that has had no leader for several seconds while another group had a leader (rpc.ShardWatch).
-//     Requests that need a stopped shard fail instead of waiting.
+//   - stopped shard: a shard that is placed on only some members, and has had no leader for several seconds while another group
+//     had a leader (rpc.ShardWatch). Requests that need a stopped shard fail instead of waiting.
 //   - interest: an address or pattern has an interest while some subscription needs the messages that are published there.
 //     These are the glossary's stored addresses.
 //   - epoch: the index of the last log entry that changed an interest, the policy or the users. A router acknowledges an epoch

@@ -14,7 +14,7 @@ import (
 // All errors are *rpc.Error. A Draft is not safe for concurrent use.
 type Draft struct {
 	policy *model.Policy
-	used   map[string]usage        // by payer
+	used   map[string]usage        // by the user who is charged (payerOf)
 	limits map[uint64]model.Limits // of the existing subscriptions, by ID
 	topics map[string]bool         // the addresses that have durable subscriptions
 }
@@ -41,8 +41,8 @@ func CreatedByOperator(s *pb.SubscriptionInfo) bool { return s.CreatedBy == crea
 // Limits returns the limits that an existing subscription has in the draft.
 func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.Id] }
 
-// Resolve returns the limits that an existing subscription would have if its operator's limits were replaced by operator. The
-// user's caps are not applied.
+// Resolve returns the limits that an existing subscription would have with the given operator's limits. The user's caps are not
+// applied.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
 	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), limitsKindOf(s))
 	return restrictVolatile(s.Volatile, limits)
@@ -114,8 +114,8 @@ func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error 
 	return nil
 }
 
-// OverCaps returns the deleted subscriptions of each user whose caps leave too little room to restore all of them. Meta will
-// purge some or all of these subscriptions; see quotaLedger.overQuota.
+// OverCaps returns the deleted subscriptions of each user who would exceed a cap if all of that user's deleted subscriptions were
+// restored. Meta will purge (permanently remove) some or all of these subscriptions; see quotaLedger.overQuota.
 func (d *Draft) OverCaps(deleted []*pb.SubscriptionInfo) (over []*pb.SubscriptionInfo) {
 	total := maps.Clone(d.used)
 	for _, s := range deleted {

@@ -2,9 +2,10 @@ package meta
 
 import "slices"
 
-// An edit replaces the policy or the users by compare-and-set. If the leader changes before responding, the caller retries the
-// edit. The first attempt may have succeeded, and other edits may have followed, so the current version cannot distinguish a
-// retry from a conflict. To make retries idempotent, each edit has a random ID, and meta stores the IDs of the latest edits.
+// An edit replaces the policy or the users by compare-and-set on their version. If the leader changes before responding, the
+// caller retries the edit. If the first attempt had succeeded, the retry finds a changed version, which looks like a conflict
+// with another operator's edit. To make retries idempotent, each edit has a random ID, and meta stores the IDs of the latest
+// edits.
 
 // maxRecentEdits bounds recentEdits. A retry that arrives after this many later edits is treated as a new edit.
 const maxRecentEdits = 1024

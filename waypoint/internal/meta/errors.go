@@ -20,7 +20,8 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 	return e
 }
 
-// errLowers refuses a link that has set RefuseLowerLimits, and would lower limits of s. lowered describes those limits.
+// errLowers refuses a link whose request would lower limits of s, although the request forbids that (RefuseLowerLimits). lowered
+// describes the affected limits.
 func errLowers(s *Subscription, lowered string) *rpc.Error {
 	e := rpc.Errorf(amqp.ErrCondPreconditionFailed, "the link would lower the limits of subscription %q: %s; "+
 		"leave those limits out, or change them with posthouse subscription set", s.Name(), lowered)

@@ -34,10 +34,10 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
 	if s == nil || s.isHistory() || s.State != Active {
-		return // s has already ended, or is a history, which clients do not see
+		return // s has already ended, or is a hidden subscription for replay
 	}
 	if active, reported := er.reported[id]; reported && active {
-		return // the operation was a repetition
+		return // already reported as active
 	}
 	er.reported[id] = true
 	e := er.event(kind, s)
@@ -58,7 +58,7 @@ func (er *eventReporter) reportRemoved(id uint64) {
 		return // s was never active, so no creation event was emitted either
 	}
 	if active, reported := er.reported[id]; reported && !active {
-		return // the operation was a repetition
+		return // already reported as removed
 	}
 	er.reported[id] = false
 	e := er.event(rpc.EventRemoved, s)

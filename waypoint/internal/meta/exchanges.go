@@ -8,11 +8,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Meta records an exchange only to remember its type for later bindings. Routers never need the record; see
-// model.ExchangeAddress.
+// Meta records a RabbitMQ-style exchange only to remember its type for later bindings. Routers publish without the record,
+// because model.ExchangeAddress derives a message's address from the exchange's name and the routing key.
 
-// maxExchanges bounds the exchanges of one user. Exchanges share the memory bound with subscriptions, and an operator could not
-// find the exchanges that use up the memory, because no CLI command lists exchanges.
+// maxExchanges bounds the exchanges of one user. Exchanges count toward Config.MaxMemory, as subscriptions do. Without a bound of
+// their own they could use up that memory, and an operator could not find them, because no CLI command lists exchanges.
 const maxExchanges = 5000
 
 // exchangeUsage returns what an exchange costs its creator.

@@ -18,8 +18,9 @@ import (
 const (
 	// claimGrace is how long an exclusive queue outlives the lease of its router, so that a brief partition loses nothing.
 	claimGrace = 10 * time.Second
-	// exclusiveTombstone is how long a late message is prevented from recreating a removed exclusive queue. The time is shorter
-	// than the undelete window, because a client may declare an exclusive queue for each request.
+	// exclusiveTombstone is how long a removed exclusive queue keeps its tombstone, the marker that stops a late message from
+	// recreating the queue. Other tombstones last for the undelete window. This time is shorter, because a client may declare an
+	// exclusive queue for each request, and the tombstones would pile up.
 	exclusiveTombstone = 10 * time.Minute
 	// generatedPrefix begins the queue names that RabbitMQ's clients generate. Such a queue is useless once its client has left.
 	generatedPrefix = "client.gen-"
@@ -32,7 +33,8 @@ func (m *Machine) abandonedSince(s *Subscription) (at int64, abandoned bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	r := m.routers[routerOf(s.Identity.Claim)]
-	// A router has no record after a clean shutdown, but also just before its first lease.
+	// A router without a record has shut down cleanly, or is about to get its first lease. To allow for the second case, the
+	// queue never counts as abandoned since before its creation.
 	return max(r.GetChangedAt(), s.CreatedAt), r == nil || r.LostIndex != 0
 }
 
@@ -83,12 +85,13 @@ func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats
 	})
 }
 
-// admitClaim reports whether a request may proceed with the queue s, which may be nil. If the result is false, admitClaim has
-// failed the request or will call retry.
+// admitClaim checks a request against the rules for exclusive queues, and reports whether the request may proceed. s is the
+// existing queue, or nil. If the result is false, admitClaim has failed the request or will call retry.
 func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subscription, retry func()) bool {
 	switch {
 	case s == nil && !in.Declare && (strings.HasPrefix(in.Address, generatedPrefix) || qs.machine.wasExclusive(in.Address)):
-		// A late reply would create a queue that is never deleted, and that prevents the client from declaring the name again.
+		// The address belonged to an exclusive queue that has ended. Do not let a late reply recreate the queue: the new queue
+		// would never be deleted, and would prevent the client from declaring the name again.
 		q.fail(rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has ended with its connection; only a declaration creates it", in.Address))
 	case s == nil || !in.Declare || proto.Equal(s.Identity.Claim, in.Claim):
 		return true
@@ -96,8 +99,8 @@ func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subsc
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q exists, and is not exclusive; use another name", s.Name()))
 	default:
 		if _, abandoned := qs.machine.abandonedSince(s); abandoned && in.AutoCreate {
-			// The queue's client has probably reconnected to another node, so remove the old queue without waiting for
-			// claimGrace.
+			// Another connection owns the queue, but its router is gone. The same client has probably reconnected to another
+			// node, so remove the old queue without waiting for claimGrace.
 			qs.abandoned[s.ID] = struct{}{}
 			qs.countBacklogs(qs.machine.Shard(s.Address), []*Subscription{s}, func(_ *Subscription, backlog *pb.CursorStats) {
 				qs.removeExclusive(s, backlog, retry)

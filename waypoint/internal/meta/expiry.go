@@ -17,8 +17,8 @@ type expirer struct {
 	lifecycle *lifecycle
 	checker   *linkChecker
 
-	// pending holds the subscriptions that the next ticks skip, because a removal is being committed or the shard was asked
-	// recently.
+	// pending holds the subscriptions that the expirer skips for now, because their removal is being committed, or because their
+	// shard was recently asked whether they are in use.
 	pending map[uint64]struct{}
 
 	pendingTombstones int // the number of tombstones whose expiry is being committed
@@ -40,20 +40,24 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 			continue // the subscriber may have been unable to attach for lack of a leader
 		}
 		onlyIfEmpty := s.expiresOnlyIfEmpty(policy)
-		isAudited := !onlyIfEmpty // as for any queue, an expiry that drops nothing is only logged
+		isAudited := !onlyIfEmpty // the expiry of an empty queue drops nothing, so it is only logged
 		if isAudited && !ex.allowDeletion(s) {
-			continue // A client can make subscriptions expire at will, so expiries beyond the owner's rate limit wait for a later tick.
+			// The owner's rate limit on audit records is used up, so wait for a later tick. Otherwise a client could flood the
+			// audit log by making subscriptions expire.
+			continue
 		}
 		ex.pending[id] = struct{}{}
 		switch {
 		case onlyIfEmpty:
-			// Ask the shard first. That saves the log entries for retiring a non-empty queue and returning it to service.
+			// Ask the shard first whether the queue is empty. Otherwise meta would spend log entries on starting the removal of a
+			// non-empty queue and then canceling the removal.
 			unconfirmed = append(unconfirmed, s)
 		case s.Identity.Shared:
 			// Only the shard knows the links of a shared subscription, so the shard must confirm that none is attached.
 			shared = append(shared, s)
 		case s.DetachEvent == routerLost:
-			// The detach is only presumed. The router may still reach the shard and serve its consumer.
+			// Meta only presumes that the link has ended, because its router lost the lease. The router may still reach the shard
+			// and serve the consumer, so ask the shard.
 			unconfirmed = append(unconfirmed, s)
 		default:
 			ex.expire(id, 0)
@@ -86,13 +90,14 @@ func (ex *expirer) expireShared(shard uint32, subs []*Subscription) {
 	})
 }
 
-// expire proposes the expiry of a subscription. gen is the generation at which a shared subscription was found unused. attrs are
-// added to the audit record.
+// expire proposes the expiry of a subscription. For a shared subscription, gen is the generation (the number of the latest
+// attach) at which the shard found no link; a later attach makes the expiry fail. attrs are added to the audit record.
 func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		s := ex.machine.sub(id)
 		if s != nil && s.Retiring {
-			// The queue stays in ex.pending for recheckInterval, because it is still overdue if it returns to service.
+			// s is a queue that is removed only if the shard finds it unused. Leave s in ex.pending until recheckInterval has
+			// passed: a queue that is kept is still overdue, and every tick would try to expire it again.
 			ex.lifecycle.advance(id)
 			return
 		}
@@ -139,14 +144,13 @@ func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 	}
 }
 
-// maxLeaderGrace bounds leaderGrace.
 const maxLeaderGrace = 5 * time.Minute
 
 // leaderGrace returns how long this node must have been the leader before it expires s. There may have been no leader for hours,
-// during which the subscriber could not attach. The subscriber therefore gets the timeout of s again, up to maxLeaderGrace: 30 s
-// for a timeout of 30 s, and 5 minutes for a timeout of an hour.
+// during which the subscriber could not attach. So the expiry timeout of s starts again at the election, but for at most
+// maxLeaderGrace: the grace is 30 s for a timeout of 30 s, and 5 minutes for a timeout of an hour.
 func leaderGrace(s *Subscription) time.Duration {
-	at, _ := s.expiresAt(nil) // without a timeline, clock jumps do not affect the timeout
+	at, _ := s.expiresAt(nil) // nil ignores clock jumps, so that the difference below is the plain timeout
 	return min(time.Duration(at-s.unlinkedSince())*time.Millisecond, maxLeaderGrace)
 }
 
@@ -182,7 +186,8 @@ func (ex *expirer) purgeDeleted() {
 // purge proposes to remove a deleted subscription permanently, and then calls done, if not nil.
 func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	if _, ok := ex.pending[s.ID]; ok && done == nil {
-		// A purge is already in flight. A caller that waits for done proposes a second purge instead, which is harmless.
+		// A purge is already in flight. If done is set, a second purge is proposed anyway, which is harmless, so that done gets
+		// called.
 		return
 	}
 	ex.pending[s.ID] = struct{}{}

@@ -12,9 +12,10 @@ import (
 // requests. Lease renewals bypass the queue.
 type fairQueue struct {
 	ready    queue.Fair[string, parked] // by user
-	deferred []parked                   // see afterCommand
+	deferred []parked                   // requests that wait until no Raft command is in flight
 
-	// betweenCommands is true while run serves requests, if the outcomes of every proposed command have been handled.
+	// betweenCommands is true while run is serving requests and no Raft command is in flight. Only then is the users' quota usage
+	// (quotaLedger) certain to be exact.
 	betweenCommands bool
 }
 
@@ -34,7 +35,8 @@ func (t *fairQueue) afterCommand(q *request, fn func()) {
 // run serves queued requests for up to maxServeTime. proposing says whether a command is in flight.
 func (t *fairQueue) run(proposing bool) {
 	if !proposing {
-		// No command is in flight, so the quota ledger is exact and the deferred requests can be decided.
+		// The deferred requests were waiting for exact quota usage. With no command in flight, no operation is counted both as
+		// reserved and as applied, so the requests can be decided.
 		for _, p := range t.deferred {
 			t.add(p.q, p.retry)
 		}

@@ -31,7 +31,8 @@ func NewLeader(cfg Config) (*Leader, error) {
 	return l, nil
 }
 
-// Busy returns the age of the oldest unfinished step: an iteration of the loop or a command in flight. It never blocks.
+// Busy returns how long the oldest unfinished work has been running: an iteration of the loop, or a Raft command in flight. It
+// never blocks.
 func (l *Leader) Busy() time.Duration { return l.loop.Busy() }
 
 // Run follows the group's leadership until ctx is done. When Run returns, every pending request has failed as unavailable and all

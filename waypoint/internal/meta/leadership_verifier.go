@@ -38,7 +38,8 @@ func (v *leadershipVerifier) start() {
 		ctx := v.loop.Context()
 		err := v.group.VerifyLeader(ctx)
 		if err != nil {
-			// Either the quorum is unreachable, or the leadership is about to end.
+			// Either the quorum is unreachable, or the leadership is about to end. Pause before the next check, unless the
+			// leadership ends first.
 			if !tick.Sleep(ctx, verifyRetryDelay) {
 				return
 			}

@@ -11,19 +11,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// leaseTable grants leases to routers and tracks which epoch each router has acknowledged. A router with a lease trusts that it
-// knows every address whose publishes must be stored. A subscription therefore becomes active only when every router that may
-// hold a lease has acknowledged the epoch of the subscription's interest (G2). These rules make that safe:
+// leaseTable grants leases to routers. A router with a lease trusts that it knows every address whose publishes must be stored.
+// Such an address has an interest, and each change to the interests starts a new epoch, which the routers acknowledge. A
+// subscription becomes active only when every router that may hold a lease has acknowledged the epoch of the subscription's
+// interest, so that no later publish is missed (G2). These rules make that safe:
 //
 //   - A router counts a lease from sending the renewal. The leader counts from receiving the renewal, and adds a tenth for clock
 //     drift. So the leader never considers a lease expired while the router still trusts the lease.
 //   - A lease is granted only after a quorum has verified the leadership since the renewal arrived, and a new leader assumes that
 //     every registered router got a lease at the election. So no lease of a deposed leader outlasts the leases that the successor
 //     assumes.
-//   - A router is registered, and gets a first lease, only after acknowledging the newest epoch, because earlier activations did
-//     not wait for that router. So a router that connects and then hangs delays no activation.
-//   - A lease is not renewed while the router has not acknowledged an epoch that is older than Config.Lease. So an activation
-//     waits for at most about two leases, or longer with slow disks; see maxLag.
+//   - Activations wait only for registered routers. A router is registered, and gets a first lease, only after acknowledging the
+//     newest epoch. So the router knows of the activations that did not wait for it, and a router that connects and then hangs
+//     delays no activation.
+//   - A lease is not renewed if the router has left an epoch unacknowledged for longer than Config.Lease. So an activation waits
+//     for at most about two leases, or longer with slow disks; see maxLag.
 //   - The expiry of a lease is committed before any subscription becomes active without that router. So every later leader knows
 //     which routers may have bypassed the subscription.
 //
@@ -38,7 +40,8 @@ type leaseTable struct {
 	waits    []epochWait
 }
 
-// newLeaseTable assumes that the previous leader has just granted a lease to every router that is not lost.
+// newLeaseTable assumes that the previous leader has just granted a lease to every router that is not lost. A router is lost from
+// the committed expiry of its lease until it registers again.
 func newLeaseTable(e *env) *leaseTable {
 	lt := &leaseTable{env: e, routers: map[routerID]*routerLease{}, sessions: map[*rpc.Session]*routerLease{}}
 	started := e.loop.Started()
@@ -85,7 +88,7 @@ type routerLease struct {
 	ackedEpoch     uint64
 	sentEpoch      uint64      // the router's epoch once it has processed everything sent on the session
 	sentEpochKnown bool        // the session's first renewal has arrived
-	sentAuth       *auth.State // the state last sent on the session, or nil
+	sentAuth       *auth.State // the users last sent on the session, or nil
 }
 
 type epochAt struct {
@@ -135,7 +138,9 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	lt.sessions[s] = lease
 	s.Send(&pb.Welcome{Term: lt.loop.Term()})
 	s.Flush()
-	for _, sub := range lt.machine.withLossFor(router) { // Notices from the previous session or leader may have been lost.
+	// Resend the notices of partition loss (publishes that were not stored), which the router may have missed with its previous
+	// session or leader.
+	for _, sub := range lt.machine.withLossFor(router) {
 		lease.sendLoss(sub)
 	}
 }
@@ -165,7 +170,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		return
 	}
 	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
-	// The first renewal of a session says where the updates must start. Later renewals may lag behind updates in flight.
+	// Take sentEpoch from the first renewal of a session, which says what the router has. Do not take it from later renewals,
+	// which may predate updates that are still in flight.
 	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
 		lease.sentEpoch = renew.AckedEpoch
 		lease.sentEpochKnown = true
@@ -196,7 +202,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 // so that the router is not treated as partitioned just before getting its first lease.
 func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
-	// The registration is applied after any pending expiry, so the callback can reset the lease.
+	// If an expiry of this lease is pending, that expiry was queued earlier and is applied first. So the callback can safely
+	// reset the lease.
 	lt.proposer.add(registerOp(lease.id), func(outcome) {
 		lease.registered = true
 		lease.leased = false
@@ -220,11 +227,12 @@ func (lt *leaseTable) disconnect(lease *routerLease, reason string) {
 // grant responds to a renewal that arrived at the given time. The caller has verified the leadership since then.
 func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) {
 	if lease.expiring || !lease.registered {
-		// The lease has ended during the verification. Activations are about to stop waiting for this router.
+		// The lease has ended during the verification. Grant nothing, because activations are about to stop waiting for this
+		// router.
 		return
 	}
-	// The first lease requires the newest epoch. A renewal may lag by maxLag, so that a healthy router keeps its lease during a
-	// stream of new epochs.
+	// For its first lease, a router must have acknowledged the newest epoch. For later leases, the epoch that was current maxLag
+	// ago is enough, so that a healthy router keeps its lease during a stream of new epochs.
 	needed := lt.machine.Epoch()
 	if lease.leased {
 		needed = lt.epochBefore(at.Add(-lt.maxLag()))
@@ -232,21 +240,21 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 	var durationMS uint32
 	if lease.ackedEpoch >= needed {
 		lease.leased = true
-		// The expiry only moves forward, because the router may still trust an earlier grant.
+		// lease.expires never moves earlier, because the router may still trust an earlier grant.
 		if until := lt.leaseEnd(at); until.After(lease.expires) {
 			lease.expires = until
 		}
 		durationMS = uint32(lt.cfg.Lease / time.Millisecond)
 	}
-	// If durationMS is 0, the router lags too far. Unless the router catches up, the lease expires, which bounds the wait of
-	// activations.
+	// If durationMS is 0, the router lags too far, and gets the changes but no lease. Unless the router catches up, its lease
+	// expires, and activations stop waiting for the router.
 	lt.sendLease(lease, renewalID, durationMS)
 }
 
 // sendLease sends a router the changes up to the current epoch. If durationMS is not 0, the update also grants the renewal.
 func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS uint32) {
 	delta := lt.machine.deltaSince(lease.sentEpoch)
-	lt.sendAuth(lease) // the users are read after delta, so they are at least as new as delta.epoch
+	lt.sendAuth(lease) // sendAuth reads the users after deltaSince, so they are at least as new as delta.epoch.
 	since := lease.sentEpoch
 	if delta.full {
 		since = 0
@@ -302,7 +310,8 @@ func (lt *leaseTable) announceEpoch(epoch uint64) {
 	}
 	now := time.Now()
 	lt.epochs = append(lt.epochs, epochAt{epoch, now})
-	// Drop the entries that grant no longer needs. The newest old entry stays, because epochBefore may still return its epoch.
+	// Drop the entries older than twice maxLag, which grant no longer needs. Keep the newest of these entries, because
+	// epochBefore may still return its epoch.
 	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.maxLag() {
 		lt.epochs = lt.epochs[1:]
 	}
@@ -360,12 +369,14 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 		lease.expiring = false
 		lease.leased = false
 		lease.ackedEpoch = 0
-		// A session that was opened during the commit is evidently alive, so keep that session.
+		// Close only the session that let the lease expire. A session that was opened during the commit is evidently alive.
 		if lease.session == s {
 			lt.disconnect(lease, "lease expired") // a live router reconnects
 		}
 	})
-	if removed { // A removed member never reports a partition loss, so later activations must not expect a report.
+	// Delete the record of a removed member at once. Otherwise later activations would expect a report of partition loss, which
+	// such a member never sends.
+	if removed {
 		lt.proposer.add(forgetOp(lease.id), nil)
 	}
 }
@@ -378,7 +389,7 @@ func (lt *leaseTable) withdraw(q *request, in *pb.WithdrawRequest) {
 	if lease != nil {
 		lease.expiring = true
 	}
-	// Only a lost router can be forgotten, so the expiry comes first.
+	// forgetOp deletes only the record of a lost router, so expire the lease first.
 	lt.proposer.add(expireLeaseOp(router), nil)
 	lt.proposer.add(forgetOp(router), func(outcome) {
 		if lease != nil {
@@ -418,7 +429,7 @@ func (lt *leaseTable) releaseWaiters() {
 		return
 	}
 	acked := lt.minAckedEpoch()
-	// A callback may call whenAcked, so the list is detached first.
+	// A callback may append to lt.waits through whenAcked, so iterate over the old list and build a new one.
 	waits := lt.waits
 	lt.waits = nil
 	for _, w := range waits {
@@ -430,8 +441,8 @@ func (lt *leaseTable) releaseWaiters() {
 	}
 }
 
-// notifyLinkEnded tells a router, if connected, to detach a link. The notice is best effort, because the shard notifies the
-// router too.
+// notifyLinkEnded tells a router, if connected, to detach the link that has generation (attach number) gen in subscription sub.
+// The notice is best effort, because the shard notifies the router too.
 func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition amqp.Symbol, text string) {
 	lease := lt.routers[to]
 	if lease == nil || lease.session == nil {

@@ -17,14 +17,15 @@ import (
 //	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
 //	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
 //
-// "Wait for routers" lasts until every router that may hold a lease has acknowledged the change of interest.
+// An interest tells routers to store the publishes to an address. "Wait for routers" lasts until every router that may hold a
+// lease has acknowledged the change of interest. To rebind a cursor is to change its address or selector.
 //
 // Every step is idempotent and advance derives the next step from the state, so a new leader continues where the previous leader
 // stopped. For example, if a leader fails after starting a cursor, the next leader finds a Creating subscription without an
 // interest, and harmlessly starts the cursor again.
 //
-// A creation is finished even if no request waits for it any more: an attach without a response may have succeeded, and the
-// client finds the subscription on a retry. Only a removal, or a refusal by the shard, undoes a creation.
+// A creation is finished even if the request for it has timed out. The client retries, and then finds the subscription. Only a
+// removal, or a refusal by the shard, undoes a creation.
 type lifecycle struct {
 	*env
 	leases   *leaseTable
@@ -67,7 +68,8 @@ type task struct {
 func (lc *lifecycle) advance(id uint64) {
 	s := lc.machine.sub(id)
 	if s == nil {
-		// The record is gone. The start error is deleted last, because the parked requests read that error.
+		// The record is gone. Delete the entry in startErrors only after unpark, because the requests that unpark retries read
+		// that entry.
 		delete(lc.tasks, id)
 		delete(lc.created, id)
 		delete(lc.orphans, id)
@@ -90,13 +92,14 @@ func (lc *lifecycle) advance(id uint64) {
 		// The cursor is started before the interest is added, so that the shard keeps the first publish that a router sends.
 		lc.startCursor(t, s)
 	case s.isRunning() && lc.quotas.allowedLimits(s) != s.Limits:
-		limits := lc.quotas.allowedLimits(s) // the policy or the payer's free quota has changed
+		limits := lc.quotas.allowedLimits(s) // the policy or the user's free quota has changed
 		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
 	case (s.isRunning() || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
 		// The shard lacks the latest limits. The same update tells the shard of a deletion or a restoration.
 		lc.sendLimits(t, s)
 	case s.State == Creating:
-		// The interest is committed. The subscription becomes active once no router with a lease can bypass it (G2).
+		// The interest is committed. Activate s once every router with a lease knows of the interest, so that no later publish is
+		// missed (G2).
 		lc.whenEpochAcked(t, s, func() {
 			lc.seekToStart(t, s, func() {
 				lc.reportReplaced(t, s, func() {
@@ -105,19 +108,20 @@ func (lc *lifecycle) advance(id uint64) {
 			})
 		})
 	case s.Pending != nil && s.State != Removing && !s.isRetiring():
-		// A deleted subscription also finishes its edit, because it still stores messages and may be restored. A retiring queue
-		// waits, because the shard may already have ended the cursor.
+		// Continue the pending edit. That includes a Deleted subscription, which still stores messages and may be restored. It
+		// excludes a retiring queue (one that is being removed if unused), whose cursor the shard may already have ended.
 		lc.whenEpochAcked(t, s, func() { lc.rebind(t, s) })
 	case s.State == Deleted:
 		// No step is left until s is purged or restored.
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
-		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy changed during the creation
+		// The policy stopped allowing the queue during its creation, so start to retire the queue.
+		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
 	case s.isRetiring():
 		lc.retire(t, s)
 	case s.State == Active:
-		// No step is left for s. If s replaces another subscription, the activation has ended the old subscription, which must
-		// advance.
+		// No step is left for s. If s replaces another subscription, activating s has begun the removal of the old subscription,
+		// so start the next step of that removal.
 		delete(lc.tasks, id)
 		lc.logActive(s)
 		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
@@ -178,7 +182,8 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
 	lc.callShard(t, s, &pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{cursorLimits(s)}}, func(refusal *rpc.Error) {
 		if refusal != nil {
-			// The limits were checked against the policy, so the nodes must run different versions. Retrying would not help.
+			// Meta has validated the limits, so a refusal means that the nodes run different versions. Retrying would not help,
+			// so record the limits as applied anyway.
 			lc.log.Error("shard refused a subscription's limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
 		}
 		lc.commitStep(t, s.ID, &pb.MetaLimitsApplied{Id: s.ID, Version: version})
@@ -199,8 +204,8 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
 	shard := lc.machine.Shard(s.Address)
 	if lc.machine.sub(s.ID) == nil {
-		// A newer leader has removed s since the caller read it, so the address may have moved to a shard that never had the
-		// cursor.
+		// A newer leader has removed s since the caller read it. Skip the call: without a subscription, the address may since
+		// have moved to a shard that never had the cursor.
 		done(nil)
 		return
 	}
@@ -260,11 +265,12 @@ func (lc *lifecycle) dropFinishedWaiters() {
 	}
 }
 
-// planLimits returns the wanted limits, reduced to the quota of the paying user. If the result depends on pending operations,
-// planLimits returns false and calls retry later.
+// planLimits returns the wanted limits, reduced to the quota of the user who is charged for s. If the result depends on pending
+// operations, planLimits returns false and calls retry later.
 func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
 	policy, _ := lc.machine.Policy()
-	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil // the request must be checked against the new address
+	// If the limits conflict with an unfinished edit of s, wait, and then check them against the new address.
+	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil
 	if _, changing := lc.changing[s.ID]; changing || dependsOnEdit {
 		lc.park(s.ID, q, retry)
 		return limits, false
@@ -276,7 +282,7 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted m
 // because each change is computed from the previous limits.
 func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
-	// Only an increase of max-bytes is reserved. A reduction frees quota once applied.
+	// Reserve quota for an increase of max-bytes now. A reduction frees quota only once o has been applied.
 	release := lc.quotas.reserve(s.payer(), usage{low: limits.MaxBytes - min(limits.MaxBytes, s.Limits.MaxBytes)})
 	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
@@ -287,8 +293,8 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	})
 }
 
-// logLoweredRequests logs each requested limit of a subscription that a cap has lowered, unless the limit is in known. It is
-// called only when limits are committed, so a link that reattaches with the same request logs nothing.
+// logLoweredRequests logs each requested limit of a subscription that a cap has lowered, except for the cases in known, which
+// were logged before. It is called only when limits are committed, so a link that reattaches with the same request logs nothing.
 func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest) {
 	s := lc.machine.sub(id)
 	if s == nil {
@@ -338,7 +344,7 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 			q.fail(rpc.Errorf(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
 			return
 		}
-		if o.Reason == removedByOperator || o.Reason == removedOnRequest { // a link that unsubscribes needs no notice
+		if o.Reason == removedByOperator || o.Reason == removedOnRequest { // a link that has itself unsubscribed needs no notice
 			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
@@ -352,8 +358,8 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 	})
 }
 
-// respondWhenRemoved responds once a subscription's record is gone. After an earlier response, publishes and requeued dead
-// letters could still be stored in the old subscription, and would be removed along with it.
+// respondWhenRemoved responds once a subscription's record is gone. If meta responded sooner, messages that the caller then
+// publishes or requeues could still be stored in the old subscription, and would be removed along with it.
 func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
 	lc.whenRemoved(q, id, func() { q.respond(nil) })
 }

@@ -9,9 +9,10 @@ import (
 
 // beginRetiring returns the operation that starts to retire a queue, which means removing the queue only if it is empty.
 //
-// A declared queue loses its interest, and routers then withhold publishes. An auto-created queue keeps its interest, because
-// routers would otherwise treat the address as a topic. The shard then refuses any publish that arrives after the cursor has
-// ended.
+//   - A queue that the policy declares loses its interest (the mark that tells routers to store its messages). Routers then
+//     withhold publishes.
+//   - A queue that a client auto-created keeps its interest, because routers would otherwise treat the address as a topic. The
+//     shard refuses any publish that arrives after the cursor has ended.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
 		return &pb.MetaRetireQueue{Id: s.ID}
@@ -19,8 +20,8 @@ func beginRetiring(s *Subscription) op {
 	return &pb.MetaRemoveInterest{Id: s.ID}
 }
 
-// retireUndeclaredQueues removes the interest of the queues that policy does not allow. When called just before policy is
-// proposed, the removals take effect no later than the policy, so no router stores messages that cannot be consumed.
+// retireUndeclaredQueues removes the interest of the queues that the given policy does not allow. Call it just before proposing
+// that policy, so that the removals take effect no later than the policy, and no router stores messages that cannot be consumed.
 func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 	for _, s := range lc.machine.queuesNotAllowedBy(policy) {
 		lc.proposer.add(&pb.MetaRemoveInterest{Id: s.ID}, func(outcome) { lc.advance(s.ID) })
@@ -51,7 +52,8 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 }
 
 // removeQueueIfEmpty removes a queue at an operator's request. It refuses a queue with a backlog, because a queue cannot be
-// undeleted. As in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
+// undeleted. As in lifecycle.retire, routers stop publishing before the shard checks for a backlog, so the check sees every
+// accepted message.
 func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	if s.State == Creating || lc.tasks[s.ID] != nil {
 		// A subscription takes one step at a time. Wait for the current step, which may itself remove the queue.
@@ -80,7 +82,7 @@ func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, no
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"queue %q has a backlog or recoverable drops, and a removed queue cannot be restored; "+
 				"pass --now to remove it with its messages", s.Address))
-		lc.advance(s.ID) // retire returns the queue to service
+		lc.advance(s.ID) // lifecycle.retire puts the queue back into service
 		return
 	}
 	lc.log.Info("removing a queue", "address", s.Address, "id", s.ID, "reason", removedByOperator)
@@ -90,11 +92,13 @@ func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, no
 
 const removedAsUnused = "unused"
 
-// queueRemoval returns the operation that removes a queue and leaves its tombstone.
+// queueRemoval returns the operation that removes a queue. The operation usually leaves a tombstone, which makes routers reject
+// publishes to the address for UndeleteMs.
 func (lc *lifecycle) queueRemoval(s *Subscription, reason string) *pb.MetaRemove {
 	o := &pb.MetaRemove{Id: s.ID, Reason: reason}
 	if lc.machine.durablePatternOver(s) != "" {
-		// The address also serves as a topic. A tombstone would reject the publishes that the pattern's subscription should get.
+		// A durable subscription receives this address through a pattern. Leave no tombstone, which would reject the publishes
+		// that the subscription should get.
 		return o
 	}
 	// An unused declared queue leaves no tombstone. It is removed only to free the record, and the next publish recreates the

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// beginRebind commits the start of a rebind, which changes the address or selector of s. Both the old and the new view are
-// charged to the user until the rebind has finished.
+// beginRebind commits the start of a rebind, which changes the view (the address and selector) of s. Both the old and the new
+// view count toward the user's quota until the rebind has finished.
 func (lc *lifecycle) beginRebind(s *Subscription, o *pb.MetaBeginRebind, done func()) {
 	target := s.rebound(o)
 	lc.quotas.views.add(target)
@@ -23,8 +23,8 @@ func (lc *lifecycle) beginRebind(s *Subscription, o *pb.MetaBeginRebind, done fu
 	})
 }
 
-// rebind gives the cursor of s the address and selector in s.Pending. It retries forever, because a failed call may have been
-// applied.
+// rebind gives the cursor of s the address and selector in s.Pending. It retries forever instead of canceling the edit, because
+// the shard may have applied a call that appeared to fail.
 func (lc *lifecycle) rebind(t *task, s *Subscription) {
 	t.busy = true
 	shard := lc.machine.Shard(s.Address)
@@ -54,7 +54,8 @@ func (lc *lifecycle) rebind(t *task, s *Subscription) {
 
 func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 	lc.proposer.add(&pb.MetaFinishRebind{Id: s.ID, Version: s.Pending.Version}, func(out outcome) {
-		// The operation fails if the subscription is being removed. endCursor then releases both views.
+		// The operation fails if the subscription is being removed. In that case lifecycle.endCursor takes both views out of
+		// lc.quotas.views.
 		if edited := lc.machine.sub(s.ID); out.code == codeOK && edited != nil {
 			lc.quotas.views.remove(s)
 			lc.leases.notifyLoss(edited)
@@ -67,8 +68,8 @@ func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 	})
 }
 
-// logOverflowChange logs if a change of bindings has changed a bound queue's overflow mode. Removing a binding is never refused,
-// so a queue can lose the mode reject in this way.
+// logOverflowChange logs if a change of bindings has changed a bound queue's overflow mode, which depends on the bound addresses.
+// Meta never refuses to remove a binding, even if the queue thereby loses the overflow mode reject.
 func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
 	if !after.Identity.Bound {
 		return

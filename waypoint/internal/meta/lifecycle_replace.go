@@ -6,15 +6,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// reportReplaced gives the new subscription s a gap for the backlog of the subscription that s replaces, if any, and then calls
-// done (G6).
+// reportReplaced counts the backlog of the subscription that the new subscription s replaces, if any, and then calls done. That
+// backlog will be dropped, so the shard reports the count to the subscriber of s as a gap (G6).
 //
-// The old backlog is counted when s already stores every publish, so that each message is either counted or stored. The old
-// subscription ends only when s is activated, so a new leader can count again.
+// The count is taken after s has begun to store every publish, so each message is either counted or stored in s. The old
+// subscription ends only when s is activated, so after a failover the new leader can repeat the count.
 func (lc *lifecycle) reportReplaced(t *task, s *Subscription, done func()) {
 	old := lc.machine.sub(s.Replaces)
 	if s.Identity.Bound {
-		lc.endUnboundQueue(t, s, old, done) // a queue's backlog is never dropped implicitly
+		// A queue is getting its first binding. A queue's backlog is never dropped implicitly, so there is no gap to report.
+		lc.endUnboundQueue(t, s, old, done)
 		return
 	}
 	if old == nil || old.State.ended() {

@@ -18,15 +18,18 @@ type linkService struct {
 	checker   *linkChecker
 }
 
-// Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
+// Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one RPC message.
 const (
-	maxNameBytes       = 1024
-	maxCapabilities    = 16
-	maxCapabilityBytes = 256 // in total; small, because a later attach replaces them without admission
+	maxNameBytes    = 1024
+	maxCapabilities = 16
+	// maxCapabilityBytes bounds all capabilities together. The bound is small, because a later attach can replace the
+	// capabilities without a check of the user's memory quota.
+	maxCapabilityBytes = 256
 )
 
-// open attaches a link. It finds or creates the subscription, waits until the subscription is active and the shard has the
-// requested limits, and commits a new generation.
+// open handles an open request, which a router sends when a subscriber attaches a link. It finds or creates the subscription,
+// waits until the subscription is active and the shard has the requested limits, and commits a new generation (the number of this
+// attach).
 func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 	if err := checkOpen(in); err != nil {
 		q.fail(err)
@@ -60,8 +63,8 @@ func checkOpen(in *pb.OpenRequest) error {
 	return checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus)
 }
 
-// canonical drops the container-id and link name from an identity that has a name, because the two fields then describe only the
-// requesting link.
+// canonical drops the container-id and link name from an identity whose Name is set. Name alone then identifies the subscription,
+// whichever link asks for it.
 func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
 		return &pb.Identity{
@@ -95,11 +98,11 @@ func checkAllButAddress(identity *pb.Identity, selectorText string, terminus *pb
 	switch {
 	case identity.GetName() == "" && identity.GetLinkName() == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
-	case identity.GetName() == "/": // the admin API could not address this name
+	case identity.GetName() == "/": // a URL path of the admin API could not express this name
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
 	case isReader(identity) != (model.IsReaderName(identity.Name) && !hasQueueName(identity)):
-		// A reader is the subscription of a single non-durable link with a start position. Readers, and only readers, have
-		// model.ReaderPrefix. Queues have a separate set of names, so a queue's name may have the prefix too.
+		// A reader is the subscription of a single non-durable link with a start position. A reader's name must begin with
+		// model.ReaderPrefix, and no other subscription's name may. Queues are exempt, because they have a separate set of names.
 		return rpc.Errorf(amqp.ErrCondInvalidField, "names that begin with %q are reserved for non-durable readers; choose another name",
 			model.ReaderPrefix)
 	case identity.GetOwner() == model.RetentionOwner:
@@ -154,14 +157,16 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current == nil && isByName(o.in):
 		q.fail(errNotFound(displayName(o.in.Identity)))
 	case current == nil:
-		// In JMS, names with and without a client ID are distinct, so a link with NamedByLink is not refused.
+		// NamedByLink marks a JMS subscription without a client ID. JMS keeps such names apart from names with a client ID, so
+		// the clash that checkNameIsFree finds does not apply.
 		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.Identity.NamedByLink {
 			q.fail(err)
 			return
 		}
 		ls.create(q, o, nil)
 	case current.State == Creating, current.Retiring:
-		// Links attach only to a subscription that is in service (G2). The subscription's next step may also free the name.
+		// The subscription is still being created, or is a queue that may be removed as unused. Wait until the subscription is in
+		// service (G2), or is gone and the name is free.
 		ls.await(q, o, current.ID)
 	case !current.servesSharing(o.in):
 		q.fail(errSharing(current))
@@ -190,8 +195,8 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 		// An edit of s is in progress, and may give s the address and selector that the link asks for.
 		ls.await(q, o, s.ID)
 	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity) || isByName(o.in):
-		// Only a subscription that is named after its link is replaced, as JMS requires. An explicit name may belong to another
-		// application.
+		// Refuse instead of replacing s. JMS requires a replacement only for a subscription that is named after its link. An
+		// explicit name, which an operator or posthouse:subscription has given, may belong to another application.
 		q.fail(errRedefined(s, o.in))
 	case needsAddressCheck(s, o.in):
 		q.fail(errUncheckedAddress(s))
@@ -207,7 +212,8 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 	}
 }
 
-// needsAddressCheck reports whether the link's router has yet to check the user's permission on the address of s.
+// needsAddressCheck reports whether the link's router has yet to check the user's permission on the address of s. The router has
+// checked in.Address and, in a repeated request, in.MayReplace.
 func needsAddressCheck(s *Subscription, in *pb.OpenRequest) bool {
 	return s.Address != in.Address && s.Address != in.MayReplace
 }
@@ -225,15 +231,18 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 	requested := model.Limits{Overflow: rpc.Limits(in.Limits).Overflow}
 	address := in.Address
 	if s != nil && s.serves(in) {
-		address = s.Address // the link may name an earlier address, whose policy no longer applies
+		// An edited subscription still accepts links that ask for its former address. The policy of the current address applies.
+		address = s.Address
 	}
 	grantedEarlier := s != nil && s.Address == address && s.ClientLimits.Overflow == requested.Overflow
 	switch {
 	case in.Reattach:
-		// The client's link is still attached at the edge router, and a policy change must not end an attached link.
+		// An edge router is restoring, after a failover, a link that the client still has. Do not check, because a policy change
+		// must not end an attached link.
 		return nil
 	case grantedEarlier && s.OperatorLimits.Overflow != model.OverflowUnset:
-		// The operator's setting overrides the requested mode. The subscriber must be able to reattach with an unchanged request.
+		// s already has this request on record, and the operator's setting overrides it. Do not check, so that the subscriber can
+		// attach again with an unchanged request.
 		return nil
 	case in.Identity.Volatile && requested.Overflow == model.OverflowReject:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "overflow reject is not allowed: a non-durable subscriber cannot reject publishers; "+
@@ -256,13 +265,14 @@ func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscriptio
 	}
 	named, _ := m.find(&pb.Identity{Owner: i.GetOwner(), Name: displayName(i)})
 	if named == nil || !hasExplicitName(named.Identity) {
-		return nil, nil // in JMS, names with and without a client ID are distinct
+		return nil, nil // That is a JMS subscription without a client ID, whose name matches only by coincidence.
 	}
 	return named, nil
 }
 
 // checkNameIsFree refuses a new name of the form CONTAINER-ID/LINK-NAME if the same owner has a subscription with that
-// container-id and link name. The request is most likely meant for that subscription, which an explicit name cannot select.
+// container-id and link name. The request is most likely meant for the existing subscription, but would create a second
+// subscription that is displayed under the same name.
 func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
 	// Both a container-id and a link name may contain '/', so every split is tried.
 	for at, r := range i.Name {
@@ -318,12 +328,14 @@ func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
 	// A reader is the subscription of a single non-durable link with a start position.
 	reader := isReader(in.Identity)
 	unstorable := policy.CheckStoredPattern(in.Address)
-	// A link that reattaches after an edge's failover expects its old position. A new subscription would hide the loss.
+	// A link that reattaches after an edge router's failover expects its old subscription. Refuse such a link, because creating a
+	// new subscription would hide that messages were lost.
 	switch {
 	case in.Reattach && reader:
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "the link lost its position in %q while its edge router was disconnected; "+
 			"attach again, starting after the last sequence number that you received", in.Address)
-	case in.Reattach && (!in.Identity.Volatile || in.Start != ""): // any other link just misses messages, like any non-durable receiver
+	case in.Reattach && (!in.Identity.Volatile || in.Start != ""):
+		// A non-durable link without a start position is let through, because it may miss messages anyway.
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed or expired while the link's edge router was "+
 			"disconnected; attach again to create a new one", displayName(in.Identity))
 	case in.NoCreate && reader:
@@ -353,7 +365,8 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	requested := rpc.Limits(o.in.Limits)
 	if isReader(o.in.Identity) && requested.MaxBytes == 0 {
-		// A reader's backlog starts with retained messages, so the default max-bytes must allow for the history too.
+		// A reader's backlog starts with the messages that are retained for replay, so the default max-bytes must allow for these
+		// too.
 		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
 	}
 	limits, _ := policy.Resolve(o.in.Address, requested)
@@ -382,8 +395,8 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id, "owner", old.Identity.Owner,
 					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
-				// Audit the replacement here. The link's router also writes a record, which names the client, but only if the
-				// attach succeeds under this leader.
+				// Audit the replacement here, because the router's own audit record, which names the client, is written only if
+				// the attach succeeds under this leader.
 				ls.auditRequest(old, func() { ls.continueOpen(q, o) }, "client is replacing a subscription", "new-id", out.id)
 				return
 			}
@@ -419,7 +432,7 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 
 // isLifetimeUnspecified reports whether a link says nothing about the subscription's lifetime, for example by setting only
 // posthouse:subscription. The link's source then has the AMQP defaults, by which the subscription would end with the session
-// (section 3.5.3). Taking the defaults literally would remove the backlog that the name is meant to preserve.
+// (section 3.5.3). Meta ignores these defaults, because a client names a subscription in order to keep the backlog.
 func isLifetimeUnspecified(t *pb.Terminus) bool {
 	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
@@ -442,7 +455,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 		if out.previous != (routerID{}) {
 			ls.leases.notifyLinkEnded(out.previous, s.ID, out.gen-1, amqp.ErrCondStolen, "the subscription was attached by another link")
 		}
-		// s predates the attach, which may have changed the terminus.
+		// Read the subscription again, because s predates the attach, which may have changed the terminus.
 		current := ls.machine.sub(s.ID)
 		if current == nil {
 			current = s
@@ -457,8 +470,9 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	})
 }
 
-// lookup finds a subscription without attaching, for a link with a null source. JMS clients unsubscribe with such a link, and
-// ignore an error in the response to the detach, so a subscription in use must be refused here.
+// lookup finds a subscription without attaching, for a link with a null source. A JMS client unsubscribes by attaching such a
+// link and then closing it. The client ignores an error at the close, so a subscription that is in use must already be refused
+// here.
 func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	if q.answered {
 		return
@@ -475,15 +489,17 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		}
 		if hasExplicitName(in.Identity) {
-			q.respond(response) // not a JMS client, so the link may want to receive rather than unsubscribe
+			// An explicit name means that this is not a JMS client. The link may want to receive, so a subscription in use is not
+			// refused.
+			q.respond(response)
 			return
 		}
 		ls.checker.ifUnused(q, s, false, errInUse(s), func() { q.respond(response) })
 	}
 }
 
-// remove unsubscribes a link, and responds once the removal is committed and the name is free. This leader or a later leader then
-// takes the remaining steps.
+// remove handles a link's request to unsubscribe, and responds once the removal is committed and the name is free. This leader or
+// a later leader then ends the cursor and deletes the record.
 func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	s := ls.machine.sub(in.Sub)
 	switch {
@@ -497,8 +513,9 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 			ls.lifecycle.commitRemoval(q, s, o) // the only link removes its own subscription
 			return
 		}
-		// A lookup, or one of several links, may remove the subscription only if it is unused. The generation makes the
-		// removal fail if a link attaches after the shard's check; see linkChecker.
+		// The request follows a lookup, or comes from one of several links, so other links may be attached. Remove the
+		// subscription only if the shard finds none. o.Gen makes the removal fail if a link attaches after the shard's check; see
+		// linkChecker.
 		o.Gen = s.Gen
 		o.Unused = true
 		ls.checker.ifUnused(q, s, true, errInUse(s), func() { ls.lifecycle.commitRemoval(q, s, o) })

@@ -14,9 +14,10 @@ import (
 // linkChecker asks the shards whether subscriptions are in use.
 //
 // Only a shard knows for certain. Meta learns of a detach later than the client does. Meta also does not record the links of a
-// shared subscription, because an attach whose response is lost would count as a link forever.
+// shared subscription: if the response to an attach were lost, no detach would follow, and the link would count forever.
 //
-// A removal that requires an unused subscription has two steps:
+// Meta numbers the attaches to a subscription, and the number is called the generation. A removal that requires an unused
+// subscription has two steps:
 //  1. The shard finds no link and commits a fence, which refuses every generation that meta has assigned so far.
 //  2. Meta commits the removal, on the condition that no further generation has been assigned.
 //
@@ -59,7 +60,7 @@ func (ck *linkChecker) check(shard uint32, subs []*Subscription, fence bool, don
 	})
 }
 
-// ifUnused calls then if s has no link, and otherwise fails the request with refusal.
+// ifUnused runs the callback if s has no link, and otherwise fails the request with refusal.
 func (ck *linkChecker) ifUnused(q *request, s *Subscription, fence bool, refusal *rpc.Error, then func()) {
 	// Meta need not ask the shard if s never had a link, if s is not Active, or if the only link has detached.
 	onlyLinkDetached := !s.Identity.Shared && s.attachedRouter() == (routerID{})
@@ -89,8 +90,8 @@ func errInUse(s *Subscription) *rpc.Error {
 // 10 s.
 const pollIntervalPerSubscription = 100 * time.Microsecond
 
-// poll records which shared subscriptions have lost their last link, which starts the expiry timer, and which have a link again,
-// which stops the timer.
+// poll asks the shards which shared subscriptions have links, and commits each change. Losing the last link starts a
+// subscription's expiry timer, and gaining a link stops the timer.
 func (ck *linkChecker) poll(now time.Time) {
 	if now.Before(ck.nextPoll) {
 		return

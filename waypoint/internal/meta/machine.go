@@ -52,7 +52,7 @@ type Machine struct {
 	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
 	replacements  map[nameKey]uint64 // the Creating subscription that will take over each name
 	interests     map[string]*pb.MetaInterestRecord
-	tombstones    map[string]*pb.MetaTombstoneRecord // by address; see tombstones.go
+	tombstones    map[string]*pb.MetaTombstoneRecord // markers of removed queues, by address; see tombstones.go
 	exchanges     map[string]*pb.MetaExchangeRecord  // by name
 	routers       map[routerID]*pb.MetaRouterRecord
 
@@ -60,7 +60,7 @@ type Machine struct {
 	unfinished         map[uint64]struct{}              // subscriptions with a lifecycle step left
 	expiring           map[uint64]struct{}              // subscriptions that have no link and will expire
 	nextExpiry         int64                            // a lower bound on the deadlines in expiring
-	nextExpiryTimeline *clustertime.Timeline            // the timeline that nextExpiry was computed on
+	nextExpiryTimeline *clustertime.Timeline            // the record of clock jumps that nextExpiry is valid for
 	deleted            map[uint64]struct{}              // subscriptions that can be restored
 	shared             map[uint64]struct{}              // Active subscriptions with Identity.Shared
 	exclusive          map[uint64]struct{}              // Active queues with Identity.Claim
@@ -68,15 +68,16 @@ type Machine struct {
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
 	durablePatterns    model.PatternMap[*patternUse]    // the patterns of Active durable subscriptions
-	subscribers        subscriberIndex                  // the subscribers of each address, for forwarding rules
-	accounts           accounts                         // what each user holds
+	subscribers        subscriberIndex                  // whether each address has no durable subscription, one or several
+	accounts           accounts                         // each user's usage of quotas
 	interestLogBytes   int                              // the memory that interestLog takes
-	interestLog        []interestChange                 // recent changes, oldest first; not stored
+	interestLog        []interestChange                 // recent changes to interests, oldest first; not stored
 	trimmedEpoch       uint64                           // interestLog lacks the changes up to and including this epoch
 	policyEpoch        uint64                           // the epoch of the last policy change, or 0 after Restore
 }
 
-// interestChange records that an address's interest changed at an epoch.
+// interestChange records that an address's interest (the need to store its publishes) changed at an epoch (a log index). Routers
+// are sent the changes since the epoch that they have.
 type interestChange struct {
 	epoch   uint64
 	address string
@@ -157,7 +158,7 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	}
 	a := &applyContext{Machine: m, index: index, time: time, timeline: timeline}
 	if level > m.header.MinVersion {
-		// The header records the highest level applied, so that an older version refuses this state.
+		// The header records the highest feature level applied, so that an older version refuses to load this state.
 		m.header.MinVersion = level
 		a.headerChanged = true
 	}
@@ -176,8 +177,8 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 
 // Applied implements raft.StateMachine.
 func (m *Machine) Applied(uint64) {
-	// The signal is sent here rather than in Apply, whose batch is not committed yet, so that a flush after the signal includes
-	// the seed.
+	// Close m.seeded here rather than in Apply. During Apply the storage batch is not committed yet, so a caller that waits for
+	// Seeded and then flushes the storage could miss the initial state.
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	m.signalSeeded()
@@ -192,7 +193,7 @@ func (m *Machine) Restore() error {
 	var loadErr error
 	err := m.state.Scan(nil, nil, func(k, v []byte) bool {
 		if k[0] == 0 {
-			return true // not one of meta's records
+			return true // keys that start with a zero byte belong to package storage
 		}
 		if err := m.loadRecord(k, v); err != nil {
 			loadErr = fmt.Errorf("restore meta: key %q: %w", k, err)
@@ -263,7 +264,8 @@ func (m *Machine) addToIndexes(s *Subscription) {
 		addToSet(m.byLossRouter, g.routerID, s.ID)
 	}
 	if s.State == Active || s.State == Deleted {
-		// A Deleted subscription still stores messages, so partition losses must reach it too.
+		// A Deleted subscription is indexed too: it still stores messages, so a router's report of unstored publishes must find
+		// it.
 		for _, address := range s.addresses() {
 			addToSet(m.byAddress, address, s.ID)
 		}

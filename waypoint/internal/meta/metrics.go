@@ -49,7 +49,7 @@ func newMetrics(r prometheus.Registerer, m *Machine) *metrics {
 	return met
 }
 
-// register exports the metrics, and the collectors in more, until close is called.
+// register exports the metrics and the additional collectors until metrics.close is called.
 func (met *metrics) register(more []prometheus.Collector) error {
 	if met.registerer == nil {
 		return nil

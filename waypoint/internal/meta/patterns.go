@@ -4,8 +4,8 @@ import "github.com/posthouse/posthouse/router/common/model"
 
 // A client can auto-create a queue at an address that a durable subscription receives through a pattern. Meta cannot refuse the
 // queue, or a single subscription on "jobs/#" would prevent all queues under "jobs/". But the queue may be a mistake: without a
-// consumer, the queue fills up and then rejects the topic's publishers. So meta logs a warning for such a queue, and leaves no
-// tombstone when the queue is removed.
+// consumer, the queue fills up and then rejects the topic's publishers. So meta logs a warning for such a queue. Removing the
+// queue leaves no tombstone (the marker that rejects publishes to a removed queue), so that the topic works again at once.
 
 // patternUse counts the active durable subscriptions on one pattern.
 type patternUse struct {

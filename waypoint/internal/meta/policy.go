@@ -45,8 +45,8 @@ func PolicyConflict(inForce, base string) *rpc.Error {
 		"then apply again with the current version or without one", inForce, base)
 }
 
-// checkDeadLetterChains refuses address rules that chain dead-letter queues, unless the same rules are in force already.
-// A chain that an earlier version has stored must not block other changes, such as disabling a broker rule.
+// checkDeadLetterChains refuses address rules that chain dead-letter queues, unless the address rules are unchanged. An earlier
+// version of Posthouse may have stored such a chain, which must not block unrelated changes, such as disabling a broker rule.
 func (as *adminService) checkDeadLetterChains(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	if policy.Default == current.Default && slices.Equal(policy.Rules, current.Rules) {
@@ -84,8 +84,9 @@ func (as *adminService) checkAnycastConflicts(policy *model.Policy) error {
 		len(conflicting), first.Name(), address, policy.For(address).Distribution)
 }
 
-// setPolicy replaces the policy, and responds when every router with a lease has the new policy and the histories match the
-// retention rules. policySweep adjusts the limits of subscriptions afterwards.
+// setPolicy replaces the policy. It responds when every router with a lease has the new policy, and the histories (the hidden
+// subscriptions that retain messages for replay) match the retention rules. policySweep adjusts the limits of subscriptions
+// afterwards.
 func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	policy, err := model.DecodePolicy(in.Policy)
 	if err != nil {
@@ -108,13 +109,15 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		return
 	}
 	_, current := as.machine.Policy()
-	// An outdated base is no conflict if the requested policy is in force, as when an operator repeats a command.
+	// in.Base is the version that the operator's change is based on. An outdated base is no conflict if the requested policy is
+	// already in force, as when an operator repeats a command.
 	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
-		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
+		// Machine.Apply checks the base too, but by then retireUndeclaredQueues, below, would have taken queues out of service.
+		q.fail(PolicyConflict(version, in.Base))
 		return
 	}
-	// An address that has a subscription must keep its shard. Apply checks this too. Pending creations count, because they are
-	// applied before the policy.
+	// An address that has a subscription must keep its shard. Machine.Apply checks this too. Subscriptions whose creation is
+	// still being committed count, because they are applied before the policy.
 	if moved := as.machine.movedBy(policy, as.quotas.pendingAddresses()); len(moved) > 0 {
 		q.fail(errMoved(moved))
 		return
@@ -127,7 +130,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		}
 	}
 	var unaffected map[uint64]bool
-	// A repeated command waits for all histories, because the first command may have changed any history.
+	// unaffected lists the histories that the response need not wait for, because their shard is stopped (has no leader). If the
+	// policy is already in force, the list stays empty, because the command that set the policy may have changed any history.
 	if isRepeated := bytes.Equal(current, encoded); !isRepeated {
 		var refusal *rpc.Error
 		if unaffected, refusal = as.historyReconciler.checkStopped(policy); refusal != nil {
@@ -146,14 +150,15 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 			return
 		}
 		_, current := as.machine.Policy()
-		// If the policies are equal, another request has made the same change.
+		// codeStale means that the base version is outdated. That is no conflict if another request has put the same policy in
+		// force.
 		if out.code == codeStale && !bytes.Equal(current, encoded) {
 			q.fail(PolicyConflict(policyVersion(current), in.Base))
 			return
 		}
 		as.log.Info("policy changed", "version", policyVersion(encoded), "rules", len(policy.Rules))
 		as.sweep.restart()
-		as.lifecycle.retireUndeclaredQueues(policy) // queues created or returned to service meanwhile
+		as.lifecycle.retireUndeclaredQueues(policy) // again, for queues that entered service during the commit
 		as.respondWhenInForce(q, encoded, unaffected)
 	})
 }
@@ -179,7 +184,7 @@ func policyDifferences(own, cluster *model.Policy) []string {
 	var list []string
 	a, b := *cluster, *own
 	a.Default, b.Default = a.Default.WithoutBuiltinLimits(), b.Default.WithoutBuiltinLimits()
-	b.UserPolicy = a.UserPolicy // a node's configuration has no user caps
+	b.UserPolicy = a.UserPolicy // ignore the user caps, which a node's configuration cannot set
 	for _, d := range model.Diff(&a, &b) {
 		where := "default"
 		if d.Pattern != "" {

@@ -19,9 +19,11 @@ type policySweep struct {
 }
 
 const (
-	// sweepBatch bounds the subscriptions checked in one step, so that leases and requests are not delayed.
+	// sweepBatch bounds the subscriptions checked in one iteration of the leader's loop, so that leases and requests are not
+	// delayed.
 	sweepBatch = 1000
-	// maxSweepBacklog is the proposer's backlog at which the sweep pauses, because attaches queue behind the sweep's operations.
+	// maxSweepBacklog is the number of operations waiting in the proposer at which the sweep pauses. Without the pause, clients'
+	// attaches would queue behind the sweep's operations.
 	maxSweepBacklog = 500
 )
 
@@ -46,7 +48,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	ps.pending = ps.pending[n:]
 	switch {
 	case ps.proposer.backlog() >= maxSweepBacklog:
-		return time.Time{} // the command in flight wakes the loop
+		return time.Time{} // Paused. The loop wakes anyway when the command in flight is applied.
 	case len(ps.pending) > 0:
 		return now
 	}

@@ -7,8 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CheckPriority refuses a request for priority-delivery on a backlog that must keep the order of publishing (G3). A default from
-// the policy is not a request: dispatch ignores the default while the backlog is ordered. shared must be true for a queue.
+// CheckPriority refuses a request for priority-delivery on a backlog that must keep the order of publishing (G3). If only the
+// policy's default turns priority-delivery on, nothing is refused, because the shard ignores that default for an ordered backlog.
+// shared must be true for a queue.
 func CheckPriority(requested, effective model.Limits, shared bool) error {
 	switch {
 	case requested.PriorityDelivery != model.On:
@@ -23,8 +24,8 @@ func CheckPriority(requested, effective model.Limits, shared bool) error {
 	return nil
 }
 
-// affectsPriority reports whether a request needs CheckPriority. Other requests must not fail because of a conflict that a new
-// policy has caused.
+// affectsPriority reports whether a request sets a limit that CheckPriority examines. A request that sets neither limit is not
+// checked, so that it cannot fail over a conflict that a policy change has caused.
 func affectsPriority(request model.Limits) bool {
 	return request.PriorityDelivery != 0 || request.MaxActiveConsumers != 0
 }
@@ -32,7 +33,8 @@ func affectsPriority(request model.Limits) bool {
 // checkPriority calls CheckPriority for a link. s is the link's subscription, or nil.
 func (ls *linkService) checkPriority(in *pb.OpenRequest, s *Subscription) error {
 	requested := rpc.Limits(in.Limits)
-	// A link that reattaches is still attached at the edge router, and a policy change must not end an attached link.
+	// Reattach means that an edge router is restoring, after a failover, a link that the client still has. Skip the check,
+	// because a policy change must not end an attached link.
 	if in.Reattach || !affectsPriority(requested) {
 		return nil
 	}

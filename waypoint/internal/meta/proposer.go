@@ -14,8 +14,9 @@ import (
 type proposer struct {
 	loop  *loop.Epoch
 	log   *slog.Logger
-	level func() uint32 // see Config.FeatureLevel
-	// When a command has been applied, onEpoch is called first, and then onOp before each operation's own callback.
+	level func() uint32 // returns the cluster's feature level
+	// When a command has been applied, onEpoch is called once with the resulting epoch (Machine.Epoch). Then, for each operation,
+	// onOp is called, followed by the operation's own callback.
 	onEpoch func(epoch uint64)
 	onOp    func(op, outcome)
 
@@ -56,8 +57,8 @@ func (p *proposer) flush() {
 	p.queue = p.queue[len(ops):]
 	data, err := encodeCommand(p.level(), ops...)
 	if err != nil {
-		// Requests are decoded from formats that guarantee UTF-8, so this is a bug. Restarting the controller fails the pending
-		// requests and leaves no component waiting for an outcome.
+		// Only invalid UTF-8 fails to encode, and decoded requests contain none, so this is a bug. Restarting the controller
+		// fails the pending requests and leaves no component waiting for an outcome.
 		p.log.Error("meta could not encode a command", "error", err)
 		p.loop.Restart("a command could not be encoded")
 		return

@@ -15,11 +15,12 @@ import (
 
 // queueService handles the requests for queues.
 //
-// A queue is an ordinary subscription that Operator owns and that all consumers of the address share. A queue is created on first
-// use, in two cases:
+// A queue is an ordinary subscription that the pseudo-user Operator owns and that all consumers of the address share. A queue is
+// created on first use, in two cases:
 //   - A declared queue is at an address to which the policy gives the type queue.
 //   - An auto-created queue is at an address where a client expects a queue, and the policy sets no type. Routers learn of such a
-//     queue only through the interest, so the queue keeps its interest until the removal is certain.
+//     queue only through its interest (its entry in the list of stored addresses), so the queue keeps its interest until the
+//     removal is certain.
 type queueService struct {
 	*env
 	leases    *leaseTable
@@ -52,7 +53,7 @@ func (s *Subscription) isRetiring() bool {
 
 // limitsKind holds the properties of a subscription that determine which built-in limits apply; see resolveFor.
 type limitsKind struct {
-	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
+	queue       string // the queue's own address, even if the queue is bound; empty for a subscription
 	autoCreated bool
 	bound       bool
 	hasLength   bool // the client has declared max-messages for the queue
@@ -81,7 +82,7 @@ func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 	return rule.IsQueue() || (s.autoCreated() && rule.AllowsQueue())
 }
 
-// Operator is the owner of all queues. No user name begins with $.
+// Operator is the owner of all queues except bound queues. It begins with $, which no user name does.
 const Operator = auth.QueueOwner
 
 // defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. The default keeps queues
@@ -127,8 +128,8 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		policy, _ := qs.machine.Policy()
 		c := newQueue(policy, address, in.User)
 		if qs.isDeadLetterQueueOfUser(policy, address) {
-			// Charge no user: the queue's size must not depend on its first user, and the number of users already bounds such
-			// queues.
+			// A user's dead-letter queue is charged to no user. Otherwise the quota of whichever user first needs the queue would
+			// decide its size. Such queues cannot multiply, because their number is bounded by the number of users.
 			c.Creator = ""
 		}
 		c.Identity.Claim = in.Claim
@@ -152,7 +153,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 	case s.State == Creating || s.isRetiring() || (s.Identity.Queue && !qs.machine.allowsQueue(s)):
 		// The queue is not in service. Wait until the lifecycle has activated the queue, returned it to service or removed it.
 		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, created, s.ID) })
-	case s.Epoch > qs.leases.minAckedEpoch(): // the interest was removed and has been added again
+	case s.Epoch > qs.leases.minAckedEpoch(): // The queue has been put back into service, and some routers do not know that yet.
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, created, s.ID) })
 	default:
 		response := &pb.OpenQueueResponse{
@@ -162,7 +163,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		if _, expires := s.expiresAt(nil); expires && in.Declare {
 			qs.proposer.add(&pb.MetaRenew{Id: s.ID}, func(out outcome) {
 				if out.code != codeOK {
-					retry() // the queue expired before the renewal was applied
+					retry() // the queue expired before MetaRenew could restart its expiry timer
 					return
 				}
 				q.respond(response)
@@ -173,9 +174,9 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 	}
 }
 
-// ensureDeclaredQueues activates the queues that the policy declares at the addresses of a partition loss report, and calls then.
-// A declared queue exists only after its first use, but the loss can only be recorded on an existing queue. A queue that cannot
-// be created is skipped.
+// ensureDeclaredQueues activates the queues that the policy declares at the reported addresses, and then runs the callback. The
+// addresses come from a router's report of publishes that it did not store during a partition. That loss can only be recorded on
+// an existing queue, but a declared queue exists only after its first use. A queue that cannot be created is skipped.
 func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
 	// pending starts at 1 for the loop below, so that the callback cannot run before all queues have been considered.
@@ -220,15 +221,15 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
 	case policy.Brokered(in.Address) != "":
-		// The broker rule has changed the address's distribution. Name the rule, because the operator would not find that
-		// distribution in the policy.
+		// A broker rule has changed the address's distribution, which rules out a queue. Give the broker rule as the reason,
+		// because the operator would not find that distribution in the policy.
 		reason = "a broker rule passes its messages directly to a broker; use it without declaring it, " +
 			"or remove the rule, create the queue, and add a rule with the mode out or in"
 	case reason != "":
 	case s != nil:
 		// The policy no longer declares the old queue, but would let the client auto-create a new queue.
 		if !qs.lifecycle.isOrphan(s.ID) {
-			return nil // open waits until the old queue is removed, or is found in use and becomes an orphan
+			return nil // queueService.open waits until the old queue is removed, or is found in use (an orphan), which is refused below.
 		}
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.hasSubscribers(in.Address):
@@ -287,8 +288,8 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	if declared {
 		c.CreatedBy = "policy"
 	}
-	// A queue that the policy names in full is charged to the operator, so that the caps of the first user do not affect the
-	// queue's size.
+	// A declared queue whose exact address appears in the policy is charged to Operator, so that the caps of its first user do
+	// not affect the queue's size. Any other queue is charged to the user.
 	named := policy.For(address).Pattern == address || policy.DeadLetterAddressOfQueue(address) == address
 	if !declared || !named {
 		c.Creator = user
@@ -305,11 +306,12 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 	case in.User == "":
 		c.OperatorLimits = requested.Encode()
 	case c.Creator == "":
-		// The policy names the queue in full (see newQueue), so ignore the requested limits. The response has the limits in
-		// force.
+		// The queue is charged to no user, because the policy defines it (see newQueue). Ignore the client's limits; the response
+		// tells the client the limits in force.
 		return nil
 	case !in.AutoCreate && requested != model.Limits{}:
-		// A queue without these limits would contradict every later declaration.
+		// The user may not choose limits. Refuse instead of creating the queue without them, because the client's later
+		// declarations would all conflict with such a queue.
 		return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"the queue %q does not exist, and choosing its limits requires the create-queue permission", c.Address)
 	default:
@@ -328,8 +330,8 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 }
 
 // withImpliedLimits completes the limits that a client has declared. In RabbitMQ, a declared length limit is the queue's only
-// limit, so if the client declares only max-bytes, max-messages is raised to the cap. An undeclared max-bytes keeps the default,
-// because a higher value could use up the user's cap on bytes.
+// limit, so if the client declares only max-bytes, max-messages is raised to the cap. The reverse is not done: if the client
+// declares only max-messages, max-bytes keeps the default, because a higher value could use up the user's cap on bytes.
 func withImpliedLimits(policy *model.Policy, address string, declared model.Limits) model.Limits {
 	if declared.MaxMessages == 0 && declared.MaxBytes == 0 {
 		return declared
@@ -345,8 +347,8 @@ func ResolveQueue(policy *model.Policy, address string) model.Limits {
 }
 
 // resolveFor returns the effective limits, and the requested limits that the policy has adjusted. A declared queue gets
-// defaultQueueExpiry, because the next use recreates the queue. An auto-created queue has no default expiry, because the address
-// would silently turn into a topic.
+// defaultQueueExpiry, which is safe because the next use recreates the queue. An auto-created queue has no default expiry,
+// because after the expiry the address would silently turn into a topic.
 func resolveFor(policy *model.Policy, address string, requested model.Limits,
 	kind limitsKind) (limits model.Limits, adjusted []model.Adjustment) {
 	if kind.queue == "" {
@@ -356,8 +358,8 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
 	} else {
 		if kind.hasLength {
-			// Drop the oldest messages, as RabbitMQ does. The mode is not stored in ClientLimits, so that bindings can still
-			// choose reject.
+			// A queue with a declared max-messages drops the oldest messages by default, as in RabbitMQ. This default is not
+			// stored in ClientLimits, so that the queue can still get the overflow mode reject from later bindings.
 			requested = requested.Or(model.Limits{Overflow: model.OverflowDropOldest})
 		}
 		limits, adjusted = policy.ResolveQueue(kind.queue, requested)

@@ -9,9 +9,10 @@ import (
 
 // quotaLedger tracks what each user holds, and reduces the limits of a subscription to what the user's caps leave.
 //
-// Caps must hold under concurrent requests, so an operation reserves its cost until the outcome has been handled. While the
-// command is in flight, the Machine may already count the same cost. The ledger therefore never undercounts, but is exact only
-// between two commands. A request that does not fit waits for that moment before being refused or reduced.
+// Caps must hold under concurrent requests, so an operation reserves its cost until the leader has handled the operation's
+// outcome. The Machine applies the operation a little earlier, and from then on counts the same cost too. The ledger therefore
+// never undercounts, but is exact only while no Raft command is in flight. A request that does not fit waits for that moment
+// before being refused or reduced.
 //
 // For example, a user with a cap of 10 GiB holds 8 GiB, and is creating a subscription with a max-bytes of 1 GiB. The ledger may
 // briefly show 10 GiB. A second request for 1 GiB then waits until the ledger shows the exact 9 GiB, and is granted.
@@ -19,7 +20,7 @@ type quotaLedger struct {
 	*env
 	reserved accounts
 	creating map[nameKey]*pb.MetaCreate // creations that have not been applied yet
-	views    *viewIndex                 // the views of all records, pending edits and pending creations
+	views    *viewIndex                 // the patterns and selectors of all subscriptions, including pending edits and creations
 }
 
 func newQuotaLedger(e *env) *quotaLedger {
@@ -60,7 +61,7 @@ func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func(outcome))
 		delete(ql.creating, name)
 		releaseCost()
 		if out.code != codeOK {
-			// After a success the view stays in the index until lifecycle.endCursor removes it.
+			// The creation failed, so undo views.add. After a success, lifecycle.endCursor does that when s is removed.
 			ql.views.remove(s)
 		}
 	}
@@ -79,7 +80,8 @@ func (ql *quotaLedger) pendingAddresses() (list []string) {
 func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (model.Limits, bool) {
 	limits := ql.capLimits(s, wanted)
 	if limits.MaxBytes < wanted.MaxBytes && !ql.isExact() {
-		// The reduction may be due to an operation that the ledger counts twice.
+		// The ledger may be counting an operation both as reserved and as applied, so the reduction may be unnecessary. Decide
+		// again when no command is in flight.
 		ql.fairQueue.afterCommand(q, retry)
 		return limits, false
 	}
@@ -90,9 +92,9 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 // large message, so the subscriber would lose messages instead of being refused.
 const minGrantBytes = 1 << 20
 
-// readerBytes returns the default max-bytes of a non-durable reader: the largest history of the address, plus an ordinary
-// backlog. The result is at most half of the owner's free quota (or minGrantBytes), so that the owner can still subscribe while
-// reading.
+// readerBytes returns the default max-bytes of a reader (a non-durable subscriber with a start position): the most that any rule
+// retains of the address for replay, plus an ordinary backlog. The result is at most half of the owner's free quota, or
+// minGrantBytes if that is more, so that the owner can still subscribe while reading.
 func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 	policy, _ := ql.machine.Policy()
 	var history uint64
@@ -102,7 +104,7 @@ func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 		}
 	}
 	ordinary, _ := policy.Resolve(address, model.Limits{})
-	wanted := ordinary.MaxBytes + min(history, model.Unlimited-ordinary.MaxBytes) // the sum saturates
+	wanted := ordinary.MaxBytes + min(history, model.Unlimited-ordinary.MaxBytes) // the sum stops at model.Unlimited
 	if quota := policy.CapsFor(owner).MaxBytes; quota != model.Unlimited {
 		return min(wanted, max(ql.machine.usageOf(owner).remaining(quota)/2, minGrantBytes))
 	}
@@ -124,8 +126,8 @@ func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Lim
 	return restrictVolatile(s.Identity.Volatile, limits)
 }
 
-// overQuota returns the deleted subscriptions that must be evicted so that every user is within the caps. Subscriptions are
-// chosen in the order given. Live subscriptions take precedence, and are never evicted.
+// overQuota returns the deleted subscriptions that must be purged so that every user is within the caps. Deleted subscriptions
+// get only the quota that live subscriptions leave, and are chosen in the order given.
 func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	policy, _ := ql.machine.Policy()
 	// First add up what each user would hold if all deleted subscriptions were restored.
@@ -167,7 +169,8 @@ func LoweredRequests(s *pb.SubscriptionInfo) []model.LoweredRequest {
 
 func loweredRequests(i *pb.Identity, requested, granted model.Limits) []model.LoweredRequest {
 	if isReader(i) {
-		// The router requests the highest limits on a reader's behalf, so the request need not be the client's.
+		// The router requests the highest limits on a reader's behalf. The client may not have asked for these, so report
+		// nothing.
 		return nil
 	}
 	if i.Volatile {

@@ -37,7 +37,8 @@ func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	return current, replacement
 }
 
-// listSubscriptions returns at most limit subscriptions with IDs above after, in order.
+// listSubscriptions returns at most limit subscriptions, ordered by ID, starting with the first ID that exceeds the parameter
+// after.
 func (m *Machine) listSubscriptions(after uint64, limit int) []*Subscription {
 	return m.pageWhere(after, limit, func(*Subscription) bool { return true })
 }
@@ -54,7 +55,8 @@ func (m *Machine) pageWhere(after uint64, limit int, match func(*Subscription) b
 			continue
 		}
 		if ids = append(ids, id); len(ids)/2 > limit {
-			// Keep the lowest limit IDs. An ID above the lowest discarded ID cannot belong to the page.
+			// Twice as many IDs as the page holds have accumulated, so discard the higher half. From now on, skip any ID above
+			// the lowest discarded ID.
 			slices.Sort(ids)
 			ids, bound = ids[:limit], ids[limit]
 		}
@@ -109,7 +111,8 @@ func (m *Machine) count() int {
 	return len(m.subs) - len(m.deleted)
 }
 
-// Epoch returns the index of the last entry that changed an interest, the policy or the users.
+// Epoch returns the index of the last log entry that changed the policy, the users, or an interest (the record that an address's
+// publishes must be stored).
 func (m *Machine) Epoch() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -196,7 +199,7 @@ type interestDelta struct {
 	epoch       uint64
 	full        bool
 	add, remove []string
-	subscribers []uint32    // the rpc.Subscribers of each address in add
+	subscribers []uint32    // for each address in add: whether it has no durable subscription, one or several
 	queues      []string    // like add, for addresses that are queues
 	bound       set[string] // the addresses in queues that are bound to exchanges
 	tombstones  []string    // like add, for addresses whose queue was removed
@@ -205,7 +208,8 @@ type interestDelta struct {
 
 // include adds the current state of an address. The caller holds m.mu.
 func (d *interestDelta) include(m *Machine, address string) {
-	// A tombstone outranks an ordinary interest, so routers reject publishes even if the address has subscriptions.
+	// The tombstone of a removed queue outranks a topic's interest, so routers reject publishes even if the address has
+	// subscriptions.
 	switch interest := m.interests[address]; {
 	case m.isBoundLocked(address):
 		d.queues = append(d.queues, address)
@@ -267,7 +271,8 @@ func (m *Machine) listUnfinished() []uint64 {
 func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	// m.nextExpiry avoids the scan, but is valid only for the timeline on which it was computed.
+	// Skip the scan if no deadline can have passed. m.nextExpiry shows that only while the timeline is unchanged, because a clock
+	// jump moves the deadlines.
 	if now < m.nextExpiry && timeline == m.nextExpiryTimeline {
 		return nil
 	}
@@ -297,21 +302,22 @@ func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 	return nil
 }
 
-// findByName returns the subscriptions with the display name and owner in ref, ordered by ID. Deleted and Removing subscriptions,
-// pending replacements and histories are omitted. findByName may scan all names.
+// findByName returns the subscriptions with the display name and owner in ref, ordered by ID. It omits Deleted and Removing
+// subscriptions, replacements that are still being created, and histories (the hidden subscriptions for replay). findByName may
+// scan all names.
 func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	names := m.names
 	if !ref.AnyOwner && ref.Owner == Operator {
-		// Any client can look up a queue, so this case must not scan all names.
+		// Operator owns only queues, which can be found by key. Any client can make this lookup, so it must not scan all names.
 		if id, found := m.names[nameKeyOf(queueIdentity(ref.Name))]; found {
 			return []*Subscription{m.subs[id]}
 		}
 		names = nil
 	}
 	for key, id := range names {
-		// Comparing the key first avoids building most names.
+		// s.Name may allocate a string, so first rule out most subscriptions by their key.
 		mayHaveName := key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))
 		if !mayHaveName {
 			continue
@@ -322,7 +328,7 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 			list = append(list, s)
 		}
 	}
-	// A queue's name is its address, so the name also matches with a leading slash, unless another queue has exactly that name.
+	// A queue's name is its address, so "/jobs" also finds the queue "jobs", unless a queue is named exactly "/jobs".
 	id, hasQueue := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))]
 	selectsQueues := ref.AnyOwner || ref.Owner == Operator
 	foundQueue := slices.ContainsFunc(list, func(s *Subscription) bool { return hasQueueName(s.Identity) })
@@ -370,7 +376,8 @@ func (m *Machine) queuesNotAllowedBy(policy *model.Policy) []*Subscription {
 	})
 }
 
-// withLossFrom returns the subscriptions that have a partition loss from any incarnation of a router.
+// withLossFrom returns the subscriptions that have a partition loss (publishes that a router without a lease did not store) from
+// any incarnation of a router.
 func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -405,7 +412,8 @@ func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	return slices.AppendSeq(list, maps.Values(shared))
 }
 
-// totalLoss sums the partition losses of all subscriptions, and counts the subscriptions whose loss is still unknown.
+// totalLoss sums the partition losses of all subscriptions, and counts the subscriptions whose loss is unknown because a router
+// has not made its final report.
 func (m *Machine) totalLoss() (upperBound uint64, unknown int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -437,7 +445,8 @@ func (m *Machine) deletedSubs() []*Subscription {
 	return list
 }
 
-// sharedSubs returns the active shared subscriptions, without the queues, in no particular order.
+// sharedSubs returns the active subscriptions that have Identity.Shared, in no particular order. Ordinary queues are not
+// included.
 func (m *Machine) sharedSubs() []*Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -145,8 +145,8 @@ func validateInterest(r *pb.MetaInterestRecord) error {
 	return nil
 }
 
-// record converts s to the stored form. Subscriptions are not held in that form in memory, because the controller compares
-// limits, uses routers as map keys, and copies a subscription on every change.
+// record converts s to the stored form. In memory, Subscription is used instead of the protobuf record, because the controller
+// needs limits that are comparable, routers that can be map keys, and a struct that is cheap to copy on every change.
 func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 	r := &pb.MetaSubscriptionRecord{
 		MinVersion: pb.BaseVersion,

@@ -26,7 +26,7 @@ import (
 
 // Recovery describes a recovery or restore to Machine.Recover.
 type Recovery struct {
-	ID      uint64              // see pb.ShardRecover
+	ID      uint64              // marks this recovery in the log; see pb.ShardRecover
 	Seed    Seed                // applies if meta is empty
 	Cursors map[uint32][]Cursor // by shard
 	// Consistent means that all groups were captured at the same instant, as in a backup. Meta's limits are then the newest.
@@ -167,7 +167,8 @@ func (r *recoverer) adoptCursors() error {
 			all = append(all, placedCursor{&cursors[i], id})
 		}
 	}
-	// IDs grow with the log, so older cursors are adopted first. If several cursors have the same name, the newest gets the name.
+	// IDs grow over time, so this sorts older cursors first. A later adoption takes the name from an earlier one, so if several
+	// cursors have the same name, the newest gets the name.
 	slices.SortFunc(all, func(a, b placedCursor) int { return cmp.Or(cmp.Compare(a.Sub, b.Sub), cmp.Compare(a.shard, b.shard)) })
 
 	var ops []op
@@ -175,8 +176,8 @@ func (r *recoverer) adoptCursors() error {
 	window := recoveryUndeleteWindow.Milliseconds()
 	for _, c := range all {
 		if s := r.machine.sub(c.Sub); s != nil {
-			// The end of a recovered log may never have been committed, so another leader may have assigned the same IDs
-			// differently.
+			// The same ID may denote different subscriptions in meta and in the shard. An ID derives from a log index, and the
+			// last entries of the recovered log may never have been committed, so another leader may have reused their indexes.
 			if r.machine.Shard(s.Address) != c.shard || !c.belongsTo(s) {
 				r.remove(c, "meta has another subscription with its ID")
 			} else {
@@ -206,7 +207,7 @@ func (r *recoverer) adoptCursors() error {
 		default:
 			r.cursors[c.Sub] = c.Cursor
 			r.report(RecordRebuilt, c.Cursor, "rebuilt from shard %d, with the settings that it was created with", c.shard)
-			// The ID in the outcome of an adoption is the subscription that had the name, or 0.
+			// out.id is the subscription that lost its name to the adopted one, or 0.
 			if old := r.machine.sub(out.id); old != nil {
 				r.reportRecord(NameLost, old, "deleted, because a newer subscription has its name")
 			}
@@ -248,7 +249,7 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: create.Identity.Shared}
 	}
 	if create.Identity.Queue && !rule.IsQueue() {
-		create.CreatedBy = createdByLink // the policy that declared the queue is lost
+		create.CreatedBy = createdByLink // The recovered policy does not declare the queue, so keep it as an auto-created queue.
 	}
 	create.Address = c.Address
 	create.Selector = c.Selector
@@ -269,7 +270,7 @@ func (r *recoverer) hasQueueWithBacklog(name string) bool {
 	return false
 }
 
-// unbounded is the inverse of model.Limits.Bounds.
+// unbounded sets every unset field of l to model.Unlimited. It is the inverse of model.Limits.Bounds.
 func unbounded(l model.Limits) model.Limits {
 	for _, f := range model.LimitFields() {
 		*f.At(&l) = cmp.Or(*f.At(&l), model.Unlimited)
@@ -283,13 +284,17 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 		s := r.machine.sub(id)
 		c := r.cursors[id]
 		if r.Consistent || c == nil || s.State == Removing || s.isHistory() {
-			// The record is not outdated, or there is no backlog to keep, or s is a history, whose limits only the policy sets.
+			// Nothing needs raising in these cases:
+			//   - After a consistent backup, the record is not outdated.
+			//   - Without a cursor, or during a removal, there is no backlog to keep.
+			//   - Only the policy sets the limits of a history (a hidden subscription for replay).
 			continue
 		}
-		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // only an active subscription can be edited
+		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // an edit proves that s had become active in the lost log
 		if s.State == Creating && (c.Seeks > 0 || wasEdited) {
-			// The cursor has already moved to the start position, so activate s directly. If the cursor has moved again since,
-			// the shard would refuse a repeated seek, and the refusal would undo the creation.
+			// Meta has s as Creating, but the cursor has already done the seek to its start position. Activate s directly instead
+			// of letting the next leader repeat that seek. If the cursor has had another seek since, the shard would refuse the
+			// repetition, and meta would then remove s.
 			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},
 				&pb.MetaActivate{Id: id, UndeleteMs: recoveryUndeleteWindow.Milliseconds()})
 		}
@@ -300,8 +305,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 	return ops
 }
 
-// raiseLimits finds the limits of s that would drop messages of c, and returns an operation that sets the cursor's values as the
-// operator's limits. The result is nil if no limit needs raising.
+// raiseLimits finds the limits of s that would drop messages of c. It returns an operation that raises these limits to the
+// cursor's values, as if an operator had set them. The result is nil if no limit needs raising.
 func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	if c.Messages == 0 {
 		return nil
@@ -341,7 +346,7 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	}
 	limits := resolve(higher.Or(s.OperatorLimits))
 	for _, f := range model.LimitFields() {
-		*f.At(&higher) = min(*f.At(&higher), *f.At(&limits)) // the policy's caps
+		*f.At(&higher) = min(*f.At(&higher), *f.At(&limits)) // stay within the policy's caps
 	}
 	if needed(limits) == (model.Limits{}) {
 		r.reportRecord(LimitsRaised, s, "its shard had higher limits than meta; they are now the operator's settings")
@@ -353,9 +358,9 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	}
 }
 
-// disableBrokerRules returns the operation that disables all broker rules, if there are any. The original cluster may still be in
-// use. A restored copy would consume the original's messages from the brokers, and would send the restored backlogs to the
-// brokers again.
+// disableBrokerRules returns the operation that disables all broker rules, if there are any, because the original cluster may
+// still be in use. With the rules enabled, a restored copy would take messages from the external brokers that are meant for the
+// original, and would send the restored backlogs to the brokers again.
 func (r *recoverer) disableBrokerRules() []op {
 	current, _ := r.machine.Policy()
 	if len(current.BrokerRules) == 0 {
@@ -369,9 +374,9 @@ func (r *recoverer) disableBrokerRules() []op {
 	return []op{&pb.MetaSetPolicy{Policy: next.Encode()}}
 }
 
-// replaceAuthKey returns the operation that sets a new auth.State.Key, if meta has stored any users. With a new key, routers
-// accept the recovered users in place of any version from the lost log, and a restored copy shares no secret with the original
-// cluster.
+// replaceAuthKey returns the operation that sets a new auth.State.Key, if meta has stored any users. A router may have a later
+// version of the users from the lost log, and accepts the recovered users only if the key differs. The new key also ensures that
+// a restored copy shares no secret with the original cluster.
 func (r *recoverer) replaceAuthKey() []op {
 	current, encoded := r.machine.authState()
 	if len(encoded) == 0 {
@@ -394,7 +399,8 @@ func (r *recoverer) updateCursors() {
 		update := r.update(r.machine.Shard(s.Address))
 		if c == nil {
 			update.Start = append(update.Start, cursorStart(s))
-			// Without an interest the creation had only begun, so there was no backlog to lose.
+			// Report the empty backlog only if routers had been told to store messages for s (HasInterest). Before that, there
+			// was no backlog to lose.
 			if s.HasInterest {
 				r.reportRecord(CursorRecreated, s, "recreated with an empty backlog, because its shard did not have it")
 			}

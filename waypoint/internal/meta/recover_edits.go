@@ -7,15 +7,16 @@ import (
 // belongsTo reports whether c really is the cursor of s, given that both have the same ID. Either may have an edit that the other
 // lacks.
 func (c *Cursor) belongsTo(s *Subscription) bool {
-	// Sharing a subscription keeps the name, but an undelete may change the name.
+	// c and s may disagree on whether the subscription is shared, if an operator has turned it into a shared one. That edit keeps
+	// the name, so equal names are enough. An undelete may have changed the name, so the record's WasExclusive is accepted too.
 	sameKind := c.Shared == s.isShared() || c.Name == s.Name() || s.Revision.GetWasExclusive()
 	wasRebound := c.BindingVersion > 0 || s.Revision.GetVersion() > 0
 	sameView := s.view() == view{c.Address, c.Selector}
 	return c.Owner == s.Identity.Owner && sameKind && (sameView || wasRebound)
 }
 
-// reconcileEdits returns the operations that make the records and cursors agree about edits. If only meta has shared a
-// subscription, no operation is needed, because the shard learns of the sharing with the limits.
+// reconcileEdits returns the operations that make the records and cursors agree about edits. A subscription that is shared only
+// in meta's record needs no operation, because updateCursors sends the shard that flag along with the limits.
 func (r *recoverer) reconcileEdits() (ops []op) {
 	for _, id := range r.machine.ids() {
 		s := r.machine.sub(id)
@@ -45,14 +46,15 @@ func (r *recoverer) reconcileBinding(s *Subscription, c *Cursor) (ops []op) {
 			&pb.MetaBeginRebind{Id: s.ID, Address: c.Address, Selector: c.Selector, Version: c.BindingVersion},
 			&pb.MetaFinishRebind{Id: s.ID, Version: c.BindingVersion})
 	case s.view() != view{c.Address, c.Selector}:
-		// The next leader gives the cursor the address and selector of the record.
+		// The record's address and selector win. Start an edit, by which the next leader gives them to the cursor.
 		version := max(c.BindingVersion, s.Revision.GetVersion()) + 1
 		return append(ops, &pb.MetaBeginRebind{Id: s.ID, Address: s.Address, Selector: s.Selector, Version: version})
 	}
 	return ops
 }
 
-// adoptsBinding reports whether s gets the address and selector of its cursor.
+// adoptsBinding reports whether s gets the binding (address and selector) of its cursor: the cursor has the later edit, and its
+// address fits the recovered policy.
 func (r *recoverer) adoptsBinding(s *Subscription, c *Cursor) bool {
 	policy, _ := r.machine.Policy()
 	fitsPolicy := r.machine.Shard(c.Address) == r.machine.Shard(s.Address) && policy.CheckStoredPattern(c.Address) == nil

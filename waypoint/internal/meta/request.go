@@ -15,7 +15,7 @@ import (
 type request struct {
 	table    *requestTable
 	msg      proto.Message
-	user     string // the key in the fairQueue; see requestUser
+	user     string // the user whose turn the request takes in the fairQueue
 	reply    func(proto.Message, error)
 	deadline time.Time
 	answered bool
@@ -41,7 +41,7 @@ func (q *request) finish(response proto.Message, err error) {
 type requestTable struct {
 	*env
 	open     map[*request]struct{}
-	admitted atomic.Int64 // counts the requests that are open or posted to the loop
+	admitted atomic.Int64 // the requests in the map open, plus those posted to the loop but not yet added
 }
 
 // maxOpenRequests bounds the requests in progress.

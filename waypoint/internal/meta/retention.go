@@ -18,9 +18,9 @@ import (
 // history has the ordinary lifecycle, and so the same guarantees as a backlog. reconcile derives all work from the state, so a
 // new leader continues where the previous leader stopped.
 //
-// A new history inherits: it starts at the earliest message of the histories with a wider or narrower pattern, which are removed
-// only afterwards. So when a rule changes from "orders/#" to "orders/eu/#", the retained messages that match "orders/eu/#" are
-// kept.
+// A new history inherits the messages of existing histories with a wider or narrower pattern, by starting at their earliest
+// message. An old history is removed only after that. So when a rule changes from "orders/#" to "orders/eu/#", the retained
+// messages that match "orders/eu/#" are kept.
 type historyReconciler struct {
 	*env
 	lifecycle *lifecycle
@@ -76,7 +76,7 @@ func (r *historyReconciler) reconcile() []*Subscription {
 			}, func(outcome) { r.end(pattern) })
 		}
 	}
-	// tick calls reconcile again until one pass finds nothing left to do.
+	// While r.settled is nil, historyReconciler.tick keeps calling reconcile.
 	r.settled = nil
 	if isSettled && len(r.pending) == 0 {
 		r.settled = policy
@@ -121,8 +121,8 @@ func (r *historyReconciler) tick() {
 	}
 }
 
-// whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then.
-// It does not wait for the histories whose IDs are in except.
+// whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then. The
+// parameter except has the IDs of histories not to wait for.
 func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done func()) {
 	retry := func() { r.whenInForce(q, except, done) }
 	existing := r.reconcile()
@@ -136,7 +136,8 @@ func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done
 			continue
 		}
 		if s.State == Deleted {
-			// A recovery has found a newer history of the same pattern. s takes no step until the purge, so do not wait for s.
+			// A history is Deleted only if a recovery has found a newer history of the same pattern. s stays unchanged until its
+			// undelete window closes, so do not wait for s.
 			continue
 		}
 		// Wait for a history that is still starting or being removed, or whose shard lacks the policy's limits.
@@ -174,8 +175,8 @@ func checkStart(text string) (string, error) {
 	return start.String(), nil
 }
 
-// The delays before a failed seek is retried. A history's delay is longer, because no client waits for that seek, and the seek
-// can keep failing for as long as a subscriber leaves a message unsettled.
+// The delays before a failed seek to a new subscription's start position is retried. A history's delay is longer, because no
+// client waits for that seek, and the seek can keep failing for as long as a subscriber leaves a message unsettled.
 const (
 	seekRetryDelay        = 100 * time.Millisecond
 	historySeekRetryDelay = time.Second
@@ -197,12 +198,13 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	lc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
 		defer cancel()
-		// Adjust accepts a start that predates the history, because an application cannot know how far back the history goes. An
-		// operator gets a refusal instead, and can choose again.
+		// With Adjust, the shard accepts a start that predates the retained messages. Links get that, because an application
+		// cannot know how far back the history goes. An operator gets a refusal instead, and can choose again.
 		request := &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start, Adjust: s.CreatedBy == createdByLink}
 		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, request)
 		refusal, refused := errors.AsType[*rpc.Error](err)
-		refused = refused && !s.isHistory() // removing a history would lose the messages that nothing else retains
+		// A history retries after a refusal, because removing it would lose the messages that nothing else retains.
+		refused = refused && !s.isHistory()
 		if err != nil && !refused {
 			// The seek will be retried. The task stays busy during the delay, so that another call to advance cannot retry
 			// sooner.

@@ -12,8 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// An application may be deployed before or after an operator edits the subscription, and may be rolled back. So a subscription
-// remembers its former addresses and selectors, and a link that asks for a former definition attaches to the current definition.
+// When an operator edits a subscription's address or selector, the application may be updated earlier or later, and may be rolled
+// back. So a subscription remembers its former addresses and selectors, and a link that asks for one of these attaches to the
+// subscription as it is now.
 
 // maxFormer bounds the former addresses and selectors of a subscription. None is ever evicted, because an offline client may
 // still use it.
@@ -29,7 +30,7 @@ func (s *Subscription) copyRevision() *pb.MetaRevision {
 	return proto.CloneOf(cmp.Or(s.Revision, new(pb.MetaRevision)))
 }
 
-// rebound returns a copy of s as it will be when the rebind has finished.
+// rebound returns a copy of s as it will be after the given rebind (an edit of the address or selector) has finished.
 func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	revision := s.copyRevision()
 	revision.Version = to.Version
@@ -60,8 +61,8 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	return &next
 }
 
-// interestAddresses returns the addresses in whose interests s counts. During an edit, an address that is in both the old and the
-// new definition is listed twice.
+// interestAddresses returns the addresses whose publishes routers must store for s. During an edit these are the old and the new
+// addresses, and an address that is in both is listed twice.
 func (s *Subscription) interestAddresses() []string {
 	if s.Pending == nil {
 		return s.addresses()
@@ -88,7 +89,8 @@ func (s *Subscription) serves(in *pb.OpenRequest) bool {
 		return selectorFits
 	}
 	if wasEdited := s.Revision.GetVersion() != 0; !wasEdited && !hasExplicitName(s.Identity) {
-		// Only the JMS client has defined s, so the addresses must match exactly. A link with fewer addresses replaces s.
+		// s is named after a JMS client's link and was never edited, so the rules of JMS apply: the addresses must match exactly.
+		// Even a link that asks for a subset of the addresses replaces s.
 		return selectorFits && in.Address == s.Address
 	}
 	own := s.addresses()

@@ -14,10 +14,11 @@ import (
 // shardCaller sends cursor operations to the shard leaders, in batches per shard, and retries until a call succeeds. A failed
 // call may have been applied, so all operations are idempotent.
 //
-// A failed call, or a call from a deposed leader, may also arrive arbitrarily late. The late call must not start a cursor that a
-// later call has ended, or end a queue that has returned to service. So calls are numbered, and a shard applies only the next
-// number. A leader learns that number either from its own successful call, or from a shard's refusal, after which the leader
-// verifies its leadership. Neither is possible once the shard has applied a call of a newer leader.
+// A failed call, or a call from a deposed meta leader, may also arrive arbitrarily late. The late call must not start a cursor
+// that a later call has ended, or end a queue that has returned to service. So calls are numbered, and a shard applies only the
+// call with the next number. Meta's leader learns that number from its own successful call, or from a refusal, which names the
+// number. After a refusal, the leader first verifies its leadership. So once the shard has applied a call of a newer leader, a
+// deposed leader can never get a call applied.
 //
 // For example, call 7 of leader A is delayed, and B becomes the leader. The shard refuses B's call 1 and names 7. B verifies its
 // leadership and sends its operations as call 7. When A's call arrives, the shard refuses and names 8, but A cannot adopt that
@@ -143,7 +144,7 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.Upd
 		}
 		backoff := min(time.Second, 50*time.Millisecond<<min(queue.failures, 5))
 		queue.failures++
-		queue.add(batch...) // order is irrelevant, since a subscription has one operation at a time
+		queue.add(batch...) // Requeuing at the back is safe, because a subscription has only one operation at a time.
 		queue.retryAt = time.Now().Add(backoff)
 		return
 	}
@@ -174,8 +175,8 @@ func (e *env) cursorStats(shard uint32, subs []uint64) (map[uint64]*pb.CursorSta
 	return stats, err
 }
 
-// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed. The function each is then called
-// for every subscription, on the loop's goroutine. backlog is nil if the shard has not responded.
+// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed, and passes each subscription to
+// the callback, on the loop's goroutine. backlog is nil if the shard has not responded.
 func (e *env) countBacklogs(shard uint32, subs []*Subscription, each func(s *Subscription, backlog *pb.CursorStats)) {
 	for chunk := range slices.Chunk(subs, maxOpsPerCall) {
 		var ids []uint64

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Slots holds the shard of each slot. rpc.Slot maps a namespace to a slot.
+// Slots holds the shard of each slot. A slot is one of the 256 values that rpc.Slot hashes a namespace to.
 type Slots [rpc.Slots]uint32
 
 // spreadSlots assigns the slots to shards 1 to n, round-robin.

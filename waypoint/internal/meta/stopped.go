@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// No request waits for a stopped shard (see rpc.ShardWatch). A waiting request would occupy one of the user's workers at the
-// router, which requests for the other shards need too (G15). Lifecycle steps that have begun still finish when the shard
-// returns.
+// A shard that is placed on only some members is stopped if it has had no leader for several seconds while another group had one
+// (rpc.ShardWatch). A request that needs such a shard fails instead of waiting. A router runs only a bounded number of requests
+// for each user at a time, so waiting requests would block the user's requests for healthy shards (G15). A creation, edit or
+// removal that has begun still finishes when the shard returns.
 
 // checkShard returns a refusal if the shard of an address is stopped.
 func (e *env) checkShard(address string) *rpc.Error {
@@ -23,7 +24,7 @@ func (e *env) checkShard(address string) *rpc.Error {
 // failIfStopped fails a request that waits for a subscription in a stopped shard, and reports whether the request was failed.
 func (lc *lifecycle) failIfStopped(id uint64, q *request) bool {
 	s := lc.machine.sub(id)
-	// A report of partition loss must be recorded, however long that takes.
+	// The exception is a router's report of publishes that it did not store, which must be recorded however long that takes.
 	if _, isReport := q.msg.(*pb.ReportLossRequest); isReport || s == nil {
 		return false
 	}
@@ -36,8 +37,7 @@ func (lc *lifecycle) failIfStopped(id uint64, q *request) bool {
 	return true
 }
 
-// failStoppedWaiters fails the requests that were parked before their shard stopped, and reports whether there were
-// any.
+// failStoppedWaiters fails the requests that began to wait before their shard stopped, and reports whether there were any.
 func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 	for id, list := range lc.parked {
 		for _, p := range list {
@@ -47,9 +47,9 @@ func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 	return failed
 }
 
-// checkStopped refuses the prepared policy next if it changes what a stopped shard retains. Otherwise checkStopped returns the
-// IDs of the histories in stopped shards. Any unfinished steps of these histories belong to an earlier policy, so the change to
-// next need not wait.
+// checkStopped refuses a new policy if that policy changes which messages a stopped shard retains for replay. Otherwise it
+// returns the IDs of the histories (the hidden subscriptions that retain these messages) in stopped shards. The new policy does
+// not affect these histories, so the policy change need not wait for them. The caller must have called next.Prepare.
 func (r *historyReconciler) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
 	unaffected = map[uint64]bool{}
 	for _, s := range r.machine.retentions() {

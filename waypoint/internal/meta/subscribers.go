@@ -2,8 +2,9 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 
-// subscriberIndex tracks whether each address has no durable subscription, one or several; see rpc.Subscribers. The hashes of the
-// names are combined with XOR, so when a single subscription remains, names is the hash of that subscription's name.
+// subscriberIndex tracks whether each address has no durable subscription, one or several. For a sole subscription, routers also
+// need the hash of its name (rpc.Subscribers). The field names combines the hashes with XOR, so when a single subscription
+// remains, the field is that subscription's hash.
 type subscriberIndex map[string]struct {
 	count int32
 	names rpc.Subscribers // the XOR of the rpc.SoleSubscriber values of the subscriptions

@@ -14,9 +14,9 @@ import (
 // State is a subscription's stage in its lifecycle. The values are part of the storage format.
 type State uint8
 
-// A subscription is Creating until every router knows the interest in its address, then Active, and finally Removing until the
-// record is deleted. Between Active and Removing, a subscription may be Deleted, which means that an undelete can still make it
-// Active again.
+// A subscription is Creating until every router knows that the publishes to its address must be stored (the address's interest).
+// It is then Active, and finally Removing until the record is deleted. Between Active and Removing, a subscription may be
+// Deleted, which means that an undelete can still make it Active again.
 const (
 	Creating State = 1
 	Active   State = 2
@@ -61,9 +61,11 @@ type Subscription struct {
 	LimitsVersion, ShardLimitsVersion uint64
 
 	State State
-	// HasInterest means that the subscription counts in the interest of its address. Every Active subscription does, except for a
-	// retiring queue. Epoch is what the routers must acknowledge before the next step: the epoch at which the interest appeared
-	// or disappeared, or 0.
+	// HasInterest means that the subscription is counted in the interest of its address. That holds for every Active
+	// subscription, except for a queue that is being removed if unused (isRetiring).
+	//
+	// Epoch is the log index at which the interest appeared or disappeared, or 0. The routers must acknowledge Epoch before the
+	// creation, edit or removal continues.
 	HasInterest    bool
 	Epoch          uint64
 	ActivatedIndex uint64 // the index of the activating entry, or 0
@@ -72,19 +74,20 @@ type Subscription struct {
 	// interest meanwhile.
 	Retiring bool
 
-	Gen        uint64   // generation of the latest link, or 0
-	LinkRouter routerID // the router that has or had that link; unset if the subscription is shared
-	// DetachEvent is the widest scope of the latest link (link, session or connection) that has ended, and DetachedAt is when.
-	// DetachedAt is 0 while a link is attached. A subscription that has had no link yet counts as connectionClosed, and so does a
-	// shared subscription from the time when the shard was found to have no link.
+	Gen        uint64   // the generation (number) of the latest attach, or 0
+	LinkRouter routerID // the router of the latest link; unset if the subscription is shared
+	// DetachEvent says what has ended of the latest link: only the link, also its session, or also its connection. DetachedAt is
+	// the time of that event, or 0 while a link is attached. Two other cases count as connectionClosed: a subscription that has
+	// had no link yet, and a shared subscription whose shard was found to have no link.
 	DetachedAt  int64
 	DetachEvent detachEvent
-	// FirstDetachedAt is when the link itself ended, if a later event has overwritten DetachedAt, and 0 otherwise.
+	// FirstDetachedAt is when the link itself ended, if the later end of its session or connection has overwritten DetachedAt.
+	// Otherwise it is 0.
 	FirstDetachedAt int64
 
 	CreatedAt int64
 	CreatedBy string // "link", "operator" or "policy"
-	Creator   string // the user whose client caused a queue's creation; see payer
+	Creator   string // the user whose client caused a queue's creation, and who is charged for it
 	Replaces  uint64 // the subscription to remove on activation, or 0
 	Reason    string // why State is Removing or Deleted
 
@@ -95,7 +98,7 @@ type Subscription struct {
 
 	Deletion deletion // set if Deleted
 
-	Revision *pb.MetaRevision    // nil until an operator edits the subscription
+	Revision *pb.MetaRevision    // former addresses and selectors; nil until the first edit
 	Pending  *pb.MetaBeginRebind // the address and selector of an unfinished edit, or nil
 }
 
@@ -176,10 +179,11 @@ const (
 	linkDetached     detachEvent = 1
 	sessionEnded     detachEvent = 2
 	connectionClosed detachEvent = 3
-	routerLost       detachEvent = 4 // counts as a closed connection until the router registers again
+	routerLost       detachEvent = 4 // the router's lease expired; counts as connectionClosed until it registers again
 )
 
-// positionBits is the number of low bits in a subscription ID that hold the position within the creating log entry.
+// positionBits is the number of low bits in a subscription ID that distinguish the subscriptions that one log entry creates. The
+// high bits hold the entry's index.
 const positionBits = 12
 
 // maxCreatesPerEntry is how many subscriptions one entry can create.
@@ -212,7 +216,7 @@ func (s *Subscription) attachedRouter() routerID {
 // expiresAt returns when the subscription expires if no link attaches: at the deadline of the terminus or of expires-after,
 // whichever is earlier. The result is false if neither applies.
 func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
-	// Only the shard knows a queue's links, so the shard reports when a queue is idle.
+	// A queue never expires here. Only the shard knows a queue's links, so the shard reports an idle queue instead.
 	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
 		return 0, false
 	}
@@ -243,7 +247,7 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 		starts = connectionClosed
 	}
 	if s.DetachEvent < starts {
-		// Only a narrower scope has ended, for example the link but not its session.
+		// The event that starts the timer has not happened yet. For example, the link has ended, but not its session.
 		return 0, false
 	}
 	return timeline.Deadline(s.DetachedAt, int64(s.Terminus.GetTimeout())*1000), true

@@ -8,20 +8,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// An open request can reach meta long after the client has timed out and attached elsewhere. The request may have waited in a
-// frozen node, behind a partition, for a quorum, or at a slow leader. Such a stale request must not end the client's new link. So
-// a takeover, which ends a link or replaces a subscription, has two steps:
+// A router's request to attach a link (pb.OpenRequest) can reach meta long after the client has timed out and attached elsewhere.
+// The request may have waited in a frozen node, behind a partition, for a quorum, or at a slow leader. Such a stale request must
+// not end the client's new link. So a takeover, which ends a link or replaces a subscription, has two steps:
 //
 //  1. Meta refuses the request, and returns the attachID of the subscription's latest link.
-//  2. The router checks that the client is still connected, and repeats the request with that ID in MayDisplace. For an edge's
-//     client, the edge does this.
+//  2. The router checks that the client is still connected, and repeats the request with that ID in MayDisplace. If the client is
+//     connected to an edge router, the edge router does this.
 //
 // The ID is valid only until the next attach. So a client displaces only a link that attached while the client was still
-// connected (G16). For example, a repeated request that names generation 3 is refused again if generation 4 has attached
+// connected (G16). For example, a repeated request that names the third attach is refused again if a fourth has happened
 // meanwhile.
 //
-// Refusing the requests of ended leases would not suffice. A frozen node that resumes may read an old attach after getting a new
-// lease, and a slow leader delays requests without ending any lease.
+// It would not suffice to refuse requests that were sent under a router's lease that has since ended. A frozen node that resumes
+// may read an old attach after getting a new lease, and a slow leader delays requests without ending any lease.
 
 // attachID names one attach to a subscription.
 func attachID(sub, gen uint64) string { return fmt.Sprintf("%d/%d", sub, gen) }

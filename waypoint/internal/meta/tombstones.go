@@ -13,12 +13,12 @@ import (
 // not know of the removal. So a removed queue leaves a tombstone, and routers reject publishes to the address.
 //
 // The log entry that starts the removal adds the tombstone, so a router always sees the queue or the tombstone. Routers receive
-// and persist tombstones in the same way as interests. A tombstone ends when it expires, when a new queue adds an interest, or
-// when the policy no longer allows a queue at the address. A queue that a durable pattern matches leaves no tombstone; see
-// patterns.go.
+// and persist tombstones along with the list of stored addresses. A tombstone ends when it expires, when a new queue at the
+// address enters that list, or when the policy no longer allows a queue there. A queue leaves no tombstone if a durable
+// subscription's pattern matches its address; see patterns.go.
 //
-// A tombstone's memory stays charged to the user who paid for the queue. A user who creates and removes many queues is therefore
-// refused new queues, and no tombstone has to be evicted early (G15).
+// A tombstone's memory stays charged to the user who was charged for the queue. A user who creates and removes many queues is
+// therefore refused new queues, and no tombstone has to be evicted early (G15).
 
 // tombstoneUsage returns what the tombstone at an address costs.
 func tombstoneUsage(address string, t *pb.MetaTombstoneRecord) usage {

@@ -12,13 +12,13 @@ import (
 
 // usage is the cost of a set of subscriptions and queues.
 type usage struct {
-	// These fields omit Removing and Deleted subscriptions, which are evicted in favor of live subscriptions; see
-	// quotaLedger.overQuota.
+	// The next four fields omit Removing and Deleted subscriptions, which must not keep a user from creating new ones. A Deleted
+	// subscription is purged instead if the user needs the quota; see quotaLedger.overQuota.
 	subs      uint64 // including queues
 	queues    uint64
 	high, low uint64 // the sum of max-bytes, in 128 bits because any term may be model.Unlimited
 
-	// These fields count every subscription until its record is gone.
+	// The next two fields count every subscription until its record is gone.
 	records uint64
 	memory  uint64 // in bytes, on each member
 
@@ -53,17 +53,18 @@ func liveUsage(queue bool, maxBytes uint64) usage {
 }
 
 // memory estimates the bytes that s takes on a member that leads both meta and the shard of s. The estimate depends only on the
-// record, so a restarted node needs no more than what was admitted.
+// record and not on any activity, so it also holds for a node that restarts and loads all subscriptions.
 //
-// An idle subscription takes less than half of the estimate. But any publisher can fill the backlog to the limit, where the
-// subscription also needs a gap and a dispatcher, and by then it is too late to refuse the subscription.
+// An idle subscription takes less than half of the estimate. The rest is for a full backlog, which also needs a gap and the
+// shard's delivery state (the dispatcher). That memory is reserved from the start, because any publisher can fill the backlog,
+// and by then it is too late to refuse the subscription.
 func (s *Subscription) memory() uint64 {
 	const (
-		recordBytes    = 7168 // the record, the cursor with a full gap, the dispatcher, a feed, and index entries
+		recordBytes    = 7168 // the record, the cursor with its gap, the shard's delivery state, and index entries
 		viewBytes      = 1024 // the index entries of a pattern, a selector or an element of a list
 		formerBytes    = 32   // a former address or selector, in the record and the cursor
 		nameCopies     = 4    // in meta, the cursor, the cursor's definition and the shard's leader
-		addressCopies  = 8    // also in the feed, the router's table and file, and the pattern indexes
+		addressCopies  = 8    // as for names, plus the shard's feed, the router's table and file, and pattern indexes
 		selectorCopies = 4    // as for names
 	)
 	id := s.Identity
@@ -172,8 +173,9 @@ func (u usage) exceeds(caps model.UserCaps) bool {
 	return u.subs > caps.MaxSubscriptions || tooManyBytes
 }
 
-// grant returns the max-bytes for a subscription that requests wanted. current is the present max-bytes, which u includes. The
-// limit may grow by what the cap leaves. A lowered cap never shrinks the limit, because that would drop messages.
+// grant returns the max-bytes to give a subscription that asks for wanted bytes. current is the present max-bytes, which u
+// includes. The limit may grow by the unused part of the user's cap. A lowered cap never shrinks the limit, because that would
+// drop messages.
 func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 	if wanted <= current || caps.MaxBytes == model.Unlimited {
 		return wanted
@@ -181,8 +183,8 @@ func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 	return min(wanted, current+u.remaining(caps.MaxBytes))
 }
 
-// PreviewLimits returns the limits that each subscription in all would have under policy, if the subscriptions were adjusted in
-// that order.
+// PreviewLimits returns the limits that each of the given subscriptions would have under policy. The subscriptions draw on their
+// users' free quota in the order given.
 func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Limits {
 	used := usageByPayer(all)
 	out := make([]model.Limits, len(all))

@@ -38,8 +38,8 @@ func (u *UserUsage) maxRatio() float64 {
 		usedRatio(u.Queues, u.Caps.MaxQueues))
 }
 
-// UsageOf returns the usage of each user who pays for a live subscription in all, and of each user that the policy names. The
-// users nearest to a cap come first.
+// UsageOf returns the usage of each user who is charged for one of the given subscriptions, and of each user that the policy
+// names. Deleted and Removing subscriptions do not count. The users nearest to a cap come first.
 func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
 	used := usageByPayer(all)
 	for _, rule := range policy.UserPolicy.Users {
@@ -53,7 +53,7 @@ func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
 func sortedUsage(policy *model.Policy, used map[string]usage) (list []UserUsage) {
 	for name, u := range used {
 		if strings.HasPrefix(name, "$") {
-			continue // Operator is not a user and has no caps
+			continue // a pseudo-user such as Operator, which has no caps
 		}
 		list = append(list, UserUsage{
 			Name: name, Subscriptions: u.subs, Queues: u.queues, memory: u.memory, MaxBytes: u.reservedBytes(), Caps: policy.CapsFor(name),

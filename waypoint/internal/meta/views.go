@@ -10,12 +10,12 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A shard's work for one message grows with the views that match the message's address: the shard evaluates each view's selector,
-// and writes a record for each view that selects the message. This file bounds that work, called the load, for every possible
-// address.
+// A view is a subscription's address or pattern together with its selector. A shard's work for one message grows with the views
+// that match the message's address: the shard evaluates each view's selector, and writes a record for each view that selects the
+// message. This file bounds that work, called the load, for every possible address.
 //
 // Think of the views as a tree of address segments. At each node, an address follows at most one literal branch, and both
-// wildcard branches. So no address has a higher load than the root's peak:
+// wildcard branches. So no address has a higher load than the root's peak, which is defined as:
 //
 //	peak(node) = peak("*") + peak("#") + the highest peak of a literal branch, or of the views that end at the node
 //
@@ -25,10 +25,10 @@ import (
 //
 // A view with a list of addresses is in the tree once for each element.
 
-// Bounds on the filtered views that match one address.
+// Bounds on the views with a pattern or selector that match one address.
 const (
-	maxViews  = 2222      // one user can have 2,000, because the last tenth is reserved
-	maxWeight = 1_000_000 // bounds the sum of the selectors' weights
+	maxViews  = 2222      // one user can have 2,000, because the last tenth is reserved for other users
+	maxWeight = 1_000_000 // bounds the selectors' total weight (cost of evaluation)
 )
 
 // view is the set of messages that a subscription receives. Subscriptions with the same view share the cost.
@@ -93,7 +93,9 @@ func (x *viewIndex) update(s *Subscription, change func(*viewSet, view)) {
 	}
 }
 
-// claims returns what the new subscription s adds to the load of the matching addresses.
+// claims returns the resources that the new subscription s needs, for admission to check against the bounds: the load that s adds
+// to the matching addresses, and the shapes of its patterns. A shape is a pattern without its literal text, so "a.*.b" and
+// "c.*.d" have the same shape.
 func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	v := s.view()
 	if !v.filtered() {
@@ -104,8 +106,8 @@ func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	shapes := account.Claim{Resource: resourceShapes, Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments}
 	shapes.Amount = uint64(own.shapeGrowth(v))
 	if x.all.refs[v] > 0 {
-		// An existing view adds no load. The shape is still claimed, because s may outlive the subscriptions that have paid for
-		// the shape.
+		// An existing view adds no load. Its shapes are still charged to the user of s, because s may outlive the other users'
+		// subscriptions that have the view.
 		return []account.Claim{shapes}
 	}
 	var onlyThisView viewSet
@@ -175,7 +177,8 @@ func (vs *viewSet) add(v view) {
 func (vs *viewSet) remove(v view) {
 	switch vs.refs[v] {
 	case 0:
-		// A newer leader has created the subscription, and this leader has not noticed yet that it is deposed.
+		// The view was never added, because a newer leader created the subscription. This leader has not noticed yet that it is
+		// deposed.
 	case 1:
 		delete(vs.refs, v)
 		cost := v.load()
@@ -230,7 +233,7 @@ func (n viewNode) branch(segment string) viewNode {
 	return viewNode{rest[:end], n.depth + len(segment)}
 }
 
-// cutEnd returns the load of the views that end at n, and n with only the branches.
+// cutEnd splits n into the load of the views that end at n, and a node that has only the longer paths.
 func (n viewNode) cutEnd() (load, viewNode) {
 	// A path that ends at n is a prefix of all the other paths, and so sorts first.
 	if len(n.paths) == 0 || len(n.paths[0].path) > n.depth {
@@ -272,7 +275,7 @@ func (n viewNode) literalPeak() load {
 	return highest
 }
 
-// wildcardPeak returns the sum of the peaks of the wildcard branches, except for the given segment.
+// wildcardPeak returns the sum of the peaks of the wildcard branches, leaving out the branch that the parameter except names.
 func (n viewNode) wildcardPeak(except string) (sum load) {
 	for _, segment := range wildcardSegments {
 		if segment != except {

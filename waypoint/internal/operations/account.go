@@ -126,7 +126,7 @@ func (a *Admin) unknownUsers(policy *model.Policy) (names []string) {
 // maxAccountCalls bounds the calls to meta that one call of Accounts has in flight.
 const maxAccountCalls = 8
 
-// Accounts summarizes the users that Usage lists. Per-node and per-shard resources are not included.
+// Accounts summarizes the resource usage of each user that Admin.Usage lists. Per-node and per-shard resources are not included.
 func (a *Admin) Accounts(ctx context.Context) (_ []admin.AccountSummary, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)

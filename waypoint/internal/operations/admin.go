@@ -43,7 +43,8 @@ type Config struct {
 	Leaders     rpc.Caller // reaches the leaders of meta and of the shards, on any node
 	Guard       *auth.Guard
 	Logger      *slog.Logger
-	// UndeleteWindow is this node's setting, and is used only in reports. The setting of meta's leader is what takes effect.
+	// UndeleteWindow is this node's setting of how long a deleted subscription can be restored. It is only reported, because
+	// meta's leader enforces its own setting.
 	UndeleteWindow time.Duration
 
 	BrokerRules BrokerRules // nil on an edge
@@ -58,8 +59,7 @@ type Member struct {
 	Meta    *meta.Machine
 	Shards  []*shard.Machine
 	Backups *Backups // shared by all Admins of the node
-	// Volume returns a disk size in bytes, or 0 if unknown. In every shard, a majority of the voters have a volume of at least
-	// that size.
+	// Volume returns the disk size, in bytes, that a majority of every shard's voters have at least, or 0 if unknown.
 	Volume func() uint64
 	// MaxDedupMessages is the largest deduplication window that this node's memory allows, in messages of one producer.
 	MaxDedupMessages uint64
@@ -74,8 +74,8 @@ type NodeView interface {
 	Cluster(ctx context.Context) (admin.Cluster, error)
 	// Subscriber returns the client that is attached to s, or nil if it cannot be found.
 	Subscriber(ctx context.Context, s *admin.Subscription) *admin.ClientInfo
-	// Refusals returns the refused messages that a receiver of source would have received, most recent first. Nodes that do not
-	// respond are omitted.
+	// Refusals returns the records of refused publishes to the addresses that source matches, most recent first. Nodes that do
+	// not respond are omitted.
 	Refusals(ctx context.Context, source string) []admin.Refusal
 	// Brokers returns the broker rules with the state of their bridges.
 	Brokers(ctx context.Context) (admin.BrokerList, error)
@@ -116,7 +116,8 @@ func (a *Admin) translate(ctx context.Context, err *error) {
 		cmp.Or(a.leaderProblem(ctx, rpc.MetaGroup), "no response from the leader: "+(*err).Error()))
 }
 
-// readContext shortens the deadline of a read-only operation to electionWait while meta has no leader.
+// readContext returns the context for a read-only operation. While meta has no leader, the context ends after electionWait, so
+// that the operation fails quickly.
 func (a *Admin) readContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	if a.leaderProblem(ctx, rpc.MetaGroup) == "" {
 		return context.WithCancel(ctx)
@@ -138,7 +139,8 @@ func isRefusal(err error, kind *admin.Error) bool {
 // newEditID returns the ID by which meta recognizes the retries of one change to the policy or the users.
 func newEditID() uint64 { return rand.Uint64() }
 
-// listAll collects the subscriptions of all pages. It waits for earlier calls to finish, and modifies req.
+// listAll collects the subscriptions from all pages of meta's list. It waits for earlier calls of listAll to finish, and modifies
+// req.
 func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) (all []*pb.SubscriptionInfo, err error) {
 	select {
 	case a.listing <- struct{}{}:

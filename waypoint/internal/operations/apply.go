@@ -38,13 +38,14 @@ const (
 	// stageAccess creates and changes roles, issuers, users, grants and brokers in one commit, so that a user keeps a permission
 	// that moves from one role to another.
 	stageAccess stage = iota
-	// stageHold pins the limits that the new policy would lower and the manifest's limits would then raise again (see
-	// limitsToHold). This stage also makes a subscription shared if the subscription gets priority-delivery.
+	// stageHold prepares for the new policy. If the policy would lower a limit that a later stage raises again, messages could be
+	// dropped in between, so this stage pins the limit at its current value (see limitsToHold). This stage also makes a
+	// subscription shared if the manifest gives it priority-delivery, which requires sharing.
 	stageHold
 	stagePolicy
-	// stageRelease creates queues, before a new subscription can turn a queue's address into a topic. This stage also sets the
-	// limits that do not raise a backlog's max-bytes. Such limits may release part of the user's max-bytes cap for the next
-	// stages.
+	// stageRelease sets the limits that do not raise a backlog's max-bytes. The policy caps the sum of a user's max-bytes, so
+	// lowering one first leaves more room for the next two stages. This stage also creates queues, before a new subscription can
+	// turn a queue's address into a topic.
 	stageRelease
 	// stageClaim creates subscriptions and sets limits where the manifest gives an explicit max-bytes, which meta either grants
 	// in full or refuses.
@@ -52,11 +53,12 @@ const (
 	// stageRemainder creates the other subscriptions and sets the other limits, which accept whatever remains of the user's
 	// max-bytes cap.
 	stageRemainder
-	// stageEdit changes addresses, selectors and sharing, after the limits that must survive these edits have been set.
+	// stageEdit changes the addresses, selectors and sharing of subscriptions. The limits are set earlier, so that the edited
+	// subscription already has the manifest's limits.
 	stageEdit
-	// stageConflict fails if a client has taken the name of a listed subscription. Refusing the whole manifest instead would let
-	// that client block every change, even the removal of the client's own roles. The later stages cannot run, because they rely
-	// on the listed subscriptions.
+	// stageConflict has a step that always fails for each subscription of the manifest whose name a client has taken. Failing
+	// this late lets the earlier stages take effect. If the whole manifest were refused, that client could block every change,
+	// even the removal of its own roles. The later stages must not run, because they rely on the manifest's subscriptions.
 	stageConflict
 	// stageBrokerRules replaces the broker rules once the rules' backlogs exist. The replacement is a single commit, because an
 	// address whose rule was briefly missing would discard messages.
@@ -109,7 +111,7 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	case <-ctx.Done():
 		return admin.ApplyResult{}, admin.Errorf(admin.ErrLimitExceeded, "this node is busy with other manifests; try again")
 	}
-	// Clone these lists, because planning modifies them; see splitFeed.
+	// Clone these lists, because planning adds a subscription for each outbound forwarding rule, and edits the rule (splitFeed).
 	req.Manifest.BrokerRules = slices.Clone(req.Manifest.BrokerRules)
 	req.Manifest.Subscriptions = slices.Clone(req.Manifest.Subscriptions)
 	p := &plan{a: a, caller: caller, req: &req, manifest: &req.Manifest}
@@ -136,7 +138,8 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 			result.Error = failure.Message
 			result.Condition = failure.Condition
 			if ctx.Err() != nil {
-				// The leaders may be healthy, and the manifest may just have too many changes for one request.
+				// Say that the request ran out of time. The error alone would blame a leader, although the manifest may just have
+				// too many changes.
 				result.Error = "the time for one request has ended: " + result.Error
 			}
 		} else {
@@ -260,7 +263,7 @@ func (p *plan) run(ctx context.Context) error {
 	for _, c := range p.changes {
 		c.Pending = c.Action != admin.ActionUnchanged
 	}
-	// A subscription that is edited can have steps in several stages.
+	// A change stays pending until its last step has run, and the edit of a subscription can have steps in several stages.
 	lastStage := map[*admin.Change]int{}
 	for i, steps := range p.stages {
 		for _, s := range steps {
@@ -274,7 +277,7 @@ func (p *plan) run(ctx context.Context) error {
 		group.SetLimit(concurrentSteps)
 		for _, s := range steps {
 			group.Go(func() error {
-				// Check for a failure only before the step. A step that has started is not canceled, so that its outcome is
+				// Skip this step if another step has failed. A step that has started is not canceled, so that its outcome is
 				// known.
 				if err := failed.Err(); err != nil {
 					return err
@@ -329,7 +332,8 @@ func (p *plan) has(section string) bool { return slices.Contains(p.manifest.Sect
 
 func (p *plan) prunes(section string) bool { return p.req.Prune && p.has(section) }
 
-// deletes reports whether the request deletes an object that the manifest does not list.
+// deletes reports whether the request deletes the named object, either by pruning the object's section or by naming the object in
+// Delete. The object must be one that the manifest does not list.
 func (p *plan) deletes(section, kind, name string) bool {
 	return p.prunes(section) || p.req.Delete == admin.ObjectRef{Kind: kind, Name: name}
 }
@@ -375,8 +379,8 @@ func errListedTwice(name string) error {
 	return fmt.Errorf("%.200q is listed twice; put all its fields in one entry", name)
 }
 
-// record adds a change to the plan, given an object's old and new fields. from is nil for a new object, and to is nil for a
-// deleted object.
+// record adds a change to the plan. The parameter from holds the object's old fields, and is nil for a new object. The parameter
+// to holds the new fields, and is nil for a deleted object.
 func (p *plan) record(kind, name string, from, to []model.Entry) *admin.Change {
 	c := &admin.Change{Kind: kind, Name: name, Action: admin.ActionUnchanged, Fields: diffEntries(from, to)}
 	switch {

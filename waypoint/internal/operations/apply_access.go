@@ -29,7 +29,8 @@ func (p *plan) planAccess(ctx context.Context) error {
 	encoded := p.access.Encode()
 	p.checkAccess(hadAdministrator, len(encoded))
 	p.schedule(stageAccess, p.changes[first:], func(ctx context.Context) error {
-		planned, err := auth.Decode(encoded) // Decode the earlier copy, because pruneAccess has modified p.access since.
+		// Commit the state as it was encoded above. By the time this step runs, pruneAccess has also modified p.access.
+		planned, err := auth.Decode(encoded)
 		if err != nil {
 			return err
 		}
@@ -115,7 +116,8 @@ func errNothingToKeep(field string) error {
 	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
 }
 
-// userEntries describes u, and marks as new each password that differs in previous. previous may be nil.
+// userEntries returns the fields of u for a diff. A password that differs from the one in the parameter previous, which may be
+// nil, is marked as new.
 func userEntries(u, previous *auth.User) []model.Entry {
 	if u == nil {
 		return nil
@@ -170,7 +172,7 @@ func (p *plan) planUsers(ctx context.Context) error {
 		if wanted.Name != p.caller.User {
 			continue
 		}
-		// Do not lock the caller out, who must be able to repeat or undo the request.
+		// The caller must be able to repeat or undo the request, so refuse a manifest that would lock the caller out.
 		if !slices.Contains(u.Roles, auth.Administrator.String()) {
 			p.check(at, fmt.Errorf("roles: you are %q, and would lose the role administrator; keep it, or apply as another user", wanted.Name))
 		}
@@ -213,7 +215,7 @@ func (p *plan) planRouters() {
 	}
 }
 
-// brokerEntries describes b, and marks as new each secret that differs in old.
+// brokerEntries returns the fields of b for a diff. A secret that differs from the one in the parameter old is marked as new.
 func brokerEntries(b, old *model.Broker) []model.Entry {
 	secret := func(field, value, oldValue string) model.Entry {
 		return secretEntry(field, value != "", value != oldValue)
@@ -255,7 +257,7 @@ func (p *plan) planBrokers() {
 			Certificate: secret("cert", wanted.Certificate, old.Certificate),
 			Key:         secret("key", wanted.Key, old.Key),
 		}
-		if hasSecrets { // Otherwise the check might report the missing secret a second time.
+		if hasSecrets { // A missing secret has been reported above, and checkBrokerChange might report it again.
 			p.check(at, checkBrokerChange(wanted.Name, old, b, p.current.BrokerRules))
 		}
 		p.access.Brokers[wanted.Name] = b
@@ -280,7 +282,7 @@ func (p *plan) warnOfClearPassword(b *model.Broker) {
 	}
 }
 
-// unlisted returns the sorted names in table that no entry of list has.
+// unlisted returns the sorted keys of table that are not the name of any entry in list.
 func unlisted[Object, Entry any](table map[string]Object, list []Entry, name func(Entry) string) []string {
 	rest := maps.Clone(table)
 	for _, entry := range list {
@@ -293,7 +295,8 @@ func unlisted[Object, Entry any](table map[string]Object, list []Entry, name fun
 func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
-	// A policy-only manifest also has a users section, but only for the users' caps, so it must not prune any user.
+	// A manifest with only a policy uses the users section for the users' caps, and lists no users. Such a manifest must not
+	// prune any user.
 	if p.prunes(admin.SectionUsers) && len(p.manifest.Users) > 0 {
 		p.pruneUsers(rules)
 	}
@@ -340,7 +343,7 @@ func deleteAccess(s *auth.State, deletions []*admin.Change) error {
 func (p *plan) pruneUsers(rules []model.BrokerRule) {
 	for _, name := range unlisted(p.access.Users, p.manifest.Users, func(u admin.ManifestUser) string { return u.Name }) {
 		if slices.ContainsFunc(p.manifest.Policy.Users, func(u model.UserRule) bool { return u.Name == name }) {
-			continue // the manifest lists the user's caps
+			continue // A user whose caps the manifest lists counts as listed.
 		}
 		if name == p.caller.User {
 			p.warnf("the user %s is not listed, but is kept because it applies this manifest", name)

@@ -51,7 +51,8 @@ func isConfigured(s *pb.SubscriptionInfo) bool {
 	return meta.CreatedByOperator(s) || rpc.Limits(s.OperatorLimits) != model.Limits{}
 }
 
-// limitEntries returns the limits as fields. The result is not nil.
+// limitEntries returns the limits as fields for plan.record. The result is never nil, which would mean that the object does not
+// exist.
 func limitEntries(l model.Limits) []model.Entry {
 	var entries []model.Entry
 	for _, f := range model.LimitFields() {
@@ -75,8 +76,8 @@ type backlogPlan struct {
 	restorable map[backlogKey]*pb.SubscriptionInfo // the newest deleted subscription of each name
 	restored   map[uint64]bool                     // by ID
 	listed     map[backlogKey]bool
-	// claims holds the deferred calls to draft, by stage. The calls use up the users' caps, so they must run in the same order as
-	// the real requests.
+	// claims holds, by stage, the calls to draft that claim (use up) part of a user's caps. planBacklogs makes these calls at the
+	// end, in the order of the stages, because the order decides which request no longer fits.
 	claims [numStages][]func()
 }
 
@@ -125,8 +126,9 @@ func (p *plan) planBacklogs() {
 	p.mayPurge = purgeable(b.draft, staysDeleted)
 }
 
-// checkClaim records err, the draft's answer to a request that counts against a user's caps. If the user's own clients have used
-// up the caps, the manifest stays valid and only the request's step fails. The comment on stageConflict explains why.
+// checkClaim records err, the draft's answer to a request that counts against a user's caps, as a problem of the manifest. The
+// exception is an exceeded cap of a user whose clients have created backlogs themselves. Then only the request's step fails when
+// it runs, because a client must not be able to block the whole manifest.
 func (b *backlogPlan) checkClaim(at manifestLocation, user string, err error) {
 	refusal, _ := errors.AsType[*rpc.Error](err)
 	isOverCap := refusal != nil && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLimitExceeded
@@ -150,9 +152,11 @@ func (b *backlogPlan) list(at manifestLocation, key backlogKey) bool {
 	return true
 }
 
-// checkCaps reports whether the policy allows a backlog's limits. existing is nil for a new backlog.
+// checkCaps reports whether the policy allows a backlog's limits. The parameter refused lists the limits that the policy does not
+// allow, and the parameter existing is nil for a new backlog.
 func (b *backlogPlan) checkCaps(at manifestLocation, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
-	// A cap may have been lowered after the limits were set. A manifest exported from that state must still be accepted.
+	// Only warn if the backlog already has these limits and the policy stays the same. A cap may have been lowered after the
+	// limits were set, and a manifest exported from that state must still be accepted.
 	isInForce := existing != nil && b.keepsRules && limits == rpc.Limits(existing.OperatorLimits)
 	for _, adjustment := range refused {
 		if isInForce {
@@ -176,8 +180,8 @@ func (b *backlogPlan) planSubscription(at manifestLocation, wanted *admin.Create
 	_, refused := b.policy.Resolve(model.CanonicalList(wanted.Address), wanted.Limits)
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		if s == nil {
-			// The plan will not run. Add the subscription anyway, so that a broker rule fed by the subscription does not report a
-			// second problem.
+			// The problem recorded above keeps the plan from running. Add the subscription anyway, or a broker rule that uses the
+			// subscription would report it as missing.
 			b.added = append(b.added, &pb.SubscriptionInfo{Name: key.name, Owner: key.owner, Address: model.CanonicalList(wanted.Address)})
 		}
 		return
@@ -197,7 +201,7 @@ func (b *backlogPlan) planSubscription(at manifestLocation, wanted *admin.Create
 	case meta.CreatedByOperator(s):
 		b.check(at, conflict)
 	default:
-		// The manifest is not at fault; see stageConflict.
+		// A client has taken the name, which is not the manifest's fault. Let the earlier stages run, and fail in stageConflict.
 		failure := admin.Errorf(admin.ErrConflict, "a client of %s has created another subscription %q: %v", s.Owner, s.Name, conflict)
 		if b.req.DryRun {
 			b.warnf("the file can be applied only in part: %v", failure)
@@ -224,7 +228,8 @@ func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error
 	return err
 }
 
-// checkInterimLimits refuses an edit if the manifest could drop messages before stageEdit, while the old address still applies.
+// checkInterimLimits refuses an edit that could drop messages halfway through the plan. The address changes only in stageEdit, so
+// until then the new policy's rule for the old address applies, which may have stricter limits.
 func (b *backlogPlan) checkInterimLimits(e subscriptionEdit, operator model.Limits) error {
 	interim := b.draft.Resolve(e.from, operator)
 	final, _ := b.policy.Resolve(e.to.Address, operator.Or(rpc.Limits(e.from.ClientLimits)))
@@ -257,8 +262,8 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c 
 			return prefixRefusal(e.from, err)
 		})
 	}
-	// Sharing cannot be undone, so share the subscription ahead of the limits and the other edits only if priority-delivery
-	// requires that.
+	// Sharing cannot be undone, so it normally waits for stageEdit. But the limit priority-delivery requires a shared
+	// subscription, so in that case the subscription is shared before the limits are set.
 	sharesEarly := e.to.Shared && !e.from.Shared && operator.PriorityDelivery == model.On
 	if sharesEarly {
 		schedule(stageHold, editTo(e.from, e.from.Address, e.from.Selector, true))
@@ -266,7 +271,7 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c 
 	if hasMore := len(fields) > 1; hasMore || !sharesEarly {
 		schedule(stageEdit, e)
 	}
-	// The broker rules must be planned against the edited subscription.
+	// Update the plan's copy of the subscription, because the broker rules are planned later and must see the edit.
 	e.from.Address = e.to.Address
 	e.from.Selector = e.to.Selector
 	e.from.Shared = e.to.Shared
@@ -400,7 +405,8 @@ func (b *backlogPlan) planQueue(at manifestLocation, wanted *admin.ManifestQueue
 	}
 	operator := withExpiryDefault(b.policy, address, wanted.Limits)
 	if s != nil {
-		// Applying an exported manifest must change nothing. An export lists only the queues that have an operator's limits.
+		// If the queue already has exactly the manifest's limits, do not add the expiry default. Applying an exported manifest
+		// must change nothing. An export lists only the queues for which isConfigured is true.
 		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {
 			operator = before
 		}
@@ -421,7 +427,8 @@ func (b *backlogPlan) planQueue(at manifestLocation, wanted *admin.ManifestQueue
 	})
 }
 
-// warnOfDurablePattern warns if a new queue that the policy does not declare matches an existing durable pattern.
+// warnOfDurablePattern warns if a new queue's address matches the pattern of a durable subscription, unless the policy makes the
+// address a queue.
 func (b *backlogPlan) warnOfDurablePattern(address string) {
 	if b.policy.For(address).IsQueue() {
 		return

@@ -62,7 +62,8 @@ func (p *plan) planIssuers() {
 	}
 }
 
-// losesSecret reports whether old has a secret that i lacks. An exported manifest has no secrets, and so cannot undo the loss.
+// losesSecret reports whether the issuer old has a secret that its replacement i lacks. Such a loss needs a warning, because an
+// exported manifest has no secrets and so cannot undo it.
 func losesSecret(old, i *auth.Issuer) bool {
 	losesCA := old.CA != "" && i.CA == ""
 	losesKeys := old.StaticKeys && !i.StaticKeys
@@ -127,7 +128,8 @@ func setConsole(i *auth.Issuer, wanted admin.ManifestIssuer, old *auth.Issuer) e
 
 func consoleOf(i *auth.Issuer) *auth.ConsoleClient { return cmp.Or(i.Console, &auth.ConsoleClient{}) }
 
-// issuerEntries describes i, without the data fetched from the provider, and marks as new each secret that differs in old.
+// issuerEntries returns the fields of i for a diff, without the data fetched from the provider. A secret that differs from the
+// one in the parameter old is marked as new.
 func issuerEntries(i, old *auth.Issuer) []model.Entry {
 	m := exportIssuer("", i)
 	return []model.Entry{
@@ -153,7 +155,8 @@ func exportIssuer(name string, i *auth.Issuer) admin.ManifestIssuer {
 	return m
 }
 
-// setLogins replaces a user's logins, and reports whether any login was removed.
+// setLogins replaces a user's logins (the entries that let holders of an issuer's tokens log in as the user), and reports whether
+// any login was removed.
 func (p *plan) setLogins(at manifestLocation, u *auth.User, logins []admin.Login) (losesLogin bool) {
 	old := u.Logins
 	u.Logins = nil

@@ -61,8 +61,9 @@ func (p *plan) planPolicy(ctx context.Context) error {
 	return nil
 }
 
-// confirmLostDeadLetters sets Loss on the first actual change in changes if a backlog would lose its dead-letter queue. That can
-// happen by mistake when a manifest omits a rule, because the rules are replaced as a whole.
+// confirmLostDeadLetters makes the operator confirm a policy under which a backlog loses its dead-letter queue, by setting Loss
+// on the first change that is not ActionUnchanged. The address rules are replaced as a whole, so omitting a rule by mistake is
+// enough to cause this loss.
 func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
 	before := p.current.Policy
 	before.Prepare()
@@ -98,12 +99,13 @@ func isPolicyAtFault(err error) bool {
 
 func (p *plan) changesPolicy() bool { return len(model.Diff(&p.current.Policy, p.policy)) > 0 }
 
-// ruleEntries returns a rule's fields, except the pattern. The result is not nil.
+// ruleEntries returns a rule's fields, except the pattern. The result is never nil, which plan.record would take for a missing
+// object.
 func ruleEntries(r *model.Rule) []model.Entry {
 	return slices.DeleteFunc(append([]model.Entry{}, r.Entries()...), func(e model.Entry) bool { return e.Field == "pattern" })
 }
 
-// capsEntries returns the caps that are set. The result is not nil.
+// capsEntries returns the caps that are set. As with ruleEntries, the result is never nil.
 func capsEntries(c *model.UserCaps) []model.Entry { return append([]model.Entry{}, c.Entries()...) }
 
 // planAddressRules replaces all address rules, even without pruning. The rules depend on each other, and so count as a single
@@ -155,8 +157,8 @@ func (p *plan) planCaps() {
 		switch {
 		case withCaps[user.Name]:
 		case isListed && user.UserCaps == (model.UserCaps{}):
-			// Keep the empty entry. A manifest cannot distinguish an entry without caps from no entry, and the effect is the
-			// same.
+			// The policy has an entry without caps for this user. Keep the entry and report no change, because a manifest cannot
+			// distinguish such an entry from no entry.
 			p.policy.Users = append(p.policy.Users, user)
 		case isListed || p.req.Prune:
 			p.record("caps", user.Name, before[user.Name], nil)
@@ -198,8 +200,8 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		p.check(wholeSection(admin.SectionBrokerRules), fmt.Errorf("at most %d broker rules are allowed", model.MaxBrokerRules))
 		return current
 	}
-	// Check each listed rule against the address rules alone. Otherwise the broker rule being replaced, which may have made the
-	// address balanced, would hide a conflict.
+	// Check each of the manifest's broker rules against a policy without broker rules. An existing broker rule can make its
+	// address balanced, and completeBrokerRule skips the conflict checks for a balanced address.
 	addressRules := *p.policy
 	addressRules.BrokerRules = nil
 	addressRules.Prepare()
@@ -240,8 +242,8 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 			c.Loss = fmt.Sprintf("lowers the limits that the broker rule %s requests for its backlog (%s)", rule.Name, lowered)
 		}
 		if old.Disabled && !rule.Disabled {
-			// Restoring a backup disables the rules, so that a test copy of a cluster does not consume the original cluster's
-			// messages.
+			// Ask for confirmation. Restoring a backup disables the rules, and enabling one in a test copy of a cluster would
+			// consume the original cluster's messages.
 			c.Loss = fmt.Sprintf("enables the disabled broker rule %s; a restored copy of a cluster must not do that", rule.Name)
 		}
 	}
@@ -267,11 +269,13 @@ func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Ch
 	next := *p.policy
 	next.BrokerRules = rules
 	next.Prepare()
-	if len(changes) > 0 && meta.CheckPolicy(p.policy) == nil { // otherwise planPolicy has reported the error
+	// If p.policy itself is invalid, planPolicy has already reported the error.
+	if len(changes) > 0 && meta.CheckPolicy(p.policy) == nil {
 		p.check(wholeSection(admin.SectionBrokerRules), meta.CheckPolicy(&next))
 	}
 	if len(changes) > 0 && len(p.result.Problems) == 0 {
-		// Meta makes the same check, but only after the earlier stages have been applied.
+		// Check the bound queues against the new rules during planning. Meta would find a conflict only when the rules are
+		// committed, after the earlier stages have changed the cluster.
 		for _, s := range p.subs {
 			if s.Bound && s.State != meta.Removing.String() {
 				p.check(wholeSection(admin.SectionBrokerRules), meta.CheckBoundQueue(&next, s.Name, s.Address))

@@ -18,7 +18,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// readAuth returns the users, roles and router grants from meta's leader. The caller owns the result.
+// readAuth returns the auth state (the users, roles, issuers, router grants and brokers) from meta's leader. The caller owns the
+// result.
 func readAuth(ctx context.Context, leaders rpc.Caller) (*auth.State, error) {
 	resp, err := rpc.Call[*pb.AuthUpdate](ctx, leaders, rpc.MetaGroup, &pb.GetAuthRequest{})
 	if err != nil {
@@ -36,7 +37,8 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 			return err
 		}
 		hadAdministrator := s.HasAdministrator()
-		// Meta accepts only the next version. The first edit also creates the cluster's random key.
+		// Meta accepts only the next version. The first edit also creates the random key that distinguishes this cluster's state
+		// from that of other clusters.
 		if s.Version++; s.Key == nil {
 			s.Key = []byte(rand.Text())
 		}
@@ -88,7 +90,8 @@ func CreateFirstAdmin(ctx context.Context, cfg Config, name string, password *au
 	}
 }
 
-// listAuth returns the view of each entry in one table of the state, sorted by name.
+// listAuth lists one table of the auth state, such as the users, sorted by name. The function view converts each entry to the
+// API's type.
 func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.State) map[string]Entry,
 	view func(string, Entry) View) (list []View, err error) {
 	defer a.translate(ctx, &err)
@@ -323,7 +326,7 @@ func (a *Admin) Tokens(ctx context.Context) ([]admin.Token, error) {
 
 const maxTokenDescription = 200
 
-// maxTokensPerUser keeps the tokens of one user from filling the space for all users, roles and tokens.
+// maxTokensPerUser keeps the tokens of one user from filling the auth state, whose size is limited to auth.MaxStateBytes.
 const maxTokensPerUser = 500
 
 // CreateToken creates an API token.

@@ -26,12 +26,13 @@ import (
 )
 
 const (
-	// cutTimeout bounds the attempts to export all groups at a consistent point (the cut). The timeout is below an export's idle
-	// limit, so that the first exports stay open.
+	// A backup consists of one export (a snapshot that is read in chunks) per Raft group, all showing the same instant, called
+	// the cut. cutTimeout bounds the attempts to make the cut. An export that stays idle for too long is closed, and cutTimeout
+	// is short enough that the first exports stay open until the last is ready.
 	cutTimeout = 20 * time.Second
 	// backupRate limits how fast a backup reads, in bytes per second before compression. Snapshot transfers have the same limit.
 	backupRate = 64 << 20
-	// keepAliveInterval is how often a backup that makes progress renews the exports that are still unsent.
+	// keepAliveInterval is how often a running backup renews its unsent exports, so that they are not closed as idle.
 	keepAliveInterval = time.Second
 )
 
@@ -64,7 +65,7 @@ type Backup struct {
 	member  *Member
 	log     *slog.Logger
 	exports map[uint32]raft.Export // by group; removed once completely sent
-	renewed time.Time              // see keepAliveInterval
+	renewed time.Time              // when keepAlive last renewed the exports
 }
 
 // Backup takes a snapshot of all groups, which contains everything accepted before the call. Every group must have a quorum.
@@ -104,7 +105,7 @@ func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
 func (a *Admin) notMemberError(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, electionWait)
 	defer cancel()
-	cluster, _ := a.nodes.Cluster(ctx) // the names are only a hint
+	cluster, _ := a.nodes.Cluster(ctx) // On an error, the message just omits the members' names.
 	var names []string
 	for _, m := range cluster.Nodes {
 		names = append(names, m.Name)
@@ -116,7 +117,8 @@ func (a *Admin) notMemberError(ctx context.Context) error {
 	return invalidf("node %s stores no replicas; take the backup from a member of the cluster%s", a.cfg.Node, hint)
 }
 
-// describe completes the header. It must run after the cut, so that the feature level covers everything in the exports.
+// describe completes the header. It must run after the cut, because a feature level read earlier could be lower than the level of
+// the exported data.
 func (b *Backup) describe(guard *auth.Guard) {
 	h := &b.Header
 	roster, _ := b.member.Raft.Roster()
@@ -125,7 +127,7 @@ func (b *Backup) describe(guard *auth.Guard) {
 		h.Users = len(state.Users)
 	}
 	for _, e := range b.exports {
-		// Meta has no summary.
+		// Meta's export has no summary, so it fails to decode and is skipped.
 		var s shardSummary
 		if json.Unmarshal(e.Summary(), &s) == nil {
 			h.Subscriptions += s.Subscriptions
@@ -141,7 +143,8 @@ type shardSummary struct {
 	Messages, MessageBytes uint64
 }
 
-// SummarizeShard returns the raft.Summarizer's summary of a shard, which Admin.Backup reads.
+// SummarizeShard returns a shard's shardSummary as JSON. The summary accompanies the shard's export (see raft.Summarizer), and
+// Admin.Backup adds it to the header.
 func SummarizeShard(m *shard.Machine) []byte {
 	var s shardSummary
 	for _, t := range m.Feeds() {

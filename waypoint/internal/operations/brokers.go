@@ -17,6 +17,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// This file manages external brokers and broker rules. A backlog "feeds" a rule that sends the backlog's messages to a broker. A
+// rule "fills" the backlogs that store what the rule brings in. A bridge is the running side of a rule, which moves the messages.
+//
 // Brokers are stored with the users, because only members may know a broker's credentials. Broker rules are stored in the policy,
 // because a rule changes how every router treats an address.
 
@@ -89,8 +92,8 @@ func (a *Admin) UpdateBrokerRule(ctx context.Context, req admin.UpdateBrokerRule
 		p.BrokerRules[i].Disabled = *req.Disabled
 		change = admin.BrokerRuleChange{BrokerRule: p.BrokerRules[i], DryRun: req.DryRun}
 		if !takesMessages(&change.BrokerRule) {
-			// A disabled or outbound rule puts no backlog at risk. Returning here means that disabling a rule never waits for
-			// listAll.
+			// A disabled or outbound rule brings in no messages, so it cannot make a backlog drop any. Returning here also means
+			// that disabling a rule never waits for listAll.
 			return change, nil
 		}
 		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
@@ -108,8 +111,8 @@ func findBrokerRule(p *model.Policy, name string) (int, error) {
 	return i, nil
 }
 
-// completeBrokerRule fills in a new rule's defaults and source, and checks the rule against the brokers in state and against
-// subs.
+// completeBrokerRule fills in a new rule's defaults and the queue or subscription that feeds the rule. It checks the rule against
+// the known brokers (state) and the subscriptions (subs).
 func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.SubscriptionInfo, rule model.BrokerRule) (model.BrokerRule, error) {
 	if err := amqp.CheckPlainAddress(rule.Address); err != nil {
 		return rule, invalidf("address: %v", err)
@@ -135,14 +138,14 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
-	// An in rule, or a rule fed by a subscription, is not direct and leaves the distribution unchanged. An anycast address
-	// already gives each message to one consumer.
+	// The checks below apply only if the rule would make the address balanced. That takes a direct rule, which sends messages to
+	// the broker without storing them, and an address that is not yet balanced or closest (anycast).
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
 	}
 
-	// The rule makes the address balanced, unless a queue feeds the rule. That change must not take messages away from a queue or
-	// a subscription.
+	// If the address is a queue, the queue feeds the rule. Otherwise the address becomes balanced and stores nothing, so refuse
+	// the rule if a subscription would stop getting messages.
 	queue := p.For(rule.Address).IsQueue()
 	var subscriber *pb.SubscriptionInfo
 	for _, s := range subs {
@@ -189,7 +192,9 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 		if s.State != meta.Removing.String() && rule.Fills(s.Address) && !model.IsReaderName(s.Name) {
 			sendsBack := func(other model.BrokerRule) bool { return other.IsFedBy(s.Owner, s.Name) && other.Reverses(rule) }
 			if rule.Forward && slices.ContainsFunc(p.BrokerRules, sendsBack) {
-				continue // this subscription skips the messages that the rule brings in
+				// This subscription feeds the rule for the opposite direction, and so skips the messages that this rule brings
+				// in.
+				continue
 			}
 			hasQueue = hasQueue || s.Queue
 			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced(), s.Address})
@@ -201,11 +206,12 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 	return all
 }
 
-// backlogsAtRisk returns the backlogs in all that a rule can cause to drop messages. A rule is throttled only while all its
-// backlogs are full (leader/ingest/broker.go). So a full backlog is at risk only if another backlog gets the same messages, and a
-// rule with a single backlog drops nothing.
+// backlogsAtRisk returns those of a rule's backlogs that the rule can cause to drop messages. A rule is throttled only while
+// every backlog that would get the message is full (leader/ingest/broker.go). So a lone backlog drops nothing, but a full backlog
+// overflows if another backlog with room gets the same messages.
 func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
-	// Compare the addresses, because a forwarding rule, unlike other rules, can fill backlogs that have no address in common.
+	// Find out which backlogs get the same messages by comparing addresses. A forwarding rule, unlike other rules, can fill
+	// backlogs that have no address in common.
 	perAddress := map[string]int{}
 	var patterns []string
 	for _, b := range all {
@@ -247,7 +253,8 @@ func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.Broker
 	}
 }
 
-// rulesPutAtRiskBy lists the rules that could make a backlog drop messages once added exists at address, which may be a pattern.
+// rulesPutAtRiskBy lists the rules that could make a backlog drop messages if the new backlog (the parameter added) were created
+// at address, which may be a pattern.
 func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
 	changes := []admin.BrokerRuleChange{}
 	added.address = address
@@ -283,7 +290,7 @@ func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerR
 	if !found {
 		return nil
 	}
-	list, _ := a.nodes.Brokers(ctx) // the caller's result is still useful after an error
+	list, _ := a.nodes.Brokers(ctx) // Ignore an error, because the rules' problems only add detail to the caller's result.
 	return slices.DeleteFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Problem() == "" })
 }
 
@@ -309,7 +316,7 @@ func (problems brokerProblems) explain(s *admin.Subscription) {
 	}
 }
 
-// explainBrokers is brokerProblems.explain for a single subscription.
+// explainBrokers adds the broker rules that block s to s.BlockedReasons.
 func (a *Admin) explainBrokers(ctx context.Context, s *admin.Subscription) {
 	a.brokerProblems(ctx, func(rule *model.BrokerRule) bool { return blocksDelivery(rule, s) }).explain(s)
 }
@@ -326,8 +333,8 @@ func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) err
 	return err
 }
 
-// keepBrokerRules copies the broker rules from current to next. It fails if a queue that feeds a rule would become a topic,
-// because the rule would not get the topic's messages.
+// keepBrokerRules copies the current policy's broker rules to the next policy. It fails if a queue that feeds a rule would become
+// a topic, because the rule would not get the topic's messages.
 func keepBrokerRules(current, next *model.Policy) error {
 	next.BrokerRules = current.BrokerRules
 	next.Prepare()
@@ -345,7 +352,8 @@ func backlogLeftBy(r *model.BrokerRule) string {
 	case r.Forward:
 		return abandonedBacklog(r)
 	case r.Mode != model.BrokerOut:
-		// The rule's source is durable, so for a topic the broker has created a subscription.
+		// The rule receives from the broker on a durable link. If the broker's address is a topic, the broker has therefore
+		// created a subscription, which outlives the rule.
 		return fmt.Sprintf("%s keeps filling at the broker %s: if it is a queue, consume or delete it there; if it is a topic or an "+
 			"exchange, delete the rule's durable subscription or queue (client ID and link name posthouse-%s-in)", r.BrokerAddress, r.Broker, r.Name)
 	case r.Subscription != "":

@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// electionWait bounds the wait for a group that may have no quorum. After that, this node reports from local state. electionWait
-// is a little longer than meta's own wait for a shard.
+// electionWait bounds the wait for a Raft group that may have no quorum. After that, this node reports from local state. Meta
+// itself waits a little less for a shard, so that meta's report of an unreachable shard arrives in time.
 const electionWait = 4 * time.Second
 
 // Diagnose explains why no messages flow to a subscriber. It works without a quorum, if this node's replica of meta has
@@ -45,7 +45,8 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 	return d, nil
 }
 
-// explainRefusals adds the most recent refusal to s.BlockedReasons, unless s was created after that refusal.
+// explainRefusals adds the most recent refused publish, refusals[0], to s.BlockedReasons, unless s was created after that
+// refusal.
 func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	if len(refusals) == 0 || refusals[0].Last.Before(s.Created) {
 		return
@@ -53,11 +54,11 @@ func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	r := refusals[0]
 	text := fmt.Sprintf("refused %s to %q, the last %s ago", countMessages(r.Messages), r.Address, elapsed(r.Last.UnixMilli()))
 	if r.User == "" {
-		text += ", from another user: ask an operator for the reason" // see OwnerView.refusals
+		text += ", from another user: ask an operator for the reason" // OwnerView.refusals has removed the details.
 	} else {
 		text += fmt.Sprintf(", from user %s (container %q) at node %s: %s", r.User, r.ContainerID, r.Node, r.Error)
 	}
-	// The refusal is the reason why nothing has been stored, so the advice to check the address would mislead.
+	// Remove the reason "no messages yet", whose advice to check the address would mislead. Messages were published, but refused.
 	s.BlockedReasons = slices.DeleteFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
 		return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
 	})
@@ -146,8 +147,8 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	return list
 }
 
-// insertRootCause inserts cause at the front of list, because the other reasons are only symptoms. A reason that says that the
-// backlog is at a limit stays first.
+// insertRootCause inserts cause at the front of list, because the other reasons are only symptoms. If the first reason is that
+// the backlog is at a limit, cause goes second instead.
 func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []admin.BlockedReason {
 	if len(list) > 0 && rpc.IsLimitStall(list[0].Reason) {
 		return slices.Insert(list, 1, cause)
@@ -155,7 +156,8 @@ func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []ad
 	return slices.Insert(list, 0, cause)
 }
 
-// stallCommand returns the CLI command for the remedy that stallText suggests, or "". name is the subscription's name.
+// stallCommand returns the CLI command that remedies a stall (the shard's reason why messages are not delivered), or "". name is
+// the subscription's name.
 func stallCommand(name string, s *pb.Stall) string {
 	name = model.HintArgument(name, "NAME")
 	switch s.Reason {
@@ -297,7 +299,7 @@ func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return "no message has matched a binding in " + elapsed(i.CreatedAt) + advise("its bindings and the routing keys")
 	}
 	what, suspects := "nothing", "the address"
-	if i.Selector != "" { // Count starts at 0 with each leader, so other messages may have been published.
+	if i.Selector != "" { // A Count of 0 does not prove that nothing was published, because each new leader counts from 0.
 		what, suspects = "nothing that matches "+i.Selector, "the address and the selector"
 	}
 	kind := "subscription"
@@ -321,7 +323,7 @@ func limitRemedy(s *pb.Stall) string {
 	return "consume faster, or raise " + s.Detail
 }
 
-// reservedText describes a stall with the reason rpc.StallReserved.
+// reservedText describes messages that wait because the consumers that could take them are busy (rpc.StallReserved).
 func reservedText(s *pb.Stall) string {
 	cause := "no consumer that could take them has credit and room in its window"
 	if s.Detail == rpc.DetailGroup {
@@ -330,7 +332,7 @@ func reservedText(s *pb.Stall) string {
 	return fmt.Sprintf("%s waiting, from message %d on: %s", countMessages(s.Count), s.Seq, cause)
 }
 
-// heldText describes a stall with the reason rpc.StallHeld.
+// heldText describes messages that are held back behind a failing message (rpc.StallHeld).
 func heldText(s *pb.Stall) string {
 	where := "to keep the order"
 	switch {

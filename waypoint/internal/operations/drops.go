@@ -75,7 +75,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	}
 	denial := caller.Check(auth.Receive, s.Address)
 	if denial == nil && s.Owner != caller.User {
-		// In a queue or another user's subscription, the copies reach other users as a publish does.
+		// Other users consume from a queue or from another user's subscription, so adding copies there amounts to publishing.
 		denial = caller.Check(auth.Send, s.Address)
 	}
 	if denial != nil {
@@ -84,7 +84,8 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
 		return page, err
 	}
-	// Stop at LastSeq. A later position would include the copies, which could then be dropped and redelivered forever.
+	// Stop at the message that was the newest when the request began. The copies are appended after it, and a range that included
+	// them could drop and redeliver them forever.
 	through := min(cmp.Or(req.Through, s.LastSeq), s.LastSeq)
 	if through == 0 {
 		return admin.RedeliverPage{ID: s.ID}, nil // nothing was ever stored
@@ -106,7 +107,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	}, nil
 }
 
-// peekFilter returns the value of pb.PeekRequest.Dropped.
+// peekFilter returns the filter with which a peek selects dropped messages, or nil for a peek at the backlog.
 func peekFilter(dropped bool, f admin.DropFilter) (filter *pb.DropFilter, err error) {
 	if dropped {
 		return dropFilter(f)

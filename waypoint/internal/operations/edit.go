@@ -36,7 +36,8 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	if err != nil {
 		return result, err
 	}
-	// Read the permissions from meta, because the local copy may be stale if this node has just been partitioned.
+	// Read the permissions from meta's leader, because this node's cached copy may be stale if the node has just been
+	// partitioned.
 	access, err := readAuth(ctx, a.cfg.Leaders)
 	if err != nil {
 		return result, err
@@ -57,7 +58,7 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	return result, err
 }
 
-// receiveCheck returns a function that fails unless access lets a user receive from an address.
+// receiveCheck returns a function that checks a user's permission to receive from an address, according to the given auth state.
 func (a *Admin) receiveCheck(access *auth.State) func(user, address string) error {
 	return func(user, address string) error {
 		if user == auth.Anonymous && !a.cfg.Guard.Required() {
@@ -95,7 +96,8 @@ func newEdit(s *pb.SubscriptionInfo, req *admin.EditSubscriptionRequest) (e subs
 	}
 	e.to.Selector = *req.Selector
 	if client, _ := selector.CutExcluded(s.Selector); client != 0 {
-		// The no-local flag is stored in the selector, and must survive the edit.
+		// A no-local subscription (one that omits the subscriber's own messages) stores that exclusion in its selector. Carry the
+		// exclusion over to the new selector.
 		e.to.Selector = selector.Exclude(client, *req.Selector)
 	}
 	return e, nil
@@ -131,8 +133,8 @@ func editAddresses(current string, req *admin.EditSubscriptionRequest) (string, 
 	return model.JoinList(list), nil
 }
 
-// uncovered returns the elements of list that a subscription to other does not fully cover, as a list. For example, the result
-// for the list "a.b,c" and the other "a.*" is "c".
+// uncovered returns the addresses and patterns in the first list that a subscription to the second list would not fully cover.
+// For example, uncovered("a.b,c", "a.*") is "c".
 func uncovered(list, other string) string {
 	elements := slices.Collect(model.Elements(list))
 	return model.JoinList(slices.DeleteFunc(elements, func(address string) bool { return model.Subscribes(other, address) }))
@@ -193,10 +195,12 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 	case s.Stats.GetForwarded():
 		return admin.Errorf(admin.ErrConflict, "%q belongs to a forwarding rule, and cannot be edited; add a rule with another name", s.Name)
 	case s.ShardUnreachable:
-		// Only the shard knows whether another cluster's rule uses the subscription.
+		// Refuse the edit, because only the shard knows whether another cluster's forwarding rule uses the subscription (the case
+		// above).
 		return admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.StatsError)
 	case e.to.Address != s.Address && model.CheckListSize(s.Stats.GetStoredAddresses()) != nil:
-		// The shard tracks every address that has messages in the backlog, and links are checked against all these addresses.
+		// The shard remembers earlier addresses while their messages are stored, to check the consumers' permissions. That list
+		// is already too long, and another change of address could extend it.
 		return admin.Errorf(admin.ErrConflict, "address: %q has messages of too many earlier addresses; consume or purge them first", s.Name)
 	}
 	return meta.CheckEdit(policy, s, requested, e.to)

@@ -14,7 +14,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// This file implements the part of store.QueueAdmin for exchanges. See bound.go in package meta for what a bound queue is.
+// This file implements the part of store.QueueAdmin for RabbitMQ-style exchanges. A queue that is bound to exchanges is stored as
+// a shared subscription, whose address is the list of the bindings. The first binding replaces the plain queue with such a
+// subscription (bindFirst), and later bindings edit the address (rebind). See bound.go in package meta.
 
 func (c clientQueues) Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error) {
 	x, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user, Create: string(create)})
@@ -67,7 +69,7 @@ func (c clientQueues) Unbind(ctx context.Context, q store.QueueRequest, b model.
 	return c.changeBindings(ctx, q, func(list string) (string, error) { return b.RemoveFrom(list), nil })
 }
 
-// changeBindings is rebind for a client's request about one queue.
+// changeBindings applies a client's change to the list of one queue's bindings, and reports whether the list changed.
 func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest,
 	change func(list string) (string, error)) (result store.BindingChange, refusal *amqp.Error) {
 	find := func() (*pb.SubscriptionInfo, error) { return c.findToChange(ctx, q) }
@@ -103,7 +105,7 @@ func bindingsOf(s *pb.SubscriptionInfo) string {
 // same time, so rebind starts over whenever the queue has changed concurrently.
 func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.SubscriptionInfo, error),
 	change func(*pb.SubscriptionInfo) (string, error)) *amqp.Error {
-	var refused *pb.SubscriptionInfo // the queue as of the last refusal
+	var refused *pb.SubscriptionInfo // the queue's state when meta last reported a conflict
 	var refusal error
 	for {
 		s, err := find()
@@ -111,7 +113,8 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 			return c.toAMQP(ctx, err)
 		}
 		if s.Id == refused.GetId() && s.BindingVersion == refused.GetBindingVersion() && !s.Editing {
-			return c.toAMQP(ctx, refusal) // The queue is unchanged, so the refusal was not caused by a concurrent request.
+			// The queue has not changed since the conflict, so no concurrent request caused it, and a retry would fail too.
+			return c.toAMQP(ctx, refusal)
 		}
 		list, err := change(s)
 		if err != nil {
@@ -135,7 +138,7 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 		}
 		if err != nil {
 			refused, refusal = s, err
-			tick.Sleep(ctx, 20*time.Millisecond) // if ctx ends, find fails
+			tick.Sleep(ctx, 20*time.Millisecond) // If ctx ends, the next call of find fails and ends the loop.
 		}
 	}
 }

@@ -20,7 +20,7 @@ func (a *Admin) Find(ctx context.Context, caller *auth.Permissions, req admin.Fi
 	return a.findMessage(ctx, caller, req, nil)
 }
 
-// Find is like Admin.Find, but covers only the visible subscriptions.
+// Find is like Admin.Find, but covers only the user's own subscriptions and the queues that the user may receive from.
 func (v OwnerView) Find(ctx context.Context, req admin.FindRequest) (admin.Findings, error) {
 	return v.admin.findMessage(ctx, v.user, req, &v.user.User)
 }
@@ -30,7 +30,9 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 	defer a.translate(ctx, &err)
 	address := model.CanonicalQueue(req.Address)
 	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
-	// As on other API routes, a user without the role is refused before the request is validated.
+	// With a valid address, a caller without the permission is always refused. With an invalid address, only a caller without a
+	// role (owner is set) is refused, because the API tells such callers nothing about validity. Other callers get the validation
+	// error below.
 	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {
 		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}

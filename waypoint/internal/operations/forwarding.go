@@ -11,7 +11,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// This file has the helpers and checks that prevent a forwarding rule from being separated from its backlog.
+// A forwarding rule moves messages between this cluster (the site) and a hub. The messages wait in a subscription at the sending
+// cluster, which is the rule's backlog. This file sets up that subscription, and refuses changes that would cut the rule off from
+// it.
 
 // splitFeed returns the subscription that must be created to feed an outbound forwarding rule, and changes the rule to refer to
 // that subscription. The result is nil for other rules, and for a rule that already names a subscription.
@@ -22,10 +24,12 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	rule.Subscription = rule.Name
 	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
 	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
-	// Set these limits at creation. The rule's link requests the same limits, but only once the hub has been reached.
+	// The subscription never expires, and keeps no dropped messages. Set both limits at creation, because the rule's link
+	// requests them only once the hub has been reached.
 	feed.Limits.ExpiresAfterMS = model.Unlimited
 	feed.Limits.KeepDroppedMS = model.Off
-	// Leave any other value of these limits in the rule, so that the rule's validation refuses the value.
+	// The limits have moved to the subscription. But if the manifest sets an expiry or keep-dropped, leave that setting in the
+	// rule, so that validation refuses it instead of ignoring it.
 	rule.Limits = model.Limits{
 		ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS),
 		KeepDroppedMS:  rule.Limits.KeepDroppedMS, KeepDroppedBytes: rule.Limits.KeepDroppedBytes,
@@ -57,8 +61,8 @@ func checkSiteChange(rules []model.BrokerRule, name string, b *model.Broker, sit
 		"the old name; remove the rule with `posthouse delete broker-rule` first", b.Site, site, rules[i].Name)
 }
 
-// withoutGeneratedName returns a rule as a manifest lists it, without the generated name of the backlog. Otherwise another site
-// that applied the manifest would consume this site's messages.
+// withoutGeneratedName returns a rule as an exported manifest lists it, without the default name of the backlog at the hub. That
+// name includes this site's name, so another site that applied the manifest would consume this site's messages.
 func withoutGeneratedName(rule model.BrokerRule, s *auth.State) *model.BrokerRule {
 	if broker := s.Brokers[rule.Broker]; broker != nil && rule.BrokerSubscription == rule.DefaultBacklog(broker) {
 		rule.BrokerSubscription = ""

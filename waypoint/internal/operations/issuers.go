@@ -51,7 +51,8 @@ type KeyStore struct {
 	Guard   *auth.Guard // audits the changes
 }
 
-// Commit implements issuers.Config.Commit.
+// Commit stores the keys and endpoints p that were fetched for the named issuer. It does nothing if p is already stored, or if
+// the issuer no longer uses the source that p came from. It implements issuers.Config.Commit.
 func (k KeyStore) Commit(ctx context.Context, name string, from issuers.Source, p issuers.Published) error {
 	errNoChange := errors.New("nothing to commit")
 	err := editAuth(ctx, k.Leaders, func(s *auth.State) error {

@@ -93,7 +93,7 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 // operatorAddress converts a stored address to the form that an operator writes. One leading slash is stripped from an operator's
 // input, so the stored address "/a" is written as "//a".
 func operatorAddress(address string) string {
-	address = strings.ReplaceAll(address, ",/", ",//") // the later elements of a list
+	address = strings.ReplaceAll(address, ",/", ",//") // In a comma-separated list, each address needs the extra slash.
 	if strings.HasPrefix(address, "/") {
 		return "/" + address
 	}

@@ -23,7 +23,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// The maximum bytes of a text body that admin.Message shows in the fields Message and Text, respectively.
+// A peek truncates a text body to peekBodyBytes in the field admin.Message.Message, and to peekLineBytes in the field Text.
 const peekBodyBytes, peekLineBytes = 4096, 256
 
 // Peek returns a page of a backlog. The caller needs the receive permission on the subscription's address.
@@ -117,8 +117,8 @@ func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref a
 	return rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
 }
 
-// checkRemovedAddresses returns an error if s may still have messages of an address that an edit has removed, and that the caller
-// may not receive (G13).
+// checkRemovedAddresses checks the caller's permission to receive from the earlier addresses of s. After an edit removes an
+// address, its messages may still be stored, and only permitted users may read them (G13).
 func (a *Admin) checkRemovedAddresses(ctx context.Context, caller *auth.Permissions, s *admin.Subscription) error {
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, a.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.ID}})
 	for _, stats := range resp.GetStats() {
@@ -157,8 +157,8 @@ func (a *Admin) Purge(ctx context.Context, req admin.PurgeRequest) (_ admin.Drop
 	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Through: req.Through, Erase: !req.Keep}, req.DryRun)
 }
 
-// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, drop sets req.Through to the current
-// LastSeq, so that a retry after a leader change does not drop messages that were published in the meantime.
+// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, drop sets req.Through to the newest
+// message's sequence number, so that a retry after a leader change does not drop messages that were published in the meantime.
 func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.DropMessagesRequest, dryRun bool) (admin.DropResult, error) {
 	s, err := a.findWithLastSeq(ctx, ref)
 	if err != nil {
@@ -179,7 +179,8 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	if err != nil {
 		return admin.DropResult{}, err
 	}
-	// The shard returns a running total, which stays correct if the request is repeated.
+	// The shard returns the total that operators have ever dropped, so subtract the total from before the request. Unlike a count
+	// per request, this difference stays correct if the request was retried.
 	dropped := resp.DroppedByOperator - min(resp.DroppedByOperator, s.Causes[model.CauseOperator.String()])
 	if dropped > 0 || resp.Erased > 0 {
 		a.log.InfoContext(loglimit.Keep(), "operator dropped messages",
@@ -191,7 +192,7 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	}, nil
 }
 
-// findWithLastSeq is like find, but fails if the shard's statistics are missing.
+// findWithLastSeq is like find, but fails if the shard's statistics are missing, so that the result's LastSeq is valid.
 func (a *Admin) findWithLastSeq(ctx context.Context, ref admin.SubscriptionRef) (admin.Subscription, error) {
 	s, err := a.find(ctx, metaRef(ref))
 	if err == nil && s.Error != "" {
@@ -265,8 +266,9 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil || req.DryRun {
 		return result, err
 	}
-	// Without To, each message returns to the origin that is recorded in the payload. So the shard checks the send permission per
-	// message, against Origins. The check is skipped for administrators, who may send anywhere.
+	// Without req.To, each message goes back to its origin, the address recorded in the dead letter. Only the shard reads that
+	// address, so the shard checks it against Origins, the patterns that the caller may send to. Administrators may send
+	// anywhere, and are not checked.
 	requeue := &pb.RequeueRequest{
 		Sub: s.ID, From: req.At, Through: req.Through, Selector: req.Selector,
 		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,

@@ -46,7 +46,8 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		}
 		s, err := v.admin.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Id: ref.ID, Name: ref.Name, Owner: owner}})
 		v.admin.translate(ctx, &err)
-		// With an ID, a conflict would reveal the name of another user's subscription.
+		// A conflict means that the name is ambiguous, and is passed on to the user. If ref has an ID, the conflict is hidden,
+		// because its text would reveal the name of another user's subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
 		// A bound queue is visible to the users who may consume from the queue, even if another user is the owner.
 		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
@@ -67,7 +68,8 @@ func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscription
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
 	var infos []*pb.SubscriptionInfo
-	// Reuse one request for both owners, because the request records the unreachable shards.
+	// Reuse one request for both owners. listPage records the unreachable shards in the request, so the second owner's list does
+	// not wait for these shards again.
 	list := &pb.ListSubscriptionsRequest{Stats: true, Deleted: req.Deleted}
 	for _, owner := range v.owners() {
 		list.Owner = owner
@@ -152,8 +154,8 @@ func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (adm
 	return d, nil
 }
 
-// refusals returns the refusals at the addresses that the user may receive from. For another user's refusal, the publisher and
-// the error are removed, because the error can quote the message or name another subscription.
+// refusals returns the records of refused publishes at the addresses that the user may receive from. If another user published,
+// the publisher and the error are removed, because the error can quote the message or name another subscription.
 func (v OwnerView) refusals(ctx context.Context, source string) (visible []admin.Refusal) {
 	for _, r := range v.admin.nodes.Refusals(ctx, source) {
 		if r.User != v.user.User {

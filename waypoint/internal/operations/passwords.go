@@ -8,6 +8,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+// This file changes users' passwords, which the cluster stores as verifiers (salted keys). During a rotation a user has two valid
+// passwords: the current one, and the old one until an operator retires it.
+//
 // When a request sets a password that the user already has, the existing verifier is kept. A new verifier would end the logins
 // that used the password.
 
@@ -44,7 +47,8 @@ func setPassword(u *auth.User, password string, keepOld bool) (err error) {
 			return invalidf("password: %v", err)
 		}
 	case current == u.Password && keepOld:
-		// The request is a retry, which must not displace the old password.
+		// The password is already current, so the request is a retry. Change nothing, or the current password would overwrite the
+		// old one.
 		return nil
 	}
 	u.Password, u.OldPassword = current, old
@@ -75,7 +79,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 			return err
 		}
 	}
-	// A manifest exported during a password rotation must still be accepted after the old password has been retired.
+	// "old-password: keep" is not an error if there is no old password, because a manifest exported during a rotation must still
+	// be accepted afterwards.
 	if old == nil && !wanted.OldPassword.Keep {
 		if old, err = p.newVerifier("old-password", wanted.OldPassword, current); err != nil {
 			return err
@@ -84,7 +89,7 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 	if current == nil && old != nil {
 		return errors.New("old-password: the user has no password; add that field, or remove this one")
 	}
-	// Between rotations, a secret store may supply the same value for both fields.
+	// The same value in both fields means that there is no old password. A secret store may supply that between rotations.
 	sameValue := wanted.Password.Value != "" && wanted.Password == wanted.OldPassword
 	if sameValue || old == current {
 		old = nil
@@ -93,8 +98,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 	return nil
 }
 
-// existingVerifier returns the user's verifier for a secret, or nil if there is none. If secret.Keep is set, the result is
-// current.
+// existingVerifier returns the verifier of u that matches a password in the manifest, or nil if there is none. If the manifest
+// says to keep the password, the result is the parameter current.
 func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier) *auth.Verifier {
 	switch {
 	case secret.Keep:

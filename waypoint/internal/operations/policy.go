@@ -21,7 +21,7 @@ import (
 const (
 	// previewTimeout bounds the time that shards get to count what a new policy would drop.
 	previewTimeout = 5 * time.Second
-	// previewBatch is the number of subscriptions in one such request.
+	// previewBatch is the number of subscriptions whose drops one request asks a shard to count.
 	previewBatch = 100
 )
 
@@ -48,9 +48,9 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 	return p, slots, nil
 }
 
-// policyEffect reports what replacing the current policy would do to the subscriptions in the lists all and deleted, which must
-// have statistics. The argument to is the new policy, and must be prepared (model.Policy.Prepare). MayPurge is not set in the
-// result.
+// policyEffect reports what replacing the current policy would do to the live subscriptions (the parameter all) and to the
+// deleted ones. Both lists must have statistics. The parameter to is the new policy, and must be prepared for lookups
+// (model.Policy.Prepare). The caller fills in the result's MayPurge.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
 	all, deleted []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
 	from := &current.Policy
@@ -67,8 +67,8 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		if s.State == meta.Removing.String() {
 			continue
 		}
-		// Report the queues that the new policy disables, unless QueueDisabled is already set. An auto-created queue needs no
-		// declaration, only a rule that allows a queue.
+		// Report the queues that the new policy disables, unless they are disabled already. A queue stays enabled if its rule has
+		// the type queue. An auto-created queue also stays enabled if its rule merely allows queues.
 		if rule := to.For(s.Address); s.Queue && !s.QueueDisabled && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
 			q := admin.OrphanedQueue{Address: s.Address, Error: s.StatsError}
 			if s.Stats != nil {
@@ -97,7 +97,8 @@ func (a *Admin) listDeleted(ctx context.Context) ([]*pb.SubscriptionInfo, error)
 	return a.listAll(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true})
 }
 
-// purgeable names the deleted subscriptions whose backlogs may be purged if the draft takes effect.
+// purgeable names the deleted subscriptions whose backlogs meta may purge after the changes simulated in draft, because the
+// users' caps would leave no room to restore them.
 func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []string) {
 	for _, s := range draft.OverCaps(deleted) {
 		if mayHaveBacklog(s) {
@@ -129,7 +130,7 @@ func keepsUnrouted(r *model.Rule) bool {
 	return r.Distribution.Anycast() || r.Unrouted == model.UnroutedRelease
 }
 
-// volume returns Member.Volume, or 0 on a node without replicas.
+// volume returns the members' disk size in bytes (Member.Volume), or 0 if it is unknown or this node has no replicas.
 func (a *Admin) volume() uint64 {
 	if a.cfg.Member == nil {
 		return 0
@@ -137,8 +138,8 @@ func (a *Admin) volume() uint64 {
 	return a.cfg.Member.Volume()
 }
 
-// volumeWarnings warns about each default max-bytes and each retain-bytes in a policy that exceeds a disk volume of the given
-// size, in bytes.
+// volumeWarnings warns about each default max-bytes and each retain-bytes that is larger than the disk. volume is the disk's size
+// in bytes.
 func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	check := func(rule *model.Rule, field string, limit uint64) {
 		if text := model.VolumeWarning(field, limit, volume); limit != 0 && text != "" {
@@ -165,7 +166,7 @@ func queueAgeWarnings(p *model.Policy) (warnings []string) {
 		}
 		field, age := "default-max-age", rule.Defaults.MaxAgeMS
 		if age == 0 {
-			// A cap has the same effect, because the cap lowers a queue's built-in default of no max-age.
+			// A cap on max-age also expires jobs, because a queue's max-age is otherwise unlimited, and so is lowered to the cap.
 			field, age = "max-age", rule.Caps.MaxAgeMS
 		}
 		if model.Bound(age) != 0 {
@@ -177,13 +178,14 @@ func queueAgeWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// chainWarnings warns about the dead-letter queues of a prepared policy that themselves match a rule with another dead-letter
-// address. The policy is valid, but the author probably expects messages to be dead-lettered again, as in RabbitMQ.
+// chainWarnings warns if a dead-letter queue matches a rule that has a dead-letter address of its own. The author probably
+// expects a chain of queues, as in RabbitMQ, but a dead letter is never dead-lettered again. The policy must be prepared.
 func chainWarnings(p *model.Policy) (warnings []string) {
 	for _, queue := range p.DeadLetterAddresses() {
 		rule := p.For(strings.Replace(queue, model.UserVariable, "#", 1))
 		next := rule.DeadLetterAddress
-		// An address from the default rule, or the queue's own name, was not written with this queue in mind.
+		// Do not warn if the address is unset, is the default rule's, or is this queue itself. None of these suggests that a
+		// chain was intended.
 		if slices.Contains([]string{"", model.NoDeadLetterAddress, p.Default.DeadLetterAddress, queue}, next) {
 			continue
 		}
@@ -218,8 +220,8 @@ func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// declarationWarnings warns about the caps of the next policy that newly forbid the limits that clients have declared for queues.
-// The clients notice nothing until a queue has to be created again. Each cap gets one warning.
+// declarationWarnings warns if a cap of the next policy newly forbids a limit with which a client has declared a queue. The
+// client notices nothing until the queue has to be created again. Each cap gets one warning.
 func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
 	warned := map[string]bool{}
 	for _, s := range all {
@@ -229,8 +231,8 @@ func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo
 		address, declared := model.QueueAddress(s.Name), rpc.Limits(s.ClientLimits)
 		highest, _ := current.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
 		if declared.MaxBytes != 0 && declared.MaxMessages >= highest.MaxMessages {
-			// The client declared only max-bytes. Meta filled in the current cap as max-messages, and would fill in the next
-			// policy's cap too.
+			// Ignore max-messages if the client declared only max-bytes. Meta then filled in the current cap as max-messages, and
+			// would fill in the next policy's cap instead of refusing.
 			declared.MaxMessages = 0
 		}
 		_, before := current.ResolveQueue(address, declared)
@@ -288,8 +290,8 @@ func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) 
 			continue
 		}
 		getsProtectedMessages := func(binding string) bool {
-			// A narrower rule without reject is an exception to this rule. narrowerRuleWarnings checks that the exception is
-			// intended.
+			// Skip a binding whose own, narrower rule does not use reject. That may be an intended exception, and
+			// narrowerRuleWarnings warns if it looks accidental.
 			own := policy.For(binding)
 			isExempt := model.Match(rule.Pattern, own.Pattern) && own.Defaults.Overflow != model.OverflowReject
 			return model.Overlap(rule.Pattern, binding) && !isExempt
@@ -342,8 +344,8 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		s := all[i]
 		current := rpc.Limits(s.Limits)
 		onlyIfEmpty := s.Bound && meta.ExpiresOnlyIfEmpty(policy, s.Name, rpc.Limits(s.RequestedLimits), limits)
-		// Moving an expires-after from the default rule to a queue's own rule changes no limit, but lets the queue expire with
-		// messages in the backlog.
+		// A bound queue that gets expires-after from the default rule expires only when empty. If the same value moves to the
+		// queue's own rule, no limit changes, but the queue can expire with messages, so report that too.
 		startsDeletingMessages := s.ExpiresOnlyIfEmpty && !onlyIfEmpty
 		isUnchanged := limits == current && !startsDeletingMessages
 		if isUnchanged || s.State == meta.Removing.String() {
@@ -352,7 +354,7 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
 		mayBeExemptFromExpiry := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
-		// An expiring subscription loses the whole backlog. Otherwise, only the shard can count the drops.
+		// An expiring subscription loses the whole backlog. For any other subscription, ask the shard to count the drops.
 		if c.Expires = expiresUnder(s, limits, mayBeExemptFromExpiry && onlyIfEmpty); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
@@ -499,7 +501,8 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			retaining = r
 		}
 	}
-	// These settings apply even if they come from a shadowed rule.
+	// The namespace depth and the history apply even if they come from a shadowed rule (one that matches the address, but loses
+	// to the effective rule).
 	written.NamespaceDepth = depth
 	written.RetainAgeMS = retaining.RetainAgeMS
 	written.RetainBytes = retaining.RetainBytes
@@ -508,7 +511,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 		builtin = p.BuiltinQueueRule(address)
 	}
 	builtin.Caps = builtin.Caps.RaisedTo(effective.Defaults.Or(p.Default.Defaults))
-	// The built-in redelivery delays depend on max-deliveries.
+	// The built-in redelivery delays depend on max-deliveries, so take them from the address's resolved limits.
 	limits, _ := p.Resolve(address, model.Limits{})
 	builtin.Defaults.RedeliveryDelayMS = limits.RedeliveryDelayMS
 	builtin.Defaults.MaxRedeliveryDelayMS = limits.MaxRedeliveryDelayMS
@@ -523,7 +526,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			field.Value = cmp.Or(f.Get(&builtin), f.Unset)
 			field.Source = "built in"
 		}
-		// A direct broker rule makes the address balanced, unless the policy's distribution is closest.
+		// A broker rule that sends to the broker without storing makes the address balanced, unless the policy makes it closest.
 		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
 			field.Value = cmp.Or(f.Get(effective), f.Unset)
 			field.Source = "broker rule"

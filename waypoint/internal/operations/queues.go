@@ -31,8 +31,8 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 		return s, err
 	}
 	address := model.CanonicalQueue(req.Address)
-	// Ask the routers about non-durable subscribers, which meta does not know. The check is unnecessary if the policy already
-	// makes the address a queue.
+	// Refuse to turn a topic that has non-durable subscribers into a queue. Only the routers know these subscribers. The check is
+	// unnecessary if the policy already makes the address a queue.
 	if !policy.For(address).IsQueue() {
 		if err := a.nodes.CheckNewQueue(address); err != nil {
 			return s, err
@@ -113,8 +113,8 @@ func (c clientQueues) Declare(ctx context.Context, q store.QueueRequest, limits 
 	return info, refusal
 }
 
-// claimWait is how long the declaration of an exclusive queue waits for an earlier connection's claim to end. The wait is needed
-// because a client fails over to another node before meta notices that the first node is lost.
+// claimWait is how long the declaration of an exclusive queue waits while another connection still owns (claims) the queue. After
+// a node fails, its client reconnects and declares the queue again before meta notices that the old connection is gone.
 const claimWait = 5 * time.Second
 
 func isNotFound(err error) bool {
@@ -126,7 +126,8 @@ func isLocked(err error) bool {
 	return ok && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLocked
 }
 
-// claimOf returns the request's claim on an exclusive queue, or nil.
+// claimOf returns the claim that identifies the request's connection as the owner of an exclusive queue, or nil if the request
+// has none.
 func (c clientQueues) claimOf(q store.QueueRequest) *pb.QueueClaim {
 	if q.Claim == 0 {
 		return nil
@@ -134,15 +135,17 @@ func (c clientQueues) claimOf(q store.QueueRequest) *pb.QueueClaim {
 	return &pb.QueueClaim{Router: c.admin.cfg.Node, Incarnation: c.admin.cfg.Incarnation, Id: q.Claim}
 }
 
-// checkLevel returns an error if the cluster's feature level is below storage.ExchangesLevel. It sends an empty ExchangeRequest,
-// for which meta checks the level. In other requests, an older leader would silently ignore the unknown fields.
+// checkLevel returns an error if the cluster's feature level is too low for exchanges and exclusive queues
+// (storage.ExchangesLevel). It sends an empty ExchangeRequest, for which meta checks the level. The real request cannot serve as
+// the check, because an older leader would silently ignore its unknown fields.
 func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 	_, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{})
 	return c.toAMQP(ctx, err)
 }
 
 func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (deleted store.MessageCount, _ *amqp.Error) {
-	// Look the queue up again after each deletion, because a concurrent first binding may have replaced the queue.
+	// Repeat until the queue is gone. A queue's first binding replaces the queue with one that has another ID, so a deletion by
+	// ID can miss.
 	for {
 		s, err := c.findRecord(ctx, q.Address)
 		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
@@ -217,7 +220,8 @@ func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, 
 	if rpc.IsPaused(s.Stats) && !c.isOperator(q.User) {
 		return 0, errNeedsOperator("purging", q.Address, "it is paused")
 	}
-	// As in RabbitMQ, a purge spares the messages that are in flight. Only an operator may erase messages.
+	// As in RabbitMQ, a purge spares the messages that are in flight. Erase stays unset, because only an operator may make
+	// messages unrecoverable.
 	result, err := c.admin.drop(ctx, admin.SubscriptionRef{ID: s.Id}, &pb.DropMessagesRequest{SpareInFlight: true}, false)
 	return result.Messages, c.toAMQP(ctx, err)
 }
@@ -237,7 +241,7 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 // whyNotDeletable returns why a user may not delete a queue, or "". s must have statistics.
 func (c clientQueues) whyNotDeletable(s *pb.SubscriptionInfo, user string) string {
 	switch {
-	case c.isOperator(user), s.Claim != nil: // The client could also delete an exclusive queue by closing the connection.
+	case c.isOperator(user), s.Claim != nil: // The owner of an exclusive queue may always delete it, as closing the connection would.
 		return ""
 	case rpc.IsPaused(s.Stats):
 		return "it is paused"
@@ -283,7 +287,8 @@ func (c clientQueues) findRecord(ctx context.Context, address string) (*pb.Subsc
 	if err != nil {
 		return nil, err
 	}
-	// Meta also finds the queue "a" by the name "/a", but the user's permissions were checked only for "/a".
+	// Require an exact match. Meta's lookup of "/a" also finds the queue "a", but the user's permissions were checked only for
+	// "/a".
 	if len(page.Subscriptions) != 1 || model.QueueAddress(page.Subscriptions[0].Name) != address {
 		return nil, errNoQueue(address)
 	}
@@ -296,13 +301,14 @@ func (c clientQueues) find(ctx context.Context, address string) (*pb.Subscriptio
 	if err != nil {
 		return nil, err
 	}
-	// Ask the shard directly, which waits for a new leader during an election. Meta would omit the statistics instead.
+	// Ask the shard for the statistics directly, because this call waits for a new leader during an election. Meta would respond
+	// without statistics.
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
 	if err != nil {
 		return nil, err
 	}
 	if len(resp.Stats) == 0 {
-		// The queue is being created, removed or bound. Retry, because meta's record will soon show the result.
+		// Meta has the queue but the shard does not, so the queue is being created, removed or bound. Retry until the two agree.
 		if !tick.Sleep(ctx, 20*time.Millisecond) {
 			return nil, ctx.Err()
 		}

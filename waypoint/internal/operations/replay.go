@@ -100,8 +100,9 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 	return changes, err
 }
 
-// limitsAfter returns the limits that apply to the messages of the history s under the new rules. isCovered is false if no rule
-// takes over all these messages.
+// limitsAfter returns the limits that apply to the messages of the history s under the new policy's rules. If the history's own
+// rule is gone, a new rule with a wider pattern inherits the messages. isCovered is false if no rule keeps or inherits all of
+// them. The parameter all lists the existing histories.
 func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, isCovered bool) {
 	if limits, ok := rules[s.Address]; ok {
 		return limits, true
@@ -110,11 +111,11 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 		if !model.Subscribes(pattern, s.Address) {
 			continue
 		}
-		// A wider rule divides retain-bytes among the inherited histories, in proportion to size. With a limit of 1 GiB,
-		// histories of 3 GiB and 1 GiB keep 768 MiB and 256 MiB.
+		// A wider rule may inherit several histories, and divides its retain-bytes among them in proportion to size. With a limit
+		// of 1 GiB, histories of 3 GiB and 1 GiB keep 768 MiB and 256 MiB.
 		limits := rules[pattern]
 		var inherited uint64
-		// all lists the existing histories, so a rule is new if no history has the rule's pattern.
+		// A rule is new if no existing history has the rule's pattern.
 		isNew := true
 		for _, other := range all {
 			isNew = isNew && other.Address != pattern
@@ -128,7 +129,8 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 		if inherited > limits.MaxBytes {
 			limits.MaxBytes = max(uint64(float64(limits.MaxBytes)*float64(s.Stats.GetBytes())/float64(inherited)), 1)
 		}
-		// Prefer a later rule only if both retain-bytes and retain-age are at least as high.
+		// If several new rules cover s, report the most generous. A rule replaces the best so far only if both its retain-bytes
+		// and its retain-age are at least as high.
 		if !isCovered || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
 			longest = limits
 			isCovered = true
@@ -137,8 +139,8 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 	return longest, isCovered
 }
 
-// rulesKeepingPart returns the sorted patterns of the new rules that take over part of the history s without dropping any of that
-// part.
+// rulesKeepingPart returns the sorted patterns of the new, narrower rules that inherit some addresses of the history s, and whose
+// limits are high enough to keep all messages of these addresses.
 func rulesKeepingPart(s *pb.SubscriptionInfo, before, after map[string]model.Limits) (patterns []string) {
 	for _, pattern := range slices.Sorted(maps.Keys(after)) {
 		_, exists := before[pattern] // an existing rule inherits nothing

@@ -115,8 +115,8 @@ var searchOrders = map[string]func(x, y *summary) int{
 	"consumers": func(x, y *summary) int { return cmp.Compare(y.Consumers, x.Consumers) },
 }
 
-// secondsLeft returns the time until a backlog reaches a limit, capped at a day. Without the cap, an idle backlog, which always
-// reaches max-age eventually, would rank above a full backlog.
+// secondsLeft returns the time until a backlog reaches a limit, capped at a day, for the order "risk". Without the cap, a backlog
+// that reaches max-age in a week would rank above a full backlog for which no limit is forecast.
 func secondsLeft(s *summary) float64 {
 	const day = 24 * 60 * 60
 	if s.Limit == "" {
@@ -126,9 +126,11 @@ func secondsLeft(s *summary) float64 {
 }
 
 const (
-	// largeIndex is the number of subscriptions above which a search does not wait for a new scan.
+	// largeIndex is the number of subscriptions above which a search uses the snapshot from an earlier scan (a read of all
+	// subscriptions), instead of waiting for a new scan.
 	largeIndex = 2000
-	// scanPause is the pause between two scans of a large index, as a multiple of a scan's duration.
+	// scanPause is the pause between two scans of a large index, as a multiple of a scan's duration. With 9, scanning takes at
+	// most a tenth of the time.
 	scanPause   = 9
 	scanTimeout = time.Minute
 	// indexLifetime is how long a snapshot is kept after the scan.
@@ -145,7 +147,7 @@ type subscriptionIndex struct {
 	mu      sync.Mutex
 	latest  *indexSnapshot // the last finished scan, if large and successful
 	running *indexSnapshot
-	release *time.Timer // clears latest
+	release *time.Timer // clears the field latest after indexLifetime
 }
 
 // indexSnapshot is the result of one scan. It is immutable once done is closed.

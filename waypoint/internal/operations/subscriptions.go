@@ -120,11 +120,13 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	if req.Owner == admin.QueueOwner {
 		return nil, invalidf("owner: %q is reserved for queues; use `posthouse queue create`, or declare a queue in the policy", req.Owner)
 	}
-	// Only a selector needs the receive permission: the size of the backlog would reveal what the messages contain.
+	// The caller needs the receive permission only if there is a selector, because the size of the backlog then reveals what the
+	// messages contain.
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
 		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
-	// Names are scoped by owner, so with the wrong owner the subscriber would silently get a second subscription.
+	// If logins are required, insist on an owner that exists. Names are scoped by owner, so with the wrong owner the subscriber
+	// would silently get a second subscription.
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.cfg.Guard
 	if guard.Required() && req.Owner == "" {
 		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
@@ -238,7 +240,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	case !req.Now && s.Bound:
 		return s, admin.Errorf(admin.ErrConflict, "%q is a bound queue, which cannot be undeleted; pass --now (API: now=true) to delete it", s.Name)
 	case !req.Now && s.Owner == meta.Operator && (s.Messages > 0 || s.Error != ""):
-		// meta.Operator owns the queues. With s.Error, the backlog is unknown and may not be empty.
+		// The owner meta.Operator marks a queue. If s.Error is set, the shard did not respond, so the queue may have messages.
 		return s, admin.Errorf(admin.ErrConflict,
 			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; pass --now (API: now=true) to delete it anyway",
 			s.Name, countMessages(s.Messages))
@@ -265,7 +267,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 func (a *Admin) deleteFound(ctx context.Context, req *pb.DeleteSubscriptionRequest) error {
 	_, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, req)
 	if isRefusal(err, admin.ErrNotFound) {
-		// The call is retried after a leader change, and the first attempt may have removed the subscription.
+		// Treat "not found" as success. The call is retried after a leader change, and the first attempt may have removed the
+		// subscription.
 		return nil
 	}
 	return err
@@ -321,7 +324,7 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 	if s, err = a.find(ctx, metaRef(ref)); err != nil {
 		return s, err
 	}
-	// A pause without an end time clears the pause.
+	// A PauseRequest with neither For nor Until ends the pause.
 	if _, err := a.cfg.Leaders.CallLeader(ctx, s.Shard, &pb.PauseRequest{Sub: s.ID}); err != nil {
 		return s, err
 	}
@@ -332,7 +335,8 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 	return a.find(ctx, byID(s.ID))
 }
 
-// patternWarning describes an undeclared queue whose address matches the pattern of a durable subscription.
+// patternWarning returns the warning for a queue whose address matches the pattern of a durable subscription, although the policy
+// does not make the address a queue.
 func patternWarning(address, pattern string) string {
 	return fmt.Sprintf("the queue %q matches the durable pattern %q, whose subscribers get nothing from it while it rejects publishes; "+
 		"remove it with `posthouse queue rm`, or declare it with type: queue in the policy", address, pattern)

@@ -9,19 +9,18 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// FeatureLevel is the highest min_version that this build understands.
+// FeatureLevel is the highest version of the formats of commands and records that this build understands.
 //
 // Protobuf decoders skip unknown fields, but a replica that skipped part of a command would diverge from the other replicas. So
 // every command and stored record has a min_version field, and a build refuses any message whose min_version exceeds
 // FeatureLevel. Three levels are involved:
 //
 //   - The build's level is this constant.
-//   - The cluster's level (raft.Roster.FeatureLevel) rises when an operator finishes an upgrade. A leader reads the level from
-//     Config.FeatureLevel, uses only the operations and encodings of that level, and writes the level as the min_version of each
-//     command.
-//   - A state machine's level is the highest min_version of the commands applied so far. This level is the min_version of the
-//     header record, so an older build refuses the whole state and every snapshot. Apply chooses record formats by this level
-//     only, because replicas learn the cluster's level at different times.
+//   - The cluster's level (raft.Roster.FeatureLevel) rises when an operator finishes an upgrade. A leader uses only the
+//     operations and encodings of that level, and writes the level as the min_version of each command.
+//   - A state machine's level is the highest min_version of the commands applied so far. The state machine stores this level as
+//     the min_version of its header record, so an older build refuses the whole state and every snapshot. A state machine chooses
+//     record formats by its own level, not the cluster's, which replicas learn at different times.
 //
 // "Changing a format" in CONTRIBUTING.md lists the steps to add a level.
 //

@@ -104,14 +104,15 @@ func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (
 // LeaderCaller is a Caller that adds options to Hub.CallLeader.
 type LeaderCaller struct {
 	Hub *Hub
-	// FailIfStopped makes a call return a *StoppedError instead of waiting for a stopped shard.
+	// FailIfStopped makes a call return a *StoppedError instead of waiting for a stopped shard (one that has been without a
+	// leader for stopTimeout; see ShardWatch).
 	FailIfStopped bool
 	// OutlastCancel makes a call wait for the response to a request in flight, even if the context is canceled. Cancellation then
 	// only prevents retries. A deadline still applies.
 	//
-	// A leader never learns of a cancellation, and finishes the work regardless. So a caller that holds one of a user's slots
-	// must keep the slot until the work is done. Otherwise the user could start unlimited work by repeatedly disconnecting (G7,
-	// G15).
+	// The option is for callers that limit each user's concurrent requests. A leader never learns of a cancellation, and finishes
+	// the work regardless. If a canceled call returned at once, a user could start unlimited work by repeatedly disconnecting
+	// (G7, G15).
 	OutlastCancel bool
 }
 
@@ -121,7 +122,8 @@ func (c LeaderCaller) CallLeader(ctx context.Context, group uint32, req proto.Me
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
-		// Prefer the hint from a NotLeaderError, which may be newer than the advertised leader. Each hint is used only once.
+		// Prefer the hint (the leader that the last NotLeaderError named), which may be newer than the leader advertised on the
+		// network. Each hint is used only once.
 		node, ok := hint, hint != ""
 		hint = ""
 		if !ok {
@@ -150,7 +152,7 @@ func (c LeaderCaller) CallLeader(ctx context.Context, group uint32, req proto.Me
 	}
 }
 
-// attempt is Hub.attempt with the option OutlastCancel.
+// attempt calls one node. With OutlastCancel, the call ignores the cancellation of ctx but keeps the deadline.
 func (c LeaderCaller) attempt(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
 	if !c.OutlastCancel {
 		return c.Hub.attempt(ctx, node, group, req)
@@ -203,9 +205,9 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 var errAttemptTimeout = errors.New("request timed out")
 
 // waitToRetry waits until the backoff has passed or the network changes. The first three retries do not wait if the advertised
-// leader already differs from tried.
+// leader is already another node than the one just tried.
 func (h *Hub) waitToRetry(ctx context.Context, failures int, group uint32, tried string) error {
-	// Take the channel before resolving, so that no change in between is missed.
+	// Get the channel before looking up the leader, so that a change between the two calls still ends the wait.
 	changed := h.networkChanged()
 	if node, ok := h.Resolve(group); ok && node != tried && failures < 3 {
 		return ctx.Err()

@@ -7,14 +7,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Client is implemented by the store client to maintain a session with the leader of a group. As with Server, the calls for one
-// session are serialized, never come from inside a call to this package, and must not block.
+// Client is implemented by the store client to maintain a session with the leader of a group. The calls for one session are
+// serialized, and must not block. They run on the Network's or the Hub's goroutine, never inside a call to this package.
 type Client interface {
 	// Hello returns a new message for each attempt to open a session. The Dialer fills in Term.
 	Hello() *pb.Hello
 	// Opened reports that the leader has accepted the session.
 	Opened(s *Session, welcome *pb.Welcome)
-	// Received delivers messages in order. A StreamExpired may arrive before Opened.
+	// Received delivers messages in order. It may be called without Opened, if the leader answers Hello with StreamExpired
+	// instead of Welcome.
 	Received(s *Session, messages []Message)
 	// Closed reports the end of a session for which Opened was called, unless the client itself closed the session.
 	Closed(s *Session, err error)
@@ -73,7 +74,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		h.mu.Unlock()
 		return 0
 	}
-	// Prefer the hint from a NotLeader, which may be newer than the advertised leader.
+	// Prefer the hint (the leader that the last NotLeader named), which may be newer than the leader advertised on the network.
 	node, ok := d.hint, d.hint != ""
 	resolved, found := h.Resolve(d.group)
 	if !ok {
@@ -96,7 +97,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 	term := d.term
 	h.mu.Unlock()
 
-	// The client is called without the lock, so the Dialer or the Hub may be closed meanwhile.
+	// Client.Hello is called without the lock, so check again afterwards whether the Dialer or the Hub has been closed.
 	hello := d.client.Hello()
 	hello.Term = term
 	s := newSession(h, node, d.group, newID(), toLeader)
@@ -123,13 +124,13 @@ func (s *Session) checkLeader() {
 	defer s.mu.Unlock()
 	switch {
 	case !ok:
-		// No leader is advertised. The session may still work, and times out otherwise.
+		// No leader is advertised. Keep the session, which may still work, and which times out if it does not.
 	case node == s.node:
-		// The advertisement has caught up with the session's node, so any later change means a new leader.
+		// The session's node is the advertised leader. Record that, so that the advertisement of any other node ends the session.
 		s.resolved = node
 	case node != s.resolved:
-		// A session that followed a hint differs from the advertised leader from the start, so only a change of the advertised
-		// leader ends the session.
+		// The advertised leader has changed, and is not the session's node. Comparing with s.node alone would be wrong, because a
+		// session that followed a hint differs from the advertised leader from the start.
 		s.abortLocked(ErrMoved, ErrMoved.Error())
 	}
 }
@@ -151,8 +152,8 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	d.session = nil // Clear the session only here, so that Client.Closed is called before the next session opens.
-	// A Welcome alone does not reset the backoff. Otherwise sessions that fail at once would be reopened in a tight
-	// loop.
+	// Reset the backoff only if the session lasted at least maxBackoff. If a Welcome were enough, sessions that fail at once
+	// would be reopened in a tight loop.
 	if wasStable {
 		d.failures = 0
 	}

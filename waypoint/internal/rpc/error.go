@@ -70,12 +70,15 @@ type UnavailableError struct {
 
 func (e *UnavailableError) Error() string { return e.Text }
 
-// InfoReplaces is the Error.Info key for the address of the subscription that a pb.OpenRequest would replace.
+// InfoReplaces is a key of Error.Info. When a pb.OpenRequest is refused because the existing subscription has another address,
+// the value is that address. The router checks the user's permission there, and repeats the request with MayReplace.
 const InfoReplaces = "replaces"
 
-// InfoDisplaces is the Error.Info key for the value of MayDisplace with which a pb.OpenRequest would succeed. The router knows
-// the key as store.InfoDisplaces.
+// InfoDisplaces is a key of Error.Info. When a pb.OpenRequest is refused because it would displace an earlier link, the value
+// names that link. The request succeeds if it is repeated with the value in MayDisplace. The router knows the key as
+// store.InfoDisplaces.
 const InfoDisplaces = "displaces"
 
-// InfoLowers is the Error.Info key for a description of the limits that a pb.OpenRequest would lower. Clients see this entry.
+// InfoLowers is a key of Error.Info. When a pb.OpenRequest is refused because it would lower a subscription's limits, the value
+// describes these limits. AMQP clients see this entry.
 const InfoLowers = "lowers"

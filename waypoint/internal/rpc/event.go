@@ -27,8 +27,8 @@ type Event struct {
 	Causes       map[string]uint64
 	TotalDropped uint64
 
-	// For EventHeld: Seq is the failing message, and Messages counts the messages that wait behind Seq. For EventOutOfMemory,
-	// Messages counts the messages that are in flight or were skipped by dispatch.
+	// For EventHeld: Seq is the failing message, and Messages counts the messages that wait behind it. For EventOutOfMemory,
+	// Messages counts the messages that the leader tracks in memory, because they are in flight or could not be delivered yet.
 	Seq uint64
 
 	By     string // for EventCreated: "link", "operator" or "policy"

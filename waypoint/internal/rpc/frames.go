@@ -12,11 +12,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// framed is a message that is encoded by hand, inside a bytes field of pb.Packet.
+// framed is a message that is encoded by hand. The encoding, called a frame, is stored in a bytes field of pb.Packet.
 //
-// The messages that carry payloads or have an entry per AMQP message are framed. Generated code would copy every payload and
-// allocate every entry, whereas these decoders alias the packet and allocate one slice per batch. Add new fields at the end of a
-// frame, because older decoders ignore trailing bytes.
+// The messages that carry payloads, or have an entry per AMQP message, are framed for speed. Generated protobuf code would copy
+// every payload and allocate every entry, whereas the decoders in this file return slices of the packet, and allocate one slice
+// per batch. Add new fields at the end of a frame, because older decoders ignore trailing bytes.
 type framed interface {
 	Message
 	field() protowire.Number
@@ -79,9 +79,10 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	for i := range m.Items {
 		v := &m.Items[i]
 		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) | flag(v.Origin != nil, 8) |
-			flag(v.DeadLetterOf != 0, 16) // encoded after the user
-		// The user and the client are sent only when they change. The first flag byte has no free bit to announce rareFlags, so
-		// rareFlags always follows the user, and an item with a rare flag repeats the user.
+			flag(v.DeadLetterOf != 0, 16)
+		// The user and the client are sent only when they differ from the previous item's. The main flag byte has no free bit to
+		// announce the second flag byte, rareFlags. So rareFlags is sent whenever the user is, and an item with a rare flag sends
+		// the user even if unchanged.
 		namesUser := v.User != user || rareFlags != 0
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|

@@ -21,8 +21,8 @@ type Config struct {
 	Logger  *slog.Logger
 	// Authorize, if set, is called with each request and each Hello. A non-nil result refuses the request or the session.
 	Authorize func(from string, m proto.Message) *Error
-	// IsEdge, if set, reports whether a node is an untrusted edge router. Packets from such a router are limited to BatchBytes,
-	// except for the results of calls.
+	// IsEdge, if set, reports whether a node is an untrusted edge router. A packet from such a router may have at most BatchBytes
+	// bytes, unless the packet is the response to a call.
 	IsEdge func(node string) bool
 	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
@@ -54,11 +54,11 @@ type Hub struct {
 	cfg       Config
 	net       Network
 	log       *slog.Logger
-	wake      chan struct{} // capacity 1; requests a sweep
+	wake      chan struct{} // capacity 1; makes the hub's goroutine check all sessions and dialers
 	done      chan struct{} // closed by Close
 	stopped   chan struct{} // closed when run returns
-	lastSweep time.Time     // owned by run
-	maxGroup  atomic.Uint32 // the highest group that this node has dialed, served or handled; written under mu
+	lastSweep time.Time     // when the hub's goroutine last ran Hub.sweep; used only by that goroutine
+	maxGroup  atomic.Uint32 // the highest group ID that this node knows to exist (see Hub.send); written under mu
 	shards    ShardWatch
 
 	mu                sync.Mutex
@@ -71,7 +71,7 @@ type Hub struct {
 	dialed            map[uint64]*Session     // the sessions of this node's client, by ID
 	handlers          map[uint32]Handler      // by group
 	calls             map[uint64]*pendingCall // by ID
-	probed            map[string]bool         // by node: whether there was progress since the last call to Probe
+	probed            map[string]bool         // by node: whether a packet since the last Hub.Probe has shown that the path works
 }
 
 // servedKey identifies a session at the leader.
@@ -152,7 +152,7 @@ func (h *Hub) Node() string { return h.net.Node() }
 // Resolve returns the node that the network believes to lead a group.
 func (h *Hub) Resolve(group uint32) (node string, ok bool) { return h.net.Resolve(Address(group)) }
 
-// addGroupLocked records that a group exists, so that send uses the group's own link.
+// addGroupLocked records that a group exists, so that Hub.send gives the group's packets their own link between nodes.
 func (h *Hub) addGroupLocked(group uint32) {
 	if group != NodeGroup {
 		h.maxGroup.Store(max(h.maxGroup.Load(), group))
@@ -228,7 +228,8 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 		if s.dir == toLeader && networkChanged {
 			s.checkLeader()
 		}
-		// A Session's methods never call the owner, so the sweep must remove and report the ended sessions.
+		// Remove each ended session, and notify its owner. The method that ended the session could not do so, because a Session's
+		// methods never call the owner.
 		switch err := s.failure(); {
 		case err == nil:
 		case s.dir == toLeader:

@@ -11,11 +11,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file defines the session messages that are encoded by hand; see framed. The other session messages are in
-// pb/session.proto.
+// This file defines the session messages that are encoded by hand in frames.go. The other session messages are in
+// pb/session.proto. In all of them, Sub is a subscription's ID, and Gen is the generation, which tells apart the links that
+// attach to that subscription.
 //
 // An AMQP message larger than MaxInlineBytes is split into a head, which has everything that the waypoint must inspect, and a
-// tail:
+// tail, which is the rest:
 //
 //  1. The router uploads the tail in parts (UploadPart), which the shard commits individually. A tail of 3 MiB takes at least 12
 //     parts of up to 256 KiB.
@@ -26,8 +27,8 @@ import (
 const (
 	// MaxInlineBytes is the size of the largest message that is published without an upload.
 	MaxInlineBytes = 1 << 20
-	// MaxMovedBytes replaces MaxInlineBytes for a message that a shard moves. The limit is higher because a dead letter gains
-	// annotations, which must stay in the head and so cannot be uploaded with a tail.
+	// MaxMovedBytes replaces MaxInlineBytes for a moved message (a dead letter or a requeued message, which a shard itself
+	// publishes). The limit is higher because a dead letter gains annotations, which must stay in the head.
 	MaxMovedBytes = MaxInlineBytes + 64<<10
 	// MaxPartBytes bounds the payload of an UploadPart or a TailChunk.
 	MaxPartBytes = 256 << 10
@@ -35,14 +36,16 @@ const (
 	MaxFetchBytes = 1 << 20
 	// MaxOutcomeBytes bounds OutcomeItem.Encoded and Deliver.Annotations.
 	MaxOutcomeBytes = 4 << 10
-	// MaxUnackedPerMessage bounds the lists of a pb.Attach or pb.AttachPrefix, so that the message fits into a packet.
+	// MaxUnackedPerMessage bounds the unacknowledged deliveries that one pb.Attach or pb.AttachPrefix lists, so that the message
+	// fits into a packet.
 	MaxUnackedPerMessage = 32 << 10
 	// MaxLeaseAddresses bounds the addresses in a pb.LeaseUpdate, so that the update fits into a packet even with the longest
 	// addresses.
 	MaxLeaseAddresses = 1000
 )
 
-// PublishBatch carries consecutive messages of the session's publish stream (client to leader).
+// PublishBatch carries consecutive messages of a publish stream, the numbered sequence of one router's publishes to one shard
+// (client to leader).
 type PublishBatch struct {
 	Items []PublishItem
 }
@@ -51,8 +54,9 @@ type PublishBatch struct {
 type PublishItem struct {
 	// StreamSeq is the message's sequence number in the publish stream. The numbers have no gaps.
 	StreamSeq uint64
-	// Canceled means that the router has already reported an unknown outcome to the publisher. The shard records a refusal,
-	// unless StreamSeq has already been applied. Address and Payload are empty.
+	// Canceled marks a placeholder for a message that the router no longer wants stored, having told the publisher that the
+	// outcome is unknown. The shard records a refusal, unless it has already applied this StreamSeq. Address and Payload are
+	// empty.
 	Canceled bool
 	// ToQueue means that the address is a queue. The shard refuses the message if the queue no longer exists, even if
 	// other subscriptions match.
@@ -60,9 +64,9 @@ type PublishItem struct {
 	// NoLease means that the router had no lease, and so chose the shard by a policy that may be outdated. If this shard has no
 	// subscription on the address, the shard refuses the message, because another shard may have such a subscription.
 	NoLease bool
-	// Transaction means that Payload is an encoded pb.TransactionPart, or the last piece of a part that began in
-	// pb.TransactionFragment messages. The part is refused or takes effect as a whole. Of the remaining fields, only Client, User
-	// and Resumes apply.
+	// Transaction means that Payload is not an AMQP message, but this shard's share of a transaction (pb.TransactionPart). If
+	// earlier pb.TransactionFragment messages carried the start of that part, Payload is the rest. The part is refused or takes
+	// effect as a whole. Of the fields below Payload, only Client, User and Resumes apply.
 	Transaction bool
 	Address     string
 	// Payload is the encoded AMQP message, or the head of a large message.
@@ -73,26 +77,29 @@ type PublishItem struct {
 	// TargetSub restricts the message to one subscription; 0 means all. If that subscription is gone, the message goes to
 	// the address's queue, or is refused.
 	TargetSub uint64
-	// DeadLetterOf, if not 0, is the subscription that dead-lettered the message; see store.Publish.
+	// DeadLetterOf, if not 0, is the subscription that dead-lettered the message. That subscription does not get the message
+	// again.
 	DeadLetterOf uint64
 	// Client identifies the publisher. The field is encoded only if different from the previous item's Client.
 	Client selector.ClientHash
 	// User is the publisher's user, or empty for the system's own messages; see also MovedFor. Like Client, the field is normally
 	// encoded only when the value changes.
 	User string
-	// Resumes marks the first item that the router sends for a Publisher after the leader has deferred that Publisher.
+	// Resumes marks the first item that the router sends for a user or client (a Publisher) after the leader has told the router
+	// to hold back that Publisher's messages.
 	Resumes bool
-	// DiscardUnmatched and HasReceiver apply to messages from a broker rule; see store.Publish.
+	// These apply only to messages from a broker rule. DiscardUnmatched lets the shard discard a message that no consumer would
+	// get. HasReceiver means that a non-durable receiver may get the message. See store.Publish.
 	DiscardUnmatched, HasReceiver bool
 	// Key, if not nil, identifies the message for deduplication.
 	Key *model.DedupKey
-	// Origin is set, instead of Key, for a message that another cluster forwards; see store.Publish.
+	// Origin is set, instead of Key, to deduplicate a message that another cluster forwards.
 	Origin *model.Origin
 }
 
 // MovedFor prefixes the name in PublishItem.User when a shard moves a message out of that user's subscription. The user is
-// charged for the message, but the prefix gives the user's moves a different fairness key (Publisher) than the user's publishes.
-// A shard runs one move at a time, so a move that waited behind the user's publishes would block the dead letters of all users.
+// charged for the message, but the prefix keeps the move from queuing behind the user's own publishes (see Publisher). A shard
+// runs one move at a time, so a move that waited there would block the dead letters of all users.
 const MovedFor = "$moved-for:"
 
 // IsMoved reports whether a publish with the given user is a dead letter or a requeued message.
@@ -153,7 +160,7 @@ type UploadPart struct {
 	Upload  uint64 // rises from 1 within a publish stream, and is never reused
 	Offset  uint64 // the byte offset of Payload within the tail
 	Address string // where the message will be published
-	User    string // see PublishItem.User
+	User    string // the publisher's user, as in PublishItem.User
 	Payload []byte // at most MaxPartBytes
 }
 
@@ -162,7 +169,7 @@ type Deliver struct {
 	Sub, Gen    uint64
 	Seq         uint64     // the message's position in the shard
 	Attempts    uint32     // unsuccessful attempts reported before this one; with Seq it identifies the delivery
-	Interrupted uint32     // further attempts that may have been lost with a router; delivery-count includes both
+	Interrupted uint32     // further attempts that may have been lost with a router; delivery-count is Attempts plus this
 	Redelivered bool       // the consumer may have seen the message, so first-acquirer is false
 	Time        int64      // when the message was stored, in Unix milliseconds
 	Gap         *model.Gap // drops that no other outstanding delivery reports, or nil; byte counts are not sent
@@ -175,12 +182,13 @@ type Deliver struct {
 	PayloadID   uint64
 	TailSize    uint64 // bytes that follow Payload, to be requested with pb.FetchTail
 	AgeMS       uint64 // the milliseconds since the message was stored, or 0 if the message has no TTL
-	Annotations []byte // an encoded modified outcome with the annotations of earlier outcomes
-	// On a shared cursor, Bucket is the hash of the message's group-id, from 1 to dispatch.Buckets. Otherwise, or without a
-	// group-id, Bucket is 0.
+	Annotations []byte // the annotations that earlier outcomes added to the message, encoded as a modified outcome
+	// Bucket identifies the message group in a shared subscription or queue. It is the hash of the group-id, from 1 to
+	// dispatch.Buckets, or 0 if the subscription is exclusive or the message has no group-id.
 	Bucket uint16
 
-	Stamp *model.Stamp // nil unless the link belongs to a forwarding rule; see pb.Attach
+	// Stamp lets the receiving cluster of a forwarding rule store the message once and in order. It is nil on other links.
+	Stamp *model.Stamp
 }
 
 // TailChunk responds to pb.FetchTail (leader to client).
@@ -203,7 +211,7 @@ type Outcome struct {
 // OutcomeItem is the outcome of one delivery.
 type OutcomeItem struct {
 	Seq      uint64
-	Attempts uint32 // as in the Deliver; the outcome of a superseded attempt is acknowledged and ignored
+	Attempts uint32 // copied from Deliver; if the message has been sent again since, the outcome is acknowledged but ignored
 	State    OutcomeState
 	Flags    uint8
 	Delay    uint32 // with FlagDelayed: the redelivery delay, in milliseconds
@@ -244,23 +252,25 @@ const (
 	FlagUncounted     uint8 = 4 // the consumer did not report the failure, so it does not count toward max-deliveries
 	// With FlagUndeliverable: the router did not send the message, which exceeds the link's max-message-size.
 	FlagOversized uint8 = 8
-	FlagOverdue   uint8 = 16  // an ack-timeout has started or continued the link's probation; also set on a released outcome
-	FlagAbandoned uint8 = 64  // with FlagFailed: see store.Abandoned
+	// FlagOverdue means that an ack-timeout has put or kept the link on probation, where the link gets one delivery at a time.
+	// The flag can also be set on a released outcome.
+	FlagOverdue   uint8 = 16
+	FlagAbandoned uint8 = 64  // with FlagFailed: the link ended with the message unsettled, so the failure is only presumed
 	FlagDelayed   uint8 = 128 // the consumer has chosen the redelivery delay; see OutcomeItem.Delay
 )
 
 // FlagLate marks an accepted or rejected outcome that arrived after the ack-timeout had revoked the delivery. A late outcome is
-// sent once and gets no OutcomeAck, because a new leader could not use the outcome. FlagLate shares OutcomeItem.Flags with the
-// flags above.
+// sent once and gets no OutcomeAck, because resending it to a new leader would be of no use. FlagLate is a bit of
+// OutcomeItem.Flags, like the flags above.
 const FlagLate uint8 = 32
 
 // OutcomeAck reports that the leader has processed outcomes (leader to client). The outcomes are committed, unless Ignored is
 // set.
 type OutcomeAck struct {
 	Sub, Gen uint64
-	// Ignored means that the link no longer held the deliveries. Another consumer may get the messages, or may already have
-	// received them. The leader cannot distinguish this case from the retry of a committed outcome, so such retries are ignored
-	// too.
+	// Ignored means that the outcomes had no effect, because the link no longer held the deliveries. Another consumer may get the
+	// messages, or may already have received them. Ignored is also set for the retry of an outcome that was already committed,
+	// because the leader cannot tell the two cases apart.
 	Ignored bool
 	Items   []DeliveryID
 }

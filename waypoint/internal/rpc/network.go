@@ -20,8 +20,8 @@ type Network interface {
 	// Receive sets the callback for incoming packets, and is called once, before any Send. The callback owns packet and must not
 	// block. The callback is called in order for each link, and possibly concurrently for different senders.
 	Receive(func(from string, packet []byte))
-	// Advertise announces to all nodes that this node serves address in term, and Withdraw retracts that. Neither
-	// blocks. Both may call the OnChange callback.
+	// Advertise announces to all nodes that this node leads the group with the given address (see Address) in the given Raft
+	// term. Withdraw retracts the announcement. Neither blocks. Both may call the OnChange callback.
 	Advertise(address string, term uint64)
 	Withdraw(address string)
 	// Resolve returns the node that advertised address with the highest term.
@@ -56,5 +56,5 @@ func Address(group uint32) string {
 // Slots is the number of slots that namespaces hash to. Meta assigns each slot to a shard.
 const Slots = 256
 
-// Slot returns the slot of a namespace. See model.Policy.Namespace.
+// Slot returns the slot that a namespace hashes to. model.Policy.Namespace gives the namespace of an address.
 func Slot(namespace string) int { return int(xxhash.Sum64String(namespace) % Slots) }

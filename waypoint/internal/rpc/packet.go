@@ -17,18 +17,19 @@ import (
 )
 
 const (
-	// BatchBytes is the size at which a session starts a new packet. Only a packet with a single message can be larger. The value
-	// leaves room for the router's headers in a frame of 64 KiB, so that the receiver does not have to reassemble a packet from
-	// several frames.
+	// BatchBytes is the size at which a session starts a new packet (a batch of messages between two nodes). Only a packet with a
+	// single message can be larger. The value leaves room for the router's headers in an AMQP frame of 64 KiB, so that the
+	// receiver does not have to reassemble a packet from several frames.
 	BatchBytes = 63 << 10
 	// MaxPacketBytes is the size of the largest packet that a receiver accepts.
 	MaxPacketBytes = 4 << 20
 )
 
-// Message is a pointer to any type that pb.Packet has a field for: a generated type from session.proto, or a hand-framed type
-// from messages.go.
+// Message is a pointer to any type that pb.Packet has a field for: a generated type from session.proto, or a framed type from
+// messages.go, which is encoded by hand instead of by protobuf.
 //
-// The payloads of a received message alias a packet. The receiver may retain the payloads, but must not modify them.
+// The payloads of a received message point into the packet's buffer. The receiver may retain the payloads, but must not modify
+// them.
 type Message interface {
 	// Reset clears the message. Generated types already have this method. Message requires Reset so that the compiler rejects
 	// most values that are not messages.
@@ -102,7 +103,7 @@ func parsePacket(b []byte) (header, []Message, error) {
 }
 
 // fieldOf maps a message type to its field number in pb.Packet, and newMessage maps a field number to the type. Both hold only
-// generated types. Hand-framed types use framed.field and newFramed instead.
+// generated types. Framed types use framed.field and newFramed instead.
 var fieldOf, newMessage = func() (map[reflect.Type]protowire.Number, map[protowire.Number]protoreflect.MessageType) {
 	numbers, types := map[reflect.Type]protowire.Number{}, map[protowire.Number]protoreflect.MessageType{}
 	fields := (*pb.Packet)(nil).ProtoReflect().Descriptor().Fields()
@@ -179,7 +180,8 @@ func parseMessages(b []byte) ([]Message, error) {
 			m = p.(Message)
 			err = proto.Unmarshal(data, p)
 		} else {
-			// Skipping the message would break the rule that each side receives a prefix of the messages.
+			// An unknown message cannot be skipped, because both ends of a session rely on receiving the peer's messages without
+			// gaps.
 			return nil, fmt.Errorf("%w: unknown field %d", ErrMalformed, field)
 		}
 		if err != nil {
@@ -190,8 +192,9 @@ func parseMessages(b []byte) ([]Message, error) {
 	return messages, nil
 }
 
-// isResult reports whether a packet holds only a pb.Response with a pb.NodeQueryResponse. Such a packet does not expand in memory
-// when decoded, because the content of that response is a byte string. The packet must be at least headerSize bytes long.
+// isResult reports whether a packet holds only the result of a node query: a pb.Response with a pb.NodeQueryResponse. Hub.receive
+// accepts no other large packet from an edge router. A result is safe because its content is a byte string, which does not expand
+// in memory when decoded. The packet must be at least headerSize bytes long.
 func isResult(packet []byte) bool {
 	const fieldResponse, fieldType, fieldBody = 17, 1, 2
 	typeName := string(proto.MessageName(new(pb.NodeQueryResponse)))
@@ -206,7 +209,7 @@ func isResult(packet []byte) bool {
 		field, _, n := protowire.ConsumeField(response)
 		isTypeField := field == fieldType && bytes.Equal(response[:n], wantedType)
 		if !isTypeField && field != fieldBody {
-			return false // also if the field is malformed
+			return false // a malformed field also ends up here
 		}
 		response = response[n:]
 	}

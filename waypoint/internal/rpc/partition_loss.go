@@ -9,7 +9,8 @@ type PartitionLoss struct {
 	PendingNodes uint64 // PendingNodes is the number of routers that have not reported yet.
 }
 
-// Exceeds reports whether l includes a loss that acked does not. A decrease of PendingNodes alone is not a new loss.
+// Exceeds reports whether l includes a loss beyond acked, the value that was already acknowledged. A decrease of PendingNodes
+// alone is not a new loss.
 func (l PartitionLoss) Exceeds(acked PartitionLoss) bool {
 	return l.UpperBound > acked.UpperBound || l.PendingNodes > acked.PendingNodes
 }
@@ -23,7 +24,7 @@ func (l PartitionLoss) Latest(other PartitionLoss) PartitionLoss {
 	return l
 }
 
-// Max returns the maximum of each field, which is the least value that neither l nor other exceeds.
+// Max returns the maximum of each field, so that Exceeds(result) is false for both l and other.
 func (l PartitionLoss) Max(other PartitionLoss) PartitionLoss {
 	return PartitionLoss{UpperBound: max(l.UpperBound, other.UpperBound), PendingNodes: max(l.PendingNodes, other.PendingNodes)}
 }

@@ -34,7 +34,7 @@ func (l Level) String() string {
 type Pressure struct {
 	Level        Level
 	Reason       model.Reason // ReasonDisk or ReasonMemory
-	RetryAfterMS uint32       // passed on to refused publishers
+	RetryAfterMS uint32       // how long refused publishers are asked to wait
 	Nodes        string       // the nodes whose disks are full, separated by commas; set only at LevelFull
 }
 

@@ -5,9 +5,9 @@ import "github.com/posthouse/posthouse/waypoint/internal/pb"
 // probeGroup is the group that probes are sent to. The group has no handler, so every node answers NotLeader at once.
 const probeGroup = NodeGroup - 1
 
-// Probe reports whether the data path to node has made progress since the previous call, and whether a route to node exists.
-// Progress is a response to a probe, or traffic in an established session. Both cease if either direction is stuck. Each call
-// sends a probe request on the connection that carries the sessions, so that an idle path makes progress too.
+// Probe reports whether the connection that carries the sessions with node has made progress since the previous call, and whether
+// a route to node exists. Progress is a response to a probe, or traffic in an established session. Both kinds of progress cease
+// if either direction is stuck. Each call sends a probe request, so that an idle connection makes progress too.
 func (h *Hub) Probe(node string) (progress, route bool) {
 	h.mu.Lock()
 	progress = h.probed[node]

@@ -11,9 +11,9 @@ import (
 // receive is the network's callback for an incoming packet.
 func (h *Hub) receive(from string, packet []byte) {
 	if len(packet) > BatchBytes && h.cfg.IsEdge != nil && h.cfg.IsEdge(from) && !isResult(packet) {
-		// Limit the memory that an edge can make this node allocate: a message of two bytes can decode into hundreds of bytes. An
-		// edge opens no sessions and sends only small requests, so only query results, such as the list of the edge's
-		// connections, need a large packet.
+		// Limit the memory that an edge router can make this node allocate: a message of two bytes can decode into hundreds of
+		// bytes. An edge opens no sessions and sends only small requests. Its only legitimate large packets are query results,
+		// such as the list of the edge's connections.
 		h.rejectPacket(from, header{}, fmt.Errorf("%w: an edge has sent %d bytes that are not a result", ErrMalformed, len(packet)))
 		return
 	}
@@ -47,7 +47,8 @@ func (h *Hub) rejectPacket(from string, hd header, err error) {
 		s.abort(err, err.Error())
 		s.notifyClosed()
 	case hd.dir != call || !errors.Is(err, pb.ErrNewer):
-		// There is no session to end, and no newer version to explain. The packet is dropped.
+		// The packet belongs to no session, and is not a call from a newer version, so there is nobody to notify. Drop the
+		// packet.
 	case isResponse:
 		// The packet responds to a call from this node. Fail that call with a permanent error, because a retry would not help.
 		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})
@@ -62,7 +63,7 @@ func (h *Hub) sessionLocked(from string, hd header) *Session {
 	case toLeader:
 		return h.served[servedKey{from, hd.group, hd.session}]
 	case toClient:
-		// Dialed sessions are keyed by ID alone, so check that the packet comes from the node that was dialed.
+		// The sessions that this node has opened are keyed by ID alone, so check that the packet comes from the session's node.
 		if s := h.dialed[hd.session]; s != nil && s.node == from && s.group == hd.group {
 			return s
 		}
@@ -88,7 +89,7 @@ func (h *Hub) receiveSession(from string, hd header, size int, messages []Messag
 	}
 	switch m := messages[0].(type) {
 	case *pb.SessionReset, *pb.NotLeader:
-		return // The peer has already ended the session. Two nodes must not answer each other's resets forever.
+		return // The peer has already ended the session. Send no reset, or the two nodes would answer each other's resets forever.
 	case *pb.Hello:
 		if hd.dir == toLeader && hd.seq == 1 {
 			h.accept(from, hd, m, messages[1:])

@@ -26,9 +26,10 @@ const (
 	MaxPeekMessages = 100
 	// MaxPeekBytes bounds the payload of a pb.PeekedMessage.
 	MaxPeekBytes = 16 << 10
-	// WholePeekBytes bounds the total size of the payloads in the response to a pb.PeekRequest that has Whole set.
+	// WholePeekBytes bounds the total size of the payloads in the response to a pb.PeekRequest that asks for untruncated payloads
+	// (Whole).
 	WholePeekBytes = 1 << 20
-	// MaxDropGroups is the maximum number of groups in a pb.ListDropsResponse.
+	// MaxDropGroups is the maximum number of groups of dropped messages in a pb.ListDropsResponse.
 	MaxDropGroups = 500
 )
 
@@ -37,23 +38,23 @@ const (
 	MessageWaiting  = "waiting"   // not delivered yet
 	MessageInFlight = "in-flight" // delivered, or about to be
 	MessageDelayed  = "delayed"   // waiting for its delivery delay or its redelivery delay
-	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another link
+	MessageParked   = "parked"    // undeliverable to the active consumers, and waiting for another consumer
 	MessageMoving   = "moving"    // about to be dropped, dead-lettered or requeued
 	MessageLocked   = "locked"    // settled by a transaction that is being committed
 	MessageDropped  = "dropped"   // in the drop log
-	MessageInDoubt  = "in-doubt"  // the consumer's node has not told the new leader whether it has the message
+	MessageInDoubt  = "in-doubt"  // After a failover, the consumer's node has not yet reported whether it holds the message.
 
-	// The following states occur only in a pb.Finding.
+	// The following states occur only in a pb.Finding, the result of searching for a message.
 	MessageAcknowledged = "acknowledged"
 	MessageNotForIt     = "not-for-it" // the message was never in the subscription's backlog
 	MessageUnknown      = "unknown"
-	// MessageMaybeSuperseded means that the message was either acknowledged or superseded. The shard cannot tell which, because
-	// it keeps only a count of the superseded messages.
+	// MessageMaybeSuperseded means that the message was either acknowledged or superseded (replaced by a newer message). The
+	// shard cannot tell which, because it keeps only a count of the superseded messages.
 	MessageMaybeSuperseded = "acknowledged-or-superseded"
 )
 
-// Limits decodes a limits field and ignores errors. The field must be known to be valid: either encoded by this process, or
-// checked by the Hub or by the decoder of a command or record.
+// Limits decodes a protobuf field that holds encoded model.Limits, and ignores errors. The field must be known to be valid:
+// either encoded by this process, or checked by the Hub or by the decoder of a command or record.
 func Limits(encoded []byte) model.Limits {
 	limits, _ := model.DecodeLimits(encoded)
 	return limits

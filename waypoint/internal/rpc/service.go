@@ -23,8 +23,8 @@ type Service struct {
 	server Server
 }
 
-// Serve accepts sessions for a group that this node leads in term, and advertises the group's address. It stops the
-// group's previous Service, if any.
+// Serve accepts sessions for a group that this node leads in the given Raft term. It advertises the group's address on the
+// Network, so that clients can find the leader, and stops the group's previous Service, if any.
 func (h *Hub) Serve(group uint32, term uint64, server Server) *Service {
 	svc := &Service{hub: h, group: group, server: server}
 	h.mu.Lock()
@@ -53,7 +53,7 @@ func (svc *Service) Stop() {
 		delete(h.services, svc.group)
 	}
 	h.mu.Unlock()
-	// If a later Serve has replaced svc, the address belongs to the new Service.
+	// If a later Serve has replaced svc, do not withdraw the address, which then belongs to the new Service.
 	if current {
 		h.net.Withdraw(Address(svc.group))
 	}
@@ -118,8 +118,8 @@ func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Messag
 	}
 	s.callbackMu.Lock()
 	defer s.callbackMu.Unlock()
-	// The session is already registered, so a concurrent Service.Stop may have ended it. The server may also end the session in
-	// Opened.
+	// Skip the callbacks if the session has ended. A concurrent Service.Stop can end it, because it is already in h.served, and
+	// the server can end it in Opened.
 	if !s.Ended() {
 		svc.server.Opened(s, hello)
 	}

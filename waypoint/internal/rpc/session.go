@@ -7,8 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Session is one end of a session. Its owner is a Server at the leader's end, and a Client at the client's end. The methods are
-// safe for concurrent use, never block and never call the owner.
+// Session is one end of an ordered exchange of messages between a store client and a group's leader. The session's owner, which
+// gets the callbacks, is a Server at the leader's end, and a Client at the client's end. The methods are safe for concurrent use,
+// never block and never call the owner.
 type Session struct {
 	// Data holds the owner's state for the session. The owner sets Data in Opened.
 	Data any
@@ -23,13 +24,13 @@ type Session struct {
 
 	// callbackMu serializes calls to the owner. It is acquired before mu.
 	callbackMu       sync.Mutex
-	notified         bool         // the final call to the owner was made or skipped
+	notified         bool         // the owner's Closed has been called, or deliberately skipped
 	receivedSeq      uint64       // the number of the last packet received
-	receivedPayloads payloadCache // used only at the client's end
+	receivedPayloads payloadCache // payloads that the leader need not send again; only at the client's end
 
 	mu           sync.Mutex
 	packet       *packetBuffer // the packet under construction, or nil
-	sentPayloads payloadCache  // used only at the leader's end
+	sentPayloads payloadCache  // tracks the client's receivedPayloads; only at the leader's end
 	sentSeq      uint64        // the number of the last packet sent
 	lastSent     time.Time
 	lastReceived time.Time
@@ -38,7 +39,7 @@ type Session struct {
 	silent       bool  // do not call the owner's Closed
 	welcomed     bool  // client's end: Welcome has arrived
 	welcomedAt   time.Time
-	resolved     string // client's end: the node that the group's address resolved to when the session was opened
+	resolved     string // client's end: the advertised leader last seen; if that changes, the session ends
 }
 
 func newSession(h *Hub, node string, group uint32, id uint64, dir pb.Direction) *Session {
@@ -78,8 +79,8 @@ func (s *Session) Send(m Message) {
 			return
 		}
 		if len(packet) > BatchBytes && start > headerSize {
-			// m does not fit, and goes into the next packet. Encode m again, because the flush may evict a cached payload that
-			// the first encoding refers to.
+			// m does not fit, and goes into the next packet. The loop encodes m again, because the first encoding may have
+			// omitted a payload as cached, and the flush may evict that payload from the cache.
 			s.packet.b = packet[:start]
 			s.flushLocked()
 			continue
@@ -101,8 +102,8 @@ func (s *Session) Flush() {
 	s.flushLocked()
 }
 
-// flushLocked numbers and sends the current packet. Both steps happen under s.mu, so that a Ping or Pong that repeats the
-// sequence number cannot overtake the packet.
+// flushLocked numbers and sends the current packet. Both steps happen under s.mu, because a Ping or Pong carries the number of
+// the last packet. If a Ping overtook that packet, the peer would consider the packet lost.
 func (s *Session) flushLocked() {
 	if s.packet == nil || s.err != nil {
 		return
@@ -123,15 +124,15 @@ func (s *Session) flushLocked() {
 // the group, or is "" if unknown.
 func (s *Session) Refuse(leader string) {
 	s.mu.Lock()
-	s.packet = nil // the Dialer looks for NotLeader only at the start of a packet
+	s.packet = nil // Discard unsent messages, because the client looks for NotLeader only at the start of a packet.
 	s.mu.Unlock()
 	s.Send(&pb.NotLeader{Leader: leader})
 	s.Flush()
 	s.endSilently(ErrClosed)
 }
 
-// Close resets the session and sends the reason to the peer. No callback for the session starts afterwards. At the
-// client's end, the Dialer opens a new session.
+// Close ends the session, and sends a SessionReset with the reason to the peer. No callback for the session starts afterwards. At
+// the client's end, the Dialer opens a new session.
 func (s *Session) Close(reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -156,7 +157,8 @@ func (s *Session) endSilently(err error) {
 	s.silent = true
 }
 
-// fail ends the session without notifying the peer. notifyClosed notifies the owner later, at the latest in the Hub's next sweep.
+// fail ends the session without notifying the peer. notifyClosed notifies the owner later, at the latest in the next sweep (a
+// round of the Hub's goroutine).
 func (s *Session) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -208,7 +210,8 @@ func (s *Session) checkAlive(now time.Time) {
 		s.abortLocked(ErrTimeout, ErrTimeout.Error())
 		return
 	}
-	// The margin allows for jitter, because the sweep that sent the last Ping may have run later than scheduled.
+	// Shorten the interval by a tenth to allow for jitter. If the sweep that sent the last Ping ran late, slightly less than
+	// pingInterval has passed by now, and the next Ping would otherwise wait for a further sweep.
 	interval := s.hub.scaled(pingInterval) * 9 / 10
 	idle := now.Sub(s.lastSent) >= interval || now.Sub(s.lastReceived) >= interval
 	if s.dir == toLeader && idle && now.Sub(s.lastPing) >= interval {
@@ -266,7 +269,8 @@ func (s *Session) receive(seq uint64, size int, messages []Message) {
 		s.notifyClosedLocked()
 		return
 	case *pb.Ping, *pb.Pong:
-		// A keepalive repeats the number of the last packet sent. That reveals a loss even if no packet follows.
+		// A keepalive carries the number of the peer's last packet. A number above receivedSeq reveals that a packet was lost,
+		// even if no further packet follows.
 		if seq > s.receivedSeq {
 			s.packetLost()
 		} else if _, isPing := m.(*pb.Ping); isPing {
@@ -284,7 +288,7 @@ func (s *Session) receive(seq uint64, size int, messages []Message) {
 	}
 	s.receivedSeq = seq
 	if s.dir == toClient {
-		// This is the leader's end. Only packets to the client have shared payloads.
+		// This is the leader's end. Only packets to the client omit cached payloads, so there are none to fill in.
 		s.service.server.Received(s, messages)
 		return
 	}

@@ -19,15 +19,16 @@ import "fmt"
 const (
 	// MaxPayloadCacheBytes bounds pb.Hello.PayloadCacheBytes. Both ends clamp a larger value to this maximum.
 	MaxPayloadCacheBytes = 8 << 20
-	// payloadEntryBytes is charged against the limit for each entry. The charge exceeds an entry's real size, so that the leader,
-	// which stores entries without payloads, uses only a fraction of the limit for each router.
+	// payloadEntryBytes is what each cache entry counts towards the cache's limit, in addition to its packet. The leader stores
+	// only entries, without payloads. The value exceeds an entry's real size, so that the leader's memory for each router stays a
+	// fraction of the limit.
 	payloadEntryBytes = 512
 )
 
 // payloadKey identifies the bytes of a payload within a session.
 type payloadKey struct {
 	id   uint64 // the PayloadID; 0 if the payload is not shared
-	part uint64 // 0 for a Deliver, and 1 + Offset for a TailChunk
+	part uint64 // 0 for a Deliver; 1 + Offset for a TailChunk (a piece of a large message)
 }
 
 // sharedPayload returns the key of m's payload, and a pointer to m's Payload field. It returns zero values for a type without
@@ -50,7 +51,7 @@ type payloadCache struct {
 	entries map[payloadKey]cachedPayload
 	order   []cachePosition // the keys of entries, oldest first
 
-	charged     uint64 // the cumulative bytes charged for all packets and entries
+	charged     uint64 // the running total of the packet sizes, plus payloadEntryBytes per entry; never decreases
 	packetStart uint64 // the value of charged when the current packet began
 }
 
@@ -84,7 +85,8 @@ func (c *payloadCache) add(key payloadKey, p cachedPayload) {
 	c.charged += payloadEntryBytes
 }
 
-// endPacket ends the current packet, which has the given size, and evicts the payloads of packets beyond the limit.
+// endPacket ends the current packet, which has the given size. It evicts the payloads of the oldest packets until the rest fit
+// into the limit.
 func (c *payloadCache) endPacket(size int) {
 	c.charged += uint64(size)
 	c.packetStart = c.charged
@@ -95,7 +97,7 @@ func (c *payloadCache) endPacket(size int) {
 }
 
 // encode appends m to the current packet, and omits the payload if the client has it cached. Once m is certain to stay in that
-// packet, the caller must call sent.
+// packet, the caller must call payloadCache.sent.
 func (c *payloadCache) encode(packet []byte, m Message) ([]byte, error) {
 	if key, field := sharedPayload(m); key.id != 0 && c.has(key, len(*field)) {
 		// m belongs to the caller, so the payload is removed only while m is encoded.

@@ -6,14 +6,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Values of pb.Stall.Reason. A stall tells operators why a subscription's messages are not being delivered. Each comment names
-// the fields of pb.Stall that the reason uses. The values appear in the admin API and in metrics.
+// Values of pb.Stall.Reason. A stall tells operators why a subscription's messages are not being delivered. In the comments
+// below, Count, Limit, Seq, Size, Since, Until, Router and Detail are fields of pb.Stall. The values appear in the admin API and
+// in metrics.
 const (
 	StallPaused        = "paused"          // an operator has paused delivery until Until
 	StallSuspended     = "suspended"       // a limit has suspended the subscription; Count messages were dropped while suspended
-	StallRefusing      = "rejecting"       // the backlog uses Count of Limit, so publishes are rejected
+	StallRefusing      = "rejecting"       // publishes are rejected at a limit (Limit); Count is the backlog's size
 	StallDropping      = "dropping"        // a limit is dropping messages, or has done so in the last minute
-	StallFull          = "full"            // the backlog uses Count of Limit, and has no room for a message of average size
+	StallFull          = "full"            // the backlog's size (Count) is so near Limit that an average message does not fit
 	StallPoison        = "poison"          // message Seq has failed Count times
 	StallEmpty         = "empty"           // there is nothing to deliver
 	StallNoMessagesYet = "no-messages-yet" // no message has ever matched; the selector recently rejected Count messages
@@ -25,10 +26,10 @@ const (
 	// StallHeld means that Count messages wait behind failing messages, in Limit message groups. Limit is 0 if the whole
 	// subscription is ordered. The first failing message, Seq, has been failing since Since.
 	StallHeld = "held"
-	// StallMemory means that the subscription uses its whole share (Size bytes) of the dispatch budget, and cannot read further
-	// ahead. Count messages that were read are still waiting.
+	// StallMemory means that the subscription uses its whole share (Size bytes) of the leader's memory for dispatching, and
+	// cannot read further ahead in the backlog. Count messages that were read are still waiting.
 	StallMemory = "memory"
-	StallParked = "parked" // Count messages are undeliverable to this link
+	StallParked = "parked" // Count messages are undeliverable to the active consumers
 	// StallTooLarge means that Count messages exceed a receiver's max-message-size (Limit). The oldest, Seq, has Size bytes.
 	StallTooLarge       = "too-large"
 	StallUnselected     = "unselected"      // no consumer's selector matches Count messages; the oldest is Seq
@@ -48,13 +49,15 @@ const (
 // Values of pb.Stall.Detail.
 const (
 	DetailGroup    = "group"    // StallReserved: the messages wait for the consumer that owns their message group
-	DetailSelector = "selector" // StallReserved: the consumers that could take the messages have no credit or a full window
+	DetailSelector = "selector" // StallReserved: the consumers whose selectors match have no credit, or are at max-in-flight
 	DetailStandby  = "standby"  // StallUnselected and StallParked: there are also standby consumers
 	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
 	DetailSuspects = "suspects" // StallUnacked: messages that may have crashed a consumer are retried one at a time
-	DetailHandover = "handover" // StallUnacked: the active consumer waits for its predecessor's deliveries to be settled
+	DetailHandover = "handover" // StallUnacked: the new active consumer waits until the previous one's deliveries are settled
 	DetailOverdue  = "overdue"  // StallConsumerBusy: the router withholds credit after an ack-timeout
-	DetailClock    = "clock"    // StallDelayed: a clock jump is pending, and Count includes the messages that the jump would expire
+	// StallDelayed: a jump of the wall clock has not taken effect yet, and Count includes the messages that the jump would
+	// expire.
+	DetailClock = "clock"
 )
 
 // StallReasons lists the reasons that a shard leader can report.
@@ -66,7 +69,7 @@ var StallReasons = []string{
 }
 
 // IsLimitStall reports whether reason means that a backlog is at a limit. A subscription has at most one such stall. That stall
-// comes first in the list, and its Detail is the name of the limit's model.Cause.
+// comes first among the subscription's stalls, and its Detail is the name of the limit's model.Cause.
 func IsLimitStall(reason string) bool {
 	return reason == StallSuspended || reason == StallRefusing || reason == StallDropping || reason == StallFull
 }

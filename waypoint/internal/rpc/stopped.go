@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// stopTimeout is how long a shard may be without a leader before counting as stopped. The timeout is longer than an election
-// takes.
+// stopTimeout is how long a shard may be without a leader before it counts as stopped, so that its requests fail instead of
+// waiting. The timeout is longer than an election takes.
 const stopTimeout = 5 * time.Second
 
 // ShardWatch distinguishes a stopped shard from a shard that is only electing a leader. It is safe for concurrent use.
@@ -34,13 +34,14 @@ type shardState struct {
 	isStable  bool // hasLeader has not changed for stopTimeout
 }
 
-// Shards returns the ShardWatch for the shards that this node has dialed or handles.
+// Shards returns the ShardWatch for the shards that this node has opened sessions to or handles requests for.
 func (h *Hub) Shards() *ShardWatch { return &h.shards }
 
 // watchShards updates the ShardWatch from the network's routes.
 func (h *Hub) watchShards(now time.Time, wasPaused bool) {
 	lastShard := min(h.maxGroup.Load(), Slots)
-	// Check the shards as well as meta: with half of the members down, meta has no quorum, but some shards still serve.
+	// Find out whether any group has a leader. Checking meta is not enough: with half of the members down, meta has no quorum,
+	// but some shards still serve.
 	_, anyHasLeader := h.Resolve(MetaGroup)
 	for shard := uint32(1); shard <= lastShard && !anyHasLeader; shard++ {
 		_, anyHasLeader = h.Resolve(shard)
@@ -107,7 +108,7 @@ func (e *StoppedError) Error() string {
 	return fmt.Sprintf("shard %d has no quorum; `posthouse cluster status` names the members to start", e.Shard)
 }
 
-// infoReason is the key in Error.Info that marks the result of StoppedError.Refusal.
+// infoReason is the key in Error.Info by which IsStopped recognizes an error from StoppedError.Refusal.
 const infoReason = "reason"
 
 // Refusal returns the error with which meta answers a request that needs the stopped shard. CallLeader does not retry after this

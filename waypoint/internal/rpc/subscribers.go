@@ -3,8 +3,11 @@ package rpc
 import "github.com/cespare/xxhash/v2"
 
 // Subscribers tells a router whether a stored address has no durable subscription, exactly one, or several. Histories and removed
-// subscriptions do not count. A sole subscription is identified by a hash of its name, because a forwarding rule must not count
-// the backlog of a rule in the opposite direction as a subscriber; see store.Store.WatchPattern.
+// subscriptions do not count.
+//
+// If there is exactly one subscription, the value is a hash of its name, so that the router can ignore a particular subscription.
+// A forwarding rule needs that when it checks for subscribers, because it must not count the subscription of the rule that
+// forwards in the opposite direction; see store.Store.WatchPattern.
 type Subscribers uint32
 
 // Special values of Subscribers. Any other value is a result of SoleSubscriber.

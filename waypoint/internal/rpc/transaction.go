@@ -12,14 +12,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// MaxTransactionPartBytes bounds an encoded pb.TransactionPart.
+// MaxTransactionPartBytes bounds an encoded pb.TransactionPart, which is one shard's share of a transaction.
 const MaxTransactionPartBytes = 16 << 20
 
 // EncodePublishes returns the value of pb.TransactionPart.Publishes.
 func EncodePublishes(items []PublishItem) []byte { return (&PublishBatch{Items: items}).appendTo(nil) }
 
-// DecodePublishes reverses EncodePublishes. The items alias b. Each item must be an ordinary message for all subscriptions, with
-// at most MaxInlineBytes of payload.
+// DecodePublishes reverses EncodePublishes. The items alias b. It returns an error for an item that a transaction cannot contain:
+// one that is canceled, is itself a transaction, targets a single subscription, is a dead letter, or has more than MaxInlineBytes
+// of payload.
 func DecodePublishes(b []byte) ([]PublishItem, error) {
 	var m PublishBatch
 	var r reader

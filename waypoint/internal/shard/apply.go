@@ -20,11 +20,16 @@ type applyContext struct {
 	feeds      []*feed          // dirty
 	streams    []*publishStream // dirty
 	sources    []*source        // dirty
-	spanPages  []spanPage       // dirty; a page may be listed more than once
-	stored     []storedMessage  // messages stored by this command, in seq order
-	targets    []target         // the feeds that store the current publish
-	committing bool             // The last numbered publish or transaction was a transaction part that commits.
-	partTails  partsList        // The uploads of the committing part that no publish has claimed yet.
+	// The dirty span pages, each of which is one record that stores several ranges of seqs. A page may be listed more than once.
+	spanPages []spanPage
+	stored    []storedMessage // The messages that this command has stored, in order of seq (sequence number).
+	targets   []target        // the feeds that store the current publish
+	// committing is set while the command applies the publishes of a transaction part, which is this shard's share of a
+	// transaction. These publishes follow the operation that commits the part, and have no stream numbers of their own.
+	committing bool
+	// partTails lists the tails (the separately uploaded remainders of large messages) of the transaction part that is being
+	// committed. A tail leaves the list when its message is stored.
+	partTails partsList
 
 	// Scratch space.
 	key, upper, value []byte
@@ -45,7 +50,7 @@ func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
 }
 
 // run applies the operations of c in the order of Command's fields. The leader relies on each operation seeing the effects of the
-// earlier operations. For example, Evict can drop a message that Publish has just stored.
+// earlier operations. For example, Command.Evict can drop a message that Command.Publish has just stored.
 func (ac *applyContext) run(c *Command) {
 	for i, x := range c.Fork {
 		ac.extendFork(i, x)
@@ -109,7 +114,8 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
-	// The last publishes may belong to a transaction's part, which must not extend into the next command.
+	// If the command's last publishes belong to a transaction part, no later publish has ended that part. End the part here, so
+	// that it does not continue into the next command.
 	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
 	each(c.DeleteSource, ac.deleteSource)
@@ -196,7 +202,8 @@ func (ac *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {
 	ac.batch.Set(ac.key, value)
 }
 
-// setReference writes a record that points to a payload in the Raft entry.
+// setReference writes a record that points to a payload in the Raft entry. The record's key consists of kind and two numbers,
+// first and second (see keyKind).
 func (ac *applyContext) setReference(p storage.Pointer, value []byte, kind keyKind, first, second uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first, second)
 	ac.batch.SetReference(ac.key, p, value)

@@ -30,7 +30,8 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		m.historyCursors = append(m.historyCursors, c)
 		c.truncation.Time = m.time
 	}
-	// The backlog is empty, so no message in the backlog will be older than this command, and nothing can expire yet.
+	// Initialize the expiry checks. The backlog starts empty, so every message that it will hold is at least as new as this
+	// command, which is the starting point for max-age. No TTL check is needed until a message with a TTL arrives.
 	m.Expiries.setOldestBound(c, m.time)
 	m.Expiries.park(c, ruleTTL)
 	ac.touch(c, dirtyCursor|dirtyProgress)
@@ -44,7 +45,9 @@ func (ac *applyContext) ensureFeed(view View) *feed {
 		return feed
 	}
 	m.last.feed++
-	// The totals start at the size of the histories, so that Prepend can add retained messages below the start; see history.go.
+	// The running totals of a new feed do not start at zero, but at the size of all histories (the messages retained for replay).
+	// A later Prepend adds retained messages before the feed's start, and subtracts their size from the totals there. See
+	// history.go.
 	feed := newFeed(m.last.feed, view, Position{Seq: m.last.seq, Totals: m.retained()})
 	m.addFeed(feed)
 	ac.touchFeed(feed)
@@ -65,7 +68,8 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	m.Expiries.remove(c)
 	ac.delete(keyCursor, sub)
 	ac.delete(keyProgress, sub)
-	// Most cursors have none of the following records. The checks avoid needless tombstones in storage.
+	// Most cursors have none of the following records. Delete only the records that exist, because each deletion writes a
+	// tombstone to storage.
 	if c.gap.version > 0 {
 		ac.delete(keyGap, sub)
 	}
@@ -104,9 +108,11 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
-	// The old limits determine whether the messages dropped while suspended are recoverable, so log those drops first.
+	// A suspended cursor drops every new message, but adds these drops to its drop log only later. Log them before the limits
+	// change, because the limits at the time of the drop must decide whether the messages are recoverable.
 	ac.logDroppedWhileSuspended(c, c.feed.head)
-	// The bound depends on the old max-age, so read the bound before the limits change.
+	// oldestBound is a lower bound on when the oldest message in the backlog was stored. Its result depends on the cursor's
+	// max-age, so read the bound before the limits change, and then derive the new max-age deadline from it.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.feed.updateHeaps(c)
@@ -114,10 +120,12 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	ac.touch(c, dirtyCursor)
 }
 
-// attach makes a link the only holder, replacing any earlier link.
+// attach makes a link the only holder of an exclusive subscription, replacing any earlier link. A holder is a link that may have
+// deliveries in flight.
 func (ac *applyContext) attach(x *Attach) {
 	c := ac.m.cursors[x.Sub]
-	// An attach whose generation is not the newest is stale, and must not displace the current holder.
+	// Each attach to a subscription gets a higher generation number. An attach whose generation does not exceed the cursor's is
+	// stale, and must not displace the current holder.
 	attached := c != nil && x.Gen > c.gen && !c.shared
 	ac.result.Attached = append(ac.result.Attached, attached)
 	if !attached {
@@ -136,8 +144,10 @@ func (ac *applyContext) detach(x *Detach) {
 	}
 }
 
-// removeHolder removes the matching holder. If no holder remains and mark is nonzero, removeHolder lowers the cursor's high-water
-// mark to mark, but not below the floor.
+// removeHolder removes the holder that match selects. A nonzero parameter mark asserts that no message after that seq was ever
+// delivered to this holder or an earlier holder. If no holder remains and mark is nonzero, removeHolder lowers the cursor's
+// high-water mark (the seq up to which messages may have been delivered) to mark, but not below the cursor's floor (the seq up to
+// which every message is acknowledged or dropped).
 func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark uint64) {
 	i := slices.IndexFunc(c.holders, match)
 	if i < 0 {
@@ -145,7 +155,7 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 	}
 	c.holders = slices.Delete(c.holders, i, i+1)
 	ac.touch(c, dirtyCursor)
-	// A remaining holder may have deliveries above the mark that the departing holder reports.
+	// Only the last holder to leave may lower the high-water mark, because a remaining holder may have deliveries above mark.
 	mayLower := mark != 0 && len(c.holders) == 0
 	if mayLower {
 		c.priorities.lowerMarks(mark)
@@ -159,7 +169,8 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 func (ac *applyContext) share(sub uint64) {
 	if c := ac.m.cursors[sub]; c != nil && !c.shared {
 		c.shared = true
-		// The router of the exclusive link may still hold deliveries. The holders of a shared cursor have no generation.
+		// Keep the exclusive link's holder, because its router may still have deliveries in flight. Clear the generation, because
+		// the holders of a shared cursor are identified by router and incarnation alone.
 		for i := range c.holders {
 			c.holders[i].Gen = 0
 		}
@@ -206,8 +217,9 @@ type storedMessage struct {
 	at   Position
 }
 
-// evict drops ranges that may include messages of the current command. The leader could not read the positions of these messages
-// and had to project them. evict verifies the projection first, because a wrong total would corrupt the cursor permanently.
+// evict drops ranges that may include messages that the current command has stored. These messages did not exist when the leader
+// built the command, so the leader had to project (predict) their seqs and totals. evict verifies the projection first, because a
+// wrong total would corrupt the cursor permanently.
 func (ac *applyContext) evict(item int, x *Drop) {
 	if c := ac.m.cursors[x.Sub]; c != nil && len(ac.stored) > 0 {
 		for _, r := range x.Ranges {
@@ -220,8 +232,8 @@ func (ac *applyContext) evict(item int, x *Drop) {
 	ac.drop("Evict", item, x)
 }
 
-// matchesProjection reports whether at equals the feed's totals at seq. It returns true if seq precedes every message that the
-// current command stored in the feed.
+// matchesProjection reports whether the projected totals, the parameter at, equal the feed's real totals at seq. If seq precedes
+// every message that the current command stored in the feed, nothing was projected, and the result is true.
 func (ac *applyContext) matchesProjection(feed *feed, seq uint64, at Totals) bool {
 	// ac.stored mixes the messages of all feeds. Search backward from seq for the last message of this feed.
 	for i := sort.Search(len(ac.stored), func(i int) bool { return ac.stored[i].at.Seq > seq }) - 1; i >= 0; i-- {
@@ -232,7 +244,8 @@ func (ac *applyContext) matchesProjection(feed *feed, seq uint64, at Totals) boo
 	return true
 }
 
-// settle acknowledges (if cause is zero) or drops the unsettled messages in ranges.
+// settle acknowledges (if cause is zero) or drops the messages in ranges. It skips the messages that are already settled, which
+// in this package means acknowledged or dropped.
 func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, cause model.Cause) {
 	c := ac.m.cursors[sub]
 	if c == nil {
@@ -265,7 +278,8 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		}
 	}
 	if c.floor != floor && c.isHistory() && cause != model.CauseElsewhere {
-		// A history has no gap. Instead, record why its oldest messages were dropped.
+		// A history (a cursor that retains messages for replay) has no subscriber to report drops to. Record on the cursor why
+		// its oldest messages were dropped, so that a replay can tell why they are missing.
 		c.recordTruncation(cause, ac.m.time)
 	}
 	c.feed.updateHeaps(c)
@@ -280,7 +294,8 @@ func (ac *applyContext) markSettled(c *cursor, r Range) {
 		ac.pruneFailed(c, merged.From, merged.Through)
 		return
 	}
-	// If no message follows r, the new floor is the feed's head, because cursor.subtract extends such a range to the head.
+	// No unsettled message precedes r, so the floor moves to the end of r. If no message follows r, that end is the feed's head,
+	// because cursor.subtract extends such a range to the head.
 	c.floor = r.end()
 	if c.ranges.len() > 0 {
 		// The floor may have reached the first settled range. It cannot reach a second range, because adjacent ranges are merged.
@@ -324,7 +339,8 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
 	recordsNothing := x.Count == 0 && x.Failures == 0 && x.RetryAt == 0
 	if c == nil || x.Seq > c.feed.head.Seq || c.settled(x.Seq) || recordsNothing {
-		// Only messages in the backlog may have an entry, because an entry is removed when its message is settled.
+		// Do not create an entry in c.failed for a message outside the backlog. An entry is removed when its message is settled,
+		// so such an entry might never be removed.
 		return
 	}
 	f := ac.m.ensureFailed(c, x.Seq)
@@ -365,7 +381,8 @@ func (ac *applyContext) ackGap(x *AckGap) {
 	if c.gap.ack(x.Version) {
 		ac.touch(c, dirtyGap)
 	}
-	// A gap of unknown size also has a version, but is stored in the cursor's record instead of the gap record.
+	// The acknowledgement may also cover c.unknownGap, which reports the loss of an unknown number of messages. That report is
+	// stored in the cursor's main record, and not in the gap record.
 	if c.unknownGap.cause != 0 && c.unknownGap.version <= x.Version {
 		ac.touch(c, dirtyCursor)
 		c.unknownGap = unknownGap{}
@@ -397,7 +414,7 @@ func (ac *applyContext) rename(x *Rename) {
 	}
 }
 
-// touch marks records of c as dirty.
+// touch marks the records of c that d lists as dirty, so that they are written at the end of the command.
 func (ac *applyContext) touch(c *cursor, d dirty) {
 	c.dirty |= d
 	if !c.queued {

@@ -6,16 +6,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// recordDedupKey records k as the key of the feed's last message. It starts a new page (see DedupIndex) if window is nonzero or
-// the producer has no page.
+// recordDedupKey remembers k, the deduplication key of the message that was just appended to the feed. A producer's keys are
+// stored in pages, which are batches that are deleted together (see DedupIndex). A nonzero window is the leader's request to
+// start a new page. A page is also started if the producer has none.
 func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWindow) {
 	m, seq := ac.m, feed.head.Seq
 	var page *dedupPage
 	if p := feed.keys.producers[k.Producer]; p != nil {
 		page = p.pages[len(p.pages)-1]
 	}
-	// The leader requests a new page for each feed separately, so all feeds that share a keySet request a page in the same
-	// command. Only the first request starts a page, and the other feeds add their keys to that page.
+	// Several feeds can share one keySet, and therefore the same pages. The leader requests a new page for each feed separately,
+	// so all these feeds request a page in the same command. Only the first request starts a page, and the other feeds add their
+	// keys to that page.
 	startedInThisCommand := page != nil && feed.keys.feeds > 1 && page.number > ac.lastBefore.dedupPage
 	needsNewPage := window != (DedupWindow{}) && !startedInThisCommand
 	if page == nil || needsNewPage {
@@ -30,8 +32,9 @@ func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWind
 	ac.set(ac.value, keyDedupEntry, page.number, seq)
 }
 
-// isDuplicate reports whether the feed has stored a message with key k for a subscription that still exists. Apply verifies
-// DecisionDuplicate because the original may be a publish in the same command, whose outcome the leader could not know.
+// isDuplicate reports whether the feed has stored a message with key k for a subscription that still exists. Apply uses
+// isDuplicate to verify the leader's DecisionDuplicate. The original message may be an earlier publish of the same command, in
+// which case the leader could not know whether the original would be stored.
 func (t *feed) isDuplicate(k *DedupKey) bool {
 	if t == nil || k == nil || t.keys.producers[k.Producer] == nil {
 		return false

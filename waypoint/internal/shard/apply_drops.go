@@ -9,11 +9,14 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Adjacent drop extents merge if all their drops happened within the following period. The period is therefore the precision of
-// the times in a drop log.
+// This file changes drop logs, which drops.go describes. A drop log consists of extents. An extent is a range of consecutive
+// messages that one cursor has dropped for the same cause, with the times of the first and the last drop.
+//
+// Two adjacent extents merge if all their drops happened within one of the following periods. The period is therefore the
+// precision of the times in a drop log.
 const (
 	extentPeriod          = 10 * time.Second
-	compactedExtentPeriod = time.Hour // used when the log must shrink
+	compactedExtentPeriod = time.Hour // replaces extentPeriod in dropWriter.shrink
 )
 
 // ensureDropLog returns the drop log of c, creating it if necessary.
@@ -29,8 +32,8 @@ func (ac *applyContext) deleteDropLog(c *cursor) {
 	if c.drops == nil {
 		return
 	}
-	// An empty DropLog may not survive a restart, so replicas can differ in whether c.drops is nil. To keep the replicas
-	// identical, only the log's contents may decide what is written.
+	// An empty drop log has no records in storage, so c.drops can be nil on a replica that has restarted and non-nil on the
+	// others. All replicas must write the same deletions, so the deletions below depend only on the log's contents.
 	if c.drops.len() > 0 {
 		ac.deleteAll(keyDropExtent, c.sub)
 		ac.m.trackedBytes.Add(-int64(c.drops.len()) * dropExtentBytes)
@@ -69,7 +72,9 @@ func (ac *applyContext) dropsOf(c *cursor) dropWriter {
 
 // logDrop adds messages that c has just dropped to the drop log.
 func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
-	// Only losses are logged. A message that leaves a history has reached the end of its retention, which is not a loss.
+	// Only losses are logged. That excludes a message that was superseded or meant for another subscription (see Cause.IsLoss).
+	// It also excludes the drops of a history (a cursor that retains messages for replay), whose messages have merely reached the
+	// end of their retention.
 	if !cause.IsLoss() || c.isHistory() || r.After == r.Before {
 		return
 	}
@@ -77,8 +82,8 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 	c.noteDrop(cause, ac.m.time)
 }
 
-// logDroppedWhileSuspended logs the messages that c has dropped while suspended, up to a position. It does nothing if c is not
-// suspended.
+// logDroppedWhileSuspended brings the drop log of a suspended cursor up to date, as far as the given position. A suspended cursor
+// drops every new message, but a publish does not log these drops. The call does nothing if c is not suspended.
 func (ac *applyContext) logDroppedWhileSuspended(c *cursor, through Position) {
 	s := &c.suspension
 	if s.cause == 0 || s.logged.Totals == through.Totals {
@@ -122,8 +127,9 @@ func (w dropWriter) add(extent DropExtent) {
 		w.put(extent)
 		return
 	}
-	// This is a hot path: every full subscription grows an extent with every batch of publishes. The key stays the same, so
-	// overwrite the record without deleting it first.
+	// The new extent continues the previous extent. This is a hot path, because every subscription at its limit gets here with
+	// every batch of publishes. The merged extent has the key of the previous extent, so overwrite that record without deleting
+	// it first.
 	merged := mergeExtents(previous, extent)
 	tier.set(merged.From, merged)
 	if extent.State == DropRecoverable {
@@ -138,11 +144,12 @@ func (w dropWriter) canMerge(a, b DropExtent, period time.Duration) bool {
 		return false
 	}
 	if a.State == DropRecoverable {
-		// keep-dropped counts from the last drop of an extent, so merging retains the earlier drops for longer. Limit the extra
-		// time to a tenth of keep-dropped.
+		// The messages of an extent stay recoverable until keep-dropped has passed since the extent's last drop. Merging
+		// therefore keeps the earlier drops on disk for longer. Limit the extra time to a tenth of keep-dropped.
 		period = min(period, w.c.limits.KeepDropped()/10)
 	}
-	// The parts of a split extent keep the original's times, and can always merge again.
+	// Also allow a merge that spans no more time than a or b already does. When cut splits an extent, each piece keeps the times
+	// of the whole extent, so this rule lets the pieces merge again.
 	merged := mergeExtents(a, b)
 	return merged.Last-merged.First <= max(period.Milliseconds(), a.Last-a.First, b.Last-b.First)
 }
@@ -170,8 +177,8 @@ func (w dropWriter) cut(extent DropExtent, r Range) (DropExtent, bool) {
 	return inside, true
 }
 
-// setState changes the state of the recoverable messages in r, or of all logged messages in r for DropMoved. It returns false if
-// r's totals are inconsistent with the log.
+// setState gives the recoverable messages in r a new state. If the new state is DropMoved, setState also changes the logged
+// messages in r that are not recoverable. It returns false if r's totals are inconsistent with the log.
 func (w dropWriter) setState(r Range, state DropState) bool {
 	next := w.NextRecoverable
 	if state == DropMoved {
@@ -194,8 +201,8 @@ func (w dropWriter) setState(r Range, state DropState) bool {
 	return true
 }
 
-// rewind removes from the log the messages that a seek returns to the backlog, and returns their totals. These are all messages
-// after the position to, apart from the sorted ranges in except.
+// rewind removes from the log the messages that a seek puts back into the backlog, and returns their totals. These are all
+// messages after the seek's target (the parameter to), apart from those in the sorted ranges of the parameter except.
 func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 	for _, r := range except {
 		removed = removed.Add(w.forget(between(to, r.begin())))
@@ -220,7 +227,8 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 }
 
 // shrink reduces the log by n extents. It first merges extents within compactedExtentPeriod, which loses only the precision of
-// the times. If that is not enough, shrink folds the oldest extents, starting with the lowest tier.
+// the times. If that is not enough, shrink folds the oldest extents, which replaces them with one sum per cause. The extents that
+// are not recoverable are folded first, and the recoverable extents of rejections and max-deliveries last.
 func (w dropWriter) shrink(n uint64) {
 	target := w.len() - int(min(n, math.MaxInt32))
 	for i := range w.tiers {
@@ -287,8 +295,9 @@ func (ac *applyContext) editDrops(item int, x *EditDrops) {
 	}
 }
 
-// redeliver appends a copy of a recoverable message to the cursor's feed. The copy shares the tail of a large message. The
-// payload cannot be shared, because storage requires the pointers of a feed to ascend.
+// redeliver appends a copy of a recoverable message to the cursor's feed. The copy of a large message shares the original's tail
+// (the bytes after the payload, which are stored separately). The payload itself must come from the current Raft entry, because
+// storage requires that a later message of a feed never points to an earlier place in the Raft log.
 func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	c := ac.m.cursors[x.Copy.Sub]
 	if c == nil {
@@ -313,7 +322,8 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	ac.appendMessage(c.feed, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
 	ac.copiesOf(c.feed).add(between(begin, c.feed.head))
 	if x.Original.From <= c.feed.earlierEnd.Seq {
-		// The original predates a Rebind, so the copy may have an address that the Rebind has removed.
+		// The original was stored before the subscription's addresses were last edited (a Rebind), so the copy may have an
+		// address that the edit removed. feed.earlierEnd marks where such messages end, so move it past the copy.
 		c.feed.earlierEnd = c.feed.head
 		ac.touchFeed(c.feed)
 	}

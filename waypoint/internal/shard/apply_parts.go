@@ -6,8 +6,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// appendPart stores a part if the part continues its upload, and ignores any other part. The router then resumes from the
-// upload's stored size.
+// appendPart stores one part (chunk) of an upload. An upload carries the tail of a large message, meaning the bytes after its
+// payload, ahead of the publish; see parts.go. A part that does not start exactly where the upload's stored bytes end is ignored,
+// and the router then resumes from the upload's stored size.
 func (ac *applyContext) appendPart(p *Part) {
 	s := ac.m.streams[p.Stream]
 	if s == nil || p.Upload == 0 || len(p.Payload) == 0 {
@@ -20,7 +21,8 @@ func (ac *applyContext) appendPart(p *Part) {
 		// The part repeats stored bytes, or an earlier part is missing.
 		return
 	case !found:
-		// The first part starts the upload. The parts ID is a seq, so that the ID is never reused.
+		// The first part starts the upload, and assigns the ID under which all its parts are stored. The ID is taken from the
+		// shard's counter of sequence numbers, so that it is never reused.
 		ac.m.last.seq++
 		s.uploads = slices.Insert(s.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
 	}
@@ -29,7 +31,7 @@ func (ac *applyContext) appendPart(p *Part) {
 	ac.setProto(u.record(), keyUpload, s.id, u.number)
 }
 
-// writeParts appends data to parts. offset is the position of data in the Raft entry.
+// writeParts appends data to the stored bytes that parts refers to. offset is the position of data in the Raft entry.
 func (ac *applyContext) writeParts(parts *partsRef, data []byte, offset int) {
 	for payload := range slices.Chunk(data, maxPartRecordBytes) {
 		ac.setReference(storage.NewPointer(ac.result.Index, offset, payload), nil, keyPart, parts.id, parts.size)

@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// openStream is idempotent, so a router that missed the response gets the same stream again.
+// openStream creates the publish stream of a router incarnation, which numbers that router's publishes to this shard. The
+// operation is idempotent, so a router that missed the response gets the same stream again.
 func (ac *applyContext) openStream(i int, x *OpenStream) {
 	m := ac.m
 	owner := streamOwner{x.Router, x.Incarnation}
@@ -59,10 +60,12 @@ func (ac *applyContext) ackRefusals(x *AckRefusals) {
 // publish applies p only if p.Number is the stream's next number, so a publish that is proposed twice takes effect once.
 func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if p.Stream == 0 {
-		// The publish belongs to a transaction part, which has consumed one number for all its publishes; see transactions.go.
+		// A publish without a stream belongs to a transaction part (this shard's share of a transaction). The part as a whole has
+		// already consumed one number of its stream, so there is no number to check; see transactions.go.
 		return ac.unnumberedPublish(p)
 	}
-	// A numbered publish ends the publishes of the preceding transaction part.
+	// The publishes of a transaction part are consecutive and unnumbered. This publish is numbered, so any preceding part is
+	// complete.
 	ac.endPart()
 	s := ac.m.streams[p.Stream]
 	if s == nil {
@@ -81,11 +84,14 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		return ac.transaction(s, p)
 	}
 	if p.Decision == DecisionNotice {
-		ac.m.last.seq++ // a new source takes this seq as its ID
+		// A notice carries no message, but reports the drops of a source (a subscription in another cluster that forwards to this
+		// shard). Reserve a seq, which recordOrigin uses as the ID of the source if the source is new.
+		ac.m.last.seq++
 		ac.recordOrigin(p.Origin, false)
 		return PublishResult{Status: StatusNotice}
 	}
-	// The publish ends its upload whatever the decision. A message with an incomplete tail must not be stored.
+	// The tail of a large message (the bytes after its payload) was uploaded ahead of this publish. Take the tail out of the
+	// stream's uploads, whatever the leader has decided. The message may be stored only if the whole tail has arrived.
 	parts := ac.takeUpload(s, p.Upload)
 	complete := parts.size == p.TailSize
 	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
@@ -107,14 +113,18 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	case p.Decision == DecisionDuplicate && (ac.m.Sources.hasStored(p.Origin) || ac.m.isDuplicate(p.Address, p.Key)):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, store && !complete:
-		// The router abandoned the publish, or the leader judged the publish a duplicate but the original is not stored, or the
-		// tail is incomplete. The message is not stored, so the publisher must not get the outcome accepted (G1).
+		// The message is not stored, so the publisher must not get the outcome accepted (G1). The three cases are:
+		//   - The router abandoned the publish.
+		//   - The leader judged the publish a duplicate, but the original is not stored.
+		//   - The tail is incomplete.
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	case p.Origin != nil && p.Decision == DecisionNoSubscribers:
-		ac.m.last.seq++ // a new source or page takes this seq as its ID
+		// Reserve a seq, which recordOrigin uses as the ID if it has to create a source or a page of the source's checksums.
+		ac.m.last.seq++
 		ac.recordOrigin(p.Origin, false)
 	case p.Origin != nil:
-		// This command has deleted the last subscription. Refuse the forwarded message, so that it stays in the source cluster.
+		// The leader decided to store this forwarded message, but this command has since deleted the last subscription for it.
+		// Refuse the message, so that it stays in the source cluster.
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonUnwanted)})
 	}
 	// The leader found no subscription, or the last subscription was deleted after the leader's decision.
@@ -129,8 +139,8 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 	return PublishResult{Status: StatusRefused}
 }
 
-// storeIn appends a message to one feed, at the shard's last seq, without writing anything per cursor. parts is the message's
-// tail, and shared means that other feeds store the message too.
+// storeIn appends a message to the feed k.feed, under the shard's last seq. Nothing is written for the feed's individual cursors.
+// parts is the message's tail, and shared means that other feeds store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, priority: p.Priority, valueKey: p.ValueKey, tail: parts, shared: shared}
 	ac.appendMessage(k.feed, record, p.Address, payload)

@@ -2,8 +2,9 @@ package shard
 
 import "slices"
 
-// trim deletes the messages in a range that no cursor needs. A deletion at the front of the feed advances feed.trimmed. A
-// deletion elsewhere leaves a hole, which preserves the totals of the deleted messages.
+// trim deletes those messages of x.Range that no cursor needs. A deletion at the front (oldest end) of the feed advances
+// feed.trimmed, the position up to which all messages are deleted. A deletion elsewhere leaves a hole, which is a record of the
+// deleted range and its totals (message and byte counts).
 func (ac *applyContext) trim(i int, x *Trim) {
 	feed := ac.m.feedsByID[x.Feed]
 	if feed == nil {
@@ -90,16 +91,20 @@ func (t *feed) clamp(r Range) (Range, bool) {
 	return r, r.begin().follows(t.trimmed) && r.end().follows(r.begin())
 }
 
-// unneeded appends to buf, in order, the parts of r that every cursor has settled. r must be a result of clamp. If r ends at or
-// below the lowest floor, unneeded does not iterate over all cursors. It returns false if r's totals are inconsistent.
+// unneeded appends to buf, in order, the parts of r that every cursor has settled (acknowledged or dropped). r must be a result
+// of clamp. It returns false if r's totals are inconsistent.
+//
+// A cursor has settled everything up to its floor. So if r ends at or below the lowest floor, all of r is unneeded, and the call
+// does not have to visit every cursor.
 func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	if r.Through < r.From {
 		return buf, true
 	}
 	buf = append(buf, r)
 	if r.Through <= t.floor().Seq {
-		// Validate against the first cursor that needs messages. The top of the heap would not be deterministic,
-		// because replicas may break ties differently.
+		// Check r's totals against the floor of one cursor. Use the first cursor that needs messages, so that all replicas use
+		// the same cursor. The cursor that feed.floor picks would not do, because it comes from a heap in which replicas may
+		// break ties differently.
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}
@@ -128,7 +133,8 @@ func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 
 // appendSettled appends the settled parts of r to buf, in order. It returns false if r's totals are inconsistent.
 func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
-	// The settled messages are in three places: up to the floor, in the ranges, and after a suspension.
+	// The settled messages are in three places: up to the floor, in c.ranges, and, for a suspended cursor, after the position at
+	// which the cursor began to drop all new messages.
 	if r.From <= c.floor.Seq {
 		part := r
 		if part.Through > c.floor.Seq {
@@ -150,7 +156,7 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 			part.Through = r.Through
 			part.After = r.After
 		}
-		// The intersection must be consistent with both ranges.
+		// The totals of the intersection must be consistent with both r and the settled range e.
 		if !part.begin().follows(r.begin()) || !part.begin().follows(e.begin()) ||
 			!r.end().follows(part.end()) || !e.end().follows(part.end()) ||
 			!part.end().follows(part.begin()) {

@@ -1,7 +1,8 @@
 package shard
 
-// This file compares backlogs with their limits. The leader's admission, eviction, alarms and seeks all use these functions, so
-// that they agree on when a backlog becomes full and when it stops being full.
+// This file compares backlogs with their limits. The leader uses these functions when it admits publishes, evicts messages,
+// raises alarms and seeks, so that all four agree on when a backlog becomes full (reaches a size limit) and when it stops being
+// full.
 
 import (
 	"cmp"
@@ -41,8 +42,9 @@ func Excess(l model.Limits, backlog Totals) (over Totals) {
 	return over
 }
 
-// NearestSizeLimit returns the size limit that is closest to being reached, as a fraction, with its usage and its value. counted
-// is the part of the backlog that counts toward the limits. The results are zero if the subscription has no size limit.
+// NearestSizeLimit returns which size limit, on messages or on bytes, has the larger fraction in use. bound is the value of that
+// limit, and used is the amount in use. counted is the part of the backlog that counts toward the limits. The results are zero if
+// the subscription has no size limit.
 func (c *Cursor) NearestSizeLimit(counted Totals) (limit model.Cause, used, bound uint64) {
 	l := c.SizeLimits()
 	bytesAreNearer := float64(counted.Bytes)*float64(l.MaxMessages) > float64(counted.Messages)*float64(l.MaxBytes)
@@ -62,12 +64,14 @@ func (c *Cursor) HasRoom(counted Totals) bool {
 	return Excess(c.SizeLimits(), counted.Add(average)) == Totals{}
 }
 
-// SuspendsAtLimit reports whether a full subscription retains its backlog and drops new messages.
+// SuspendsAtLimit reports whether a subscription that reaches a size limit is suspended, which means that it keeps its backlog
+// and drops new messages.
 func SuspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
 }
 
-// AwaitsResume reports whether the subscription is suspended under the overflow mode suspend, as opposed to drop-newest.
+// AwaitsResume reports whether the subscription is suspended under the overflow mode suspend. The overflow mode drop-newest also
+// suspends a cursor, but AwaitsResume returns false for such a cursor.
 func (c *Cursor) AwaitsResume() bool {
 	byDiskLimit := c.SuspendCause == model.CauseDisk && c.Limits.Overflow == model.OverflowSuspend
 	return c.SuspendCause == model.CauseSuspended || byDiskLimit
@@ -78,7 +82,8 @@ func (t *Feed) AverageMessage() Totals {
 	return Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
 }
 
-// FullSubscriptions returns the subscriptions of a feed that are full, assuming that the whole backlog counts toward the limits.
+// FullSubscriptions returns the subscriptions of a feed that have no room for another message of average size, assuming that the
+// whole backlog counts toward the limits.
 func (m *Machine) FullSubscriptions(t *Feed) []uint64 {
 	return m.Overflowing(t.ID, t.Head.Totals.Add(t.AverageMessage()))
 }

@@ -9,7 +9,9 @@ import "container/list"
 // polls rarely cannot miss a change. The list is not replicated, and never affects the outcome of Apply.
 type changeList struct {
 	feeds list.List // of *feed, the latest change first
-	count uint64    // the number of the latest change; not reset by Restore
+	// Changes are numbered, and count is the number of the latest change. Machine.Restore does not reset count, so the positions
+	// of readers stay valid.
+	count uint64
 }
 
 // feedChange is a feed's entry in the changeList.
@@ -31,7 +33,8 @@ func (l *changeList) record(t *feed) {
 	l.feeds.MoveToFront(t.change.element)
 }
 
-// ChangeReader is the position of one caller of Machine.Changed. With the zero value, Changed returns all subscriptions.
+// ChangeReader remembers which changes one caller of Machine.Changed has seen. With the zero value, Changed returns all
+// subscriptions.
 type ChangeReader struct{ seen uint64 }
 
 // Changed returns the subscriptions whose Cursor may have changed since the last call with r, in no particular order. Deleted

@@ -16,8 +16,9 @@ func (m *Machine) Check() error {
 	return m.check()
 }
 
-// check implements Check. It also counts the references to large messages' parts from feeds, uploads and prepared transactions,
-// and compares the counts with partRefs.
+// check implements Check. The bytes of a large message are stored in part records under one parts ID, which several owners can
+// share. check counts the references to each parts ID from feeds, uploads and prepared transactions, and compares the counts with
+// the reference counts in Machine.partRefs.
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // references to each parts ID
 	for _, t := range m.feeds {
@@ -50,7 +51,7 @@ func (m *Machine) check() error {
 		}
 	}
 	for id, n := range m.partRefs {
-		// partRefs lists only shared parts. Parts with one reference have no entry.
+		// partRefs must list only the IDs that have two or more references, each with the count found above.
 		if n < 2 || ids[id] != n {
 			return fmt.Errorf("%w: parts %d have reference count %d, but %d references", storage.ErrCorrupt, id, n, ids[id])
 		}
@@ -76,7 +77,8 @@ func (t *feed) check(last counters) error {
 		}
 	}
 	for _, c := range t.cursors {
-		// A suspended cursor without a backlog does not hold back trimming.
+		// Trimming (deleting the feed's oldest messages) must not pass a cursor's floor, where the backlog begins. The exception
+		// is a suspended cursor without a backlog, which needs no message although its floor stays behind.
 		if c.floor.Seq < t.trimmed.Seq && !c.needsNothing() {
 			return fmt.Errorf("trimmed position %v is past the floor %v of subscription %d", t.trimmed, c.floor, c.sub)
 		}
@@ -84,7 +86,8 @@ func (t *feed) check(last counters) error {
 	return nil
 }
 
-// check verifies that the spans are non-empty, ordered, fully merged, between begin and end, and not adjacent to begin.
+// check verifies that the spans (ranges of messages) are non-empty, ordered, and between begin and end. At least one message must
+// separate each span from the previous span, and the first span from begin, because they would otherwise have been merged.
 func (s *spans) check(begin, end Position) error {
 	var sum Totals
 	for e := range s.from(0) {
@@ -105,7 +108,7 @@ func (s *spans) check(begin, end Position) error {
 }
 
 func (c *cursor) check() error {
-	// For a suspended cursor, head is the position of the suspension instead of the feed's head.
+	// head is where the backlog ends: the feed's head or, for a suspended cursor, the position at which the cursor was suspended.
 	head := c.end()
 	settled := c.acknowledged
 	if !c.feed.head.follows(head) || (c.suspension.cause != 0 && c.limitDropsSince == 0) {

@@ -11,10 +11,12 @@ import (
 // Command is a batch of operations that the leader proposes as one Raft entry. Every replica applies the operations in the order
 // of the fields, and skips the same stale or invalid operations.
 //
-// A command carries everything that Apply would otherwise have to read from disk or decide: the totals of ranges, whether a
-// publish is stored, and which messages a limit drops.
+// A command carries everything that Apply would otherwise have to read from disk or decide: the message and byte totals of each
+// range of messages, whether a publish is stored, and which messages a limit drops.
 type Command struct {
-	Fork               []*Fork // first, so that the state is still what ReadFork saw
+	// Fork copies message records that the leader has read with Machine.ReadFork; see rebind.go. It is applied first, so that no
+	// other operation of the command has changed these records since the read.
+	Fork               []*Fork
 	OpenStream         []*OpenStream
 	DeleteStream       []uint64 // stream IDs
 	CreateCursor       []CreateCursor
@@ -38,23 +40,29 @@ type Command struct {
 	ResumeCursor       []uint64 // suspended subscriptions that receive new messages again
 	RaiseHighWaterMark []*RaiseHighWaterMark
 	Prepend            []*Prepend
-	Seek               []Seek // before Trim, which then spares the new backlog
-	Trim               []Trim
-	AbortUpload        []UploadID
-	DeleteDedupPage    []uint64 // page numbers
-	Publish            []StreamPublish
-	EndTransaction     []*EndTransaction
-	DeleteSource       []uint64 // IDs in the SourceTable; a source that this command used stays
-	Redeliver          []Redeliver
-	SuspendCursor      []SuspendCursor
-	Evict              []Drop      // messages that this command's publishes push over a limit
-	EditDrops          []EditDrops // after all drops, so that this command's drops can be edited
-	Part               []Part      // after Publish, because a first part takes a seq that the leader does not project
-	SetStatus          []SetStatus
-	Rename             []*Rename
-	Rebind             []*Rebind
-	Recover            *Recover // only while the node is offline
-	MetaRequest        uint64   // the number of meta's request that this command carries out, or 0
+	// Seek is applied before Trim, so that Trim does not delete the messages that a seek has put back into a backlog.
+	Seek            []Seek
+	Trim            []Trim
+	AbortUpload     []UploadID
+	DeleteDedupPage []uint64 // page numbers
+	Publish         []StreamPublish
+	EndTransaction  []*EndTransaction
+	// DeleteSource lists IDs in the SourceTable, which tracks the subscriptions of other clusters that forward messages here. A
+	// source that this same command has used is not deleted.
+	DeleteSource  []uint64
+	Redeliver     []Redeliver
+	SuspendCursor []SuspendCursor
+	Evict         []Drop // messages that this command's publishes push over a limit
+	// EditDrops is applied after all operations that drop messages, so that it can edit this command's own drops.
+	EditDrops []EditDrops
+	// Part is applied after Publish. The first part of an upload consumes a seq, which would otherwise shift the seqs that the
+	// leader has predicted for this command's publishes.
+	Part        []Part
+	SetStatus   []SetStatus
+	Rename      []*Rename
+	Rebind      []*Rebind
+	Recover     *Recover // Recover is applied only by a recovery or restore, while the node is offline.
+	MetaRequest uint64   // The number of the request from the meta group that this command carries out, or 0.
 }
 
 // These infrequent operations are protobuf messages, and are documented in shard.proto.
@@ -106,13 +114,15 @@ type CreateCursor struct {
 	Owner    string
 	Name     string
 	Selector string // empty to receive every message of the address
-	// Definition is stored for meta, which uses it to rebuild a lost subscription after a recovery.
+	// Definition is the meta group's encoded description of the subscription. The shard keeps it so that meta can rebuild the
+	// subscription if a recovery has lost meta's own record.
 	Definition string
 }
 
-// NewCursor returns the operation that meta requests with s. A shared cursor also needs Command.Share.
+// NewCursor converts s, the meta group's request to start a cursor, to a CreateCursor. For a shared subscription, the caller must
+// also add the subscription to Command.Share.
 func NewCursor(s *pb.StartCursor) CreateCursor {
-	limits, _ := model.DecodeLimits(s.Limits) // package rpc has validated the limits
+	limits, _ := model.DecodeLimits(s.Limits) // The error is ignored, because package rpc has already validated the limits.
 	return CreateCursor{
 		Sub: s.Sub, Address: s.Address, Selector: s.Selector, Limits: limits.Enforced(), Owner: s.Owner, Name: s.Name,
 		Definition: string(s.Definition),
@@ -133,9 +143,9 @@ type SetStatus struct {
 	Status SubscriptionStatus
 }
 
-// SuspendCursor stops a subscription from receiving the messages after At until the cursor is resumed. The messages in between
-// count as dropped for Cause. At must not precede any settled message. The operation is ignored if the cursor is already
-// suspended.
+// SuspendCursor stops a subscription from receiving the messages after At. Until the cursor is resumed, these messages count as
+// dropped for Cause. The cursor must not have settled (acknowledged or dropped) any message after At. The operation is ignored if
+// the cursor is already suspended.
 type SuspendCursor struct {
 	Sub   uint64
 	Cause model.Cause
@@ -165,19 +175,21 @@ func sumOf(ranges []Range) (t Totals) {
 	return t
 }
 
-// EditDrops changes a subscription's drop log; see drops.go. If the cursor is suspended, the messages dropped while suspended are
-// logged first.
+// EditDrops changes a subscription's drop log; see drops.go. A suspended cursor drops new messages without logging them, so
+// EditDrops first adds any such drops to the log.
 type EditDrops struct {
 	Sub    uint64
 	Ranges []Range // the dropped messages in these ranges stop being recoverable
-	Moved  bool    // the messages have moved to another backlog, and were not erased
-	Shrink uint64  // the number of extents to remove by merging or folding
+	Moved  bool    // Moved records the messages in Ranges as moved to another backlog. Otherwise they are recorded as erased.
+	Shrink uint64  // Shrink is the number of extents (entries of the log) to eliminate, by merging them or by reducing them to sums.
 }
 
-// Redeliver appends a copy of a recoverable message to the feed of Copy.Sub, and marks the original as redelivered. The command
-// must also drop the copy from the feed's other cursors. The remaining fields are as in StreamPublish.
+// Redeliver appends a copy of a recoverable message to the feed of Copy.Sub, and marks the original as redelivered. The copy is
+// meant only for Copy.Sub, so the command must also drop the copy from the feed's other cursors. The fields from Address on are
+// as in StreamPublish.
 //
-// A copy has no ValueKey, because the copy is older than its position suggests and must not supersede any message.
+// A copy has no StreamPublish.ValueKey. With that key, the copy would supersede (replace) the messages before it that have the
+// same last-value key, although these may be newer than the original.
 type Redeliver struct {
 	Original Range
 	Copy     Copy
@@ -223,7 +235,8 @@ type Decision uint8
 
 // The values are part of the command format.
 const (
-	// DecisionStore stores the message in the address's unfiltered feed and in FilteredFeeds, skipping any deleted feed.
+	// DecisionStore stores the message in the address's unfiltered feed (the feed without a selector or pattern) and in
+	// StreamPublish.FilteredFeeds, skipping any deleted feed.
 	DecisionStore Decision = 0
 	// DecisionNoSubscribers consumes the publish number and stores nothing.
 	DecisionNoSubscribers Decision = 1
@@ -231,18 +244,19 @@ const (
 	DecisionRefuse Decision = 2
 	// DecisionVoid records a refusal with model.ReasonCanceled, for a publish that its router abandoned.
 	DecisionVoid Decision = 3
-	// DecisionDuplicate accepts the publish without storing the message. If Apply does not find the key, the decision acts as
-	// DecisionVoid.
+	// DecisionDuplicate accepts the publish without storing the message, because the message is already stored. If Apply finds no
+	// record of the original, the decision acts as DecisionVoid.
 	DecisionDuplicate Decision = 4
 	// DecisionStoreSelected stores the message in FilteredFeeds only.
 	DecisionStoreSelected Decision = 5
 	// DecisionTransaction applies StreamPublish.Transaction; see transactions.go.
 	DecisionTransaction Decision = 6
-	// DecisionNotice records StreamPublish.Origin for a publish that carries no message; see upstream.go.
+	// DecisionNotice is for a notice, which is a publish without a message that reports the drops of a subscription in another
+	// cluster. Apply records StreamPublish.Origin; see upstream.go.
 	DecisionNotice Decision = 7
 )
 
-// StreamPublish is the next numbered message of a publish stream.
+// StreamPublish is one publish of a publish stream, the numbered sequence of publishes from one router to this shard.
 type StreamPublish struct {
 	Stream   uint64
 	Number   uint64
@@ -260,11 +274,13 @@ type StreamPublish struct {
 	// PayloadOffset is the offset of Payload in the encoded command. It is set by Decode and ignored by Encode.
 	PayloadOffset int
 
-	// Upload is the number of the upload that holds the TailSize bytes after Payload. Both fields are zero if Payload is the
-	// whole message. The publish ends the upload whatever the decision, and is void unless the upload has exactly TailSize bytes.
+	// Upload and TailSize describe the tail of a large message: the TailSize bytes after Payload, which the router has sent ahead
+	// in the upload with the number Upload. Both fields are zero if Payload is the whole message. The publish ends the upload
+	// whatever the decision. Unless the upload has exactly TailSize bytes, a decision to store acts as DecisionVoid.
 	Upload, TailSize uint64
 
-	// Transaction is set with DecisionTransaction. Payload is then the payload of a prepared part.
+	// Transaction is set with DecisionTransaction. If the operation prepares this shard's part of a transaction, Payload holds
+	// the content of that part instead of a message.
 	Transaction *Transaction
 
 	// Key identifies the message for deduplication, or is nil.
@@ -286,15 +302,16 @@ func (p *StreamPublish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Ref
 // FilteredFeed names a feed whose selector or pattern matches a publish.
 type FilteredFeed struct {
 	Feed uint64
-	Page DedupWindow // like DedupKey.Page, for this feed
+	Page DedupWindow // If nonzero, Page starts a new page of deduplication IDs in this feed, like DedupKey.Page.
 }
 
 // DedupKey identifies a message for deduplication, by its producer and message ID.
 type DedupKey struct {
 	Producer model.Digest // scoped to one user and address
 	ID       model.Digest
-	User     string // the user that is charged for a page that this key starts
-	// Page, if nonzero, starts a new dedup page with this window. Otherwise the ID goes into the producer's last page.
+	User     string // If this key starts a new page (see Page), the page's memory is charged to User.
+	// Page, if nonzero, starts a new page with this deduplication window. A page is a batch of one producer's IDs that are
+	// deleted together. If Page is zero, the ID goes into the producer's last page.
 	Page DedupWindow
 }
 
@@ -321,8 +338,9 @@ type Expiry struct {
 	Until int64  // absolute expiry time in Unix milliseconds; 0 for none
 }
 
-// Deadline returns the elapsed time at which a message expires, or 0 if the message never expires. stored is the elapsed time at
-// which the message was stored. The result is valid until the timeline changes.
+// Deadline returns the elapsed time (the Raft group's monotonic time in milliseconds) at which a message expires, or 0 if the
+// message never expires. stored is the elapsed time at which the message was stored. The timeline relates elapsed time to the
+// wall clock, and the result is valid until the timeline changes.
 func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires int64) {
 	if e.Until != 0 {
 		expires = timeline.WallDeadline(e.Until)
@@ -338,9 +356,9 @@ func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires 
 // Delay is the delivery delay of a message, as the publisher specified it. At most one field is set, and neither is negative. The
 // zero value is no delay.
 //
-// An absolute time is stored as is, and not converted to a relative delay. For a conversion, the leader would read its clock
-// shortly before the command gets its timestamp. That interval varies, so messages with equal absolute times would become due out
-// of order.
+// An absolute time (Until) is stored as is, and not converted to Millis. A conversion would use the leader's clock, whereas
+// Millis counts from the command's timestamp, which is taken slightly later. That difference varies, so messages with equal
+// absolute times would become due out of order.
 type Delay struct {
 	Millis int64 // milliseconds after the message is stored
 	Until  int64 // Unix milliseconds
@@ -349,8 +367,9 @@ type Delay struct {
 // Due returns the elapsed time from which a message may be delivered, or 0 if the message has no delay. stored is the elapsed
 // time at which the message was stored. The result is valid until the timeline changes.
 //
-// Messages with equal absolute times are due together, unless the clock jumped between them and the jump is still pending. A
-// pending jump applies only to the messages stored after the jump, because their publishers saw the new clock.
+// Messages with equal absolute times are due together, with one exception. If the wall clock has jumped, and the timeline has not
+// put the jump into effect yet, only the messages stored after the jump are timed by the new clock, because only their publishers
+// saw that clock.
 func (d Delay) Due(stored int64, timeline *clustertime.Timeline) int64 {
 	switch {
 	case d.Until != 0:

@@ -1,15 +1,16 @@
 package shard
 
-// A redelivered copy is stored in the feed like any message. But nobody published the copy, and it must cost the other
-// subscriptions nothing (G17). So the feed remembers the ranges of its copies (feed.copies), and replay skips these ranges:
+// Redelivering a dropped message appends a copy of it to the feed, for one subscription only. The copy is stored like any
+// message. But nobody published the copy, and it must not affect the feed's other subscriptions (G17). So the feed remembers
+// which ranges of seqs are copies (feed.copies), and replay skips these ranges:
+//   - A seek does not put a copy back into the backlog once the cursor has settled (acknowledged or dropped) the copy.
+//   - Deleting copies therefore does not limit how far back a cursor can seek, and a history (the messages retained for replay)
+//     need not retain copies.
 //
-//   - A seek leaves the settled copies settled.
-//   - Deleting copies therefore does not limit how far back a cursor can seek, and a history need not retain copies.
+// For example, if seq 12 is a settled copy, a seek back to seq 10 puts 11 and 13 back into the backlog, but not 12.
 //
-// For example, if seq 12 is a settled copy, a seek back to seq 10 returns 11 and 13 to the backlog, but not 12.
-//
-// A range of copies is forgotten once no seek can reach it. A stored message precedes each remaining range, which bounds the
-// number of ranges.
+// A range of copies is forgotten once no seek can reach it. Each remaining range is preceded by a message that is still stored,
+// so a feed has no more ranges than stored messages.
 
 func (ac *applyContext) copiesOf(t *feed) spanWriter {
 	return spanWriter{&t.copies, ac, keyCopies, t.id}
@@ -18,7 +19,8 @@ func (ac *applyContext) copiesOf(t *feed) spanWriter {
 // contiguousAfter returns the seq after which the feed stores every message, apart from copies.
 func (t *feed) contiguousAfter() uint64 { return max(t.trimmed.Seq, t.brokenThrough) }
 
-// noteDeleted updates contiguousAfter and the copies after the messages in r have been deleted.
+// noteDeleted records that the messages in r have been deleted. Unless they were all copies, no seek can go back past r any more,
+// so contiguousAfter advances. noteDeleted then forgets the ranges of copies that no seek can reach.
 func (ac *applyContext) noteDeleted(t *feed, r Range) {
 	copies, ok := t.copies.next(r.From)
 	onlyCopies := ok && r.Before.Covers(copies.Before) && copies.After.Covers(r.After)
@@ -27,7 +29,9 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		ac.touchFeed(t)
 	}
 	if t.brokenThrough <= t.trimmed.Seq {
-		t.brokenThrough = 0 // a Prepend may move the trimmed position back
+		// The trimmed position (the end of the feed's deleted front) has passed every hole. Clear brokenThrough, because it would
+		// otherwise hold contiguousAfter in place when a Prepend adds older messages and moves the trimmed position back.
+		t.brokenThrough = 0
 	}
 	w := ac.copiesOf(t)
 	for first, ok := w.atOrAfter(0); ok; first, ok = w.atOrAfter(0) {
@@ -37,7 +41,8 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		}
 		w.absorb(first.begin())
 		if isReachable {
-			// The start of the range is trimmed, and a Prepend may reuse the totals there. Keep only the rest.
+			// The range begins before the trimmed position. Keep only the part after that position, because a Prepend may add
+			// real messages before it, whose running totals would collide with those of the range.
 			w.add(between(t.trimmed, first.end()))
 		}
 	}
@@ -90,8 +95,8 @@ func (m *Machine) BacklogAfter(sub uint64, to Position) Totals {
 	return c.feed.head.Totals.Sub(to.Totals).Sub(sumOf(copies))
 }
 
-// firstCopies narrows r to the first range of copies in r. If r has no copies, the result is an empty range at the start of the
-// next copies, or at the head.
+// firstCopies returns the part of r that the first range of copies in r covers. If r has no copies, the result is an empty range,
+// located where the next copies after r start, or at the feed's head if there are none.
 func (t *feed) firstCopies(r Range) Range {
 	switch copies, ok := t.copies.next(r.From); {
 	case !ok:

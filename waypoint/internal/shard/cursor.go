@@ -2,22 +2,27 @@ package shard
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// cursor is a subscription's position in a feed. The messages up to the floor and the messages in ranges are settled, meaning
-// acknowledged or dropped. The other messages up to end() are the backlog. end() is the feed's head or, for a suspended cursor,
-// the position of the suspension.
+// cursor is a subscription's position in a feed. A message is settled once it is acknowledged or dropped. All messages up to a
+// position called the floor are settled, and cursor.ranges lists the settled messages above the floor. The unsettled messages up
+// to cursor.end are the backlog. cursor.end is the feed's head (newest end) or, for a suspended cursor, the position at which the
+// cursor stopped receiving messages.
 //
-// For example, a feed has the messages 1 to 10, and the subscriber has acknowledged 1, 2, 3, 6 and 7. The floor is 3, ranges
-// holds 6..7, and the backlog is 4, 5, 8, 9 and 10. Acknowledging 4 and 5 moves the floor to 7.
+// For example, a feed has the messages 1 to 10, and the subscriber has acknowledged 1, 2, 3, 6 and 7. The floor is 3,
+// cursor.ranges holds 6..7, and the backlog is 4, 5, 8, 9 and 10. Acknowledging 4 and 5 moves the floor to 7.
 type cursor struct {
-	sub        uint64
-	feed       *feed
-	owner      string
-	payer      string // the owner, or the user who auto-created a queue; not stored
-	boundQueue string // see Cursor.BoundQueue; not stored
+	sub   uint64
+	feed  *feed
+	owner string
+	// payer is the user who is charged for the subscription: the owner, or the user who auto-created a queue. It is derived from
+	// definition, and not stored.
+	payer string
+	// For a bound queue, boundQueue is the queue address that the subscription took over. It is derived from definition, and not
+	// stored.
+	boundQueue string
 	name       string
-	definition string // see CreateCursor
+	definition string // The meta group's encoded description of the subscription; see CreateCursor.Definition.
 
-	bindingVersion uint64 // the version of the last Rebind
+	bindingVersion uint64 // The version of the last Rebind (a change of the subscription's addresses or selector), or 0.
 
 	limits  model.Limits
 	start   Position
@@ -27,26 +32,32 @@ type cursor struct {
 
 	progress
 	ranges          spans
-	settledTotals   Totals // start + acknowledged + dropped
+	settledTotals   Totals // The feed's totals at start, plus the totals of all acknowledged and dropped messages.
 	suspension      suspension
-	limitDropsSince int64 // time of the first limit drop; 0 if none
+	limitDropsSince int64 // The time at which a limit first dropped a message, or 0.
 	failed          failedMessages
-	annotationBytes uint64 // the sum over the entries in failed
+	annotationBytes uint64 // The total size of the annotations of the messages in cursor.failed.
 	gap             gap
-	drops           *DropLog   // nil until the first drop or suspension
-	limitDropAt     int64      // see LimitDropTime.At; derived from drops, and not stored
-	lastLimitDrop   timedCause // see Machine.LastLimitDrop; derived like limitDropAt
-	unknownGap      unknownGap
-	status          SubscriptionStatus
+	drops           *DropLog // nil until the first drop or suspension
+	// The time of the latest drop at a backlog limit or at max-deliveries. It is derived from the drop log, and not stored.
+	limitDropAt int64
+	// The cause and time of the latest drop at a backlog limit, which excludes max-deliveries. It is also derived from the drop
+	// log.
+	lastLimitDrop timedCause
+	unknownGap    unknownGap
+	status        SubscriptionStatus
 
 	interruptions interruptions
 	priorities    priorityRecords
 	seeks         seeks
 	forwarder     forwarder
-	truncation    Truncation // only for a history
-	inherited     []Coverage // only for a history; nil until the history has inherited
+	// For a history (a cursor that retains messages for replay), when and why its oldest messages were last dropped.
+	truncation Truncation
+	// For a history that has taken over the messages of other histories, how far back it is complete for each pattern. Otherwise
+	// nil.
+	inherited []Coverage
 
-	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
+	heapIndex [numHeapOrders]int // The cursor's 1-based index in each cursorHeap, or 0 if the cursor is not in that heap.
 	heapKey   [numHeapOrders]uint64
 
 	expiry expirySchedule
@@ -55,8 +66,8 @@ type cursor struct {
 	queued bool // listed in applyContext.cursors
 }
 
-// failedMessage holds the counts of an unsettled message (see FailDelivery) and the version of the annotations that the
-// subscriber has added. The annotations themselves may take kilobytes, so they are only on disk.
+// failedMessage holds the delivery and failure counts of an unsettled message (see FailDelivery), and the version of the
+// annotations that the subscriber has added. The annotations themselves may take kilobytes, so they are only on disk.
 type failedMessage struct {
 	seq               uint64
 	retryAt           int64
@@ -64,7 +75,7 @@ type failedMessage struct {
 	failures          uint32
 	annotationVersion uint32
 	annotationBytes   uint32
-	superseded        bool // see FlagSuperseded
+	superseded        bool // A newer message with the same last-value key has replaced this message, which must not be delivered again.
 }
 
 // setAnnotationBytes records the size of the annotations of f, which must be an entry of c.failed.
@@ -108,7 +119,8 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 		return buf, false
 	}
 	if !c.clip(&r) {
-		// All messages of r follow the suspension, and are counted when the cursor resumes.
+		// The cursor is suspended, and all messages of r arrived after the suspension. Skip them here, because they are counted
+		// as dropped when the cursor resumes.
 		return buf, true
 	}
 	// Everything up to the floor is settled already. A range that reaches below the floor is stale, not inconsistent.
@@ -133,7 +145,8 @@ func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 		c.acknowledged = c.acknowledged.Add(t)
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
-		// A history has no subscriber that would acknowledge a gap.
+		// Add the drop to the gap, which lists the drops to report to the subscriber. A history keeps no gap, because it has no
+		// subscriber to acknowledge the report.
 		if cause.Reported() && !c.isHistory() {
 			c.gap.add(index, c.feed.id, r, cause)
 			c.dirty |= dirtyGap

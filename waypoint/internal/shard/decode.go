@@ -21,19 +21,25 @@ func (c *Command) Decode(data []byte) error {
 	return d.decode(c, data, nil)
 }
 
-// decoder decodes commands. A decoded command points into the decoder's buffers, and is valid until the next call.
+// decoder decodes commands. An encoded command is a protobuf header with the infrequent operations, followed by one binary
+// section for each kind of per-message operation. The header gives the number of items in each section.
+//
+// A decoded command points into the decoder's buffers, and is valid until the next call to decode.
 type decoder struct {
 	fieldReader
-	size     int // the length of the encoded command
-	header   pb.ShardCommand
-	refusals []*pb.Refusal // the header's refusals that no publish has claimed yet
+	size   int // the length of the encoded command
+	header pb.ShardCommand
+	// The header lists the refusals of all refused publishes, in order. This field holds the refusals that are not yet assigned
+	// to their publishes.
+	refusals []*pb.Refusal
 
 	addresses []string
 	ranges    []Range
 	keys      []DedupKey
 }
 
-// decode implements Command.Decode. If intern is not nil, decode uses intern to convert addresses to strings.
+// decode implements Command.Decode. If the function intern is not nil, decode calls it to convert each address to a string, which
+// lets the caller reuse existing strings instead of allocating.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.fieldReader = fieldReader{codec.Reader{Buf: data}}
@@ -49,7 +55,8 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 	}
 	c.Reset()
 	if errors.Is(err, pb.ErrNewer) {
-		// The command may be valid for newer replicas, so this replica must not skip the command as malformed.
+		// Do not wrap the error in errMalformed. Replicas skip a malformed command, but newer replicas may apply this command, so
+		// this replica would diverge by skipping it.
 		return err
 	}
 	return fmt.Errorf("%w: %w", errMalformed, err)
@@ -249,7 +256,8 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	}
 }
 
-// optionalFields reads the fields that flags announces. Encode omits zero values, so a zero value is an error.
+// optionalFields reads the fields whose bits are set in flags. Encode sets a bit only for a nonzero field, so a field that
+// decodes to zero means that the command is malformed.
 func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 	if flags&publishExpiry != 0 {
 		p.Expiry = d.expiry()
@@ -270,7 +278,8 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		}
 	}
 	if flags&publishFilteredFeeds != 0 {
-		// An entry has three varints, which take at least 3 bytes.
+		// Count takes the minimum size of an entry, to reject a count that the remaining bytes cannot hold. An entry has three
+		// varints, and so at least 3 bytes.
 		p.FilteredFeeds = make([]FilteredFeed, d.Count(3))
 		for i := range p.FilteredFeeds {
 			p.FilteredFeeds[i] = FilteredFeed{Feed: d.Uint(), Page: d.window()}

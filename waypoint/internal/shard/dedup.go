@@ -14,13 +14,14 @@ import (
 // DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if the producer resends the
 // message after an unknown outcome.
 //
-// Every replica records an ID in the same Raft entry that stores the message. The IDs of one producer and keySet are grouped into
-// pages, so that one range deletion removes thousands of IDs. In exchange, an ID may be remembered for up to one page beyond its
-// window. For example, with a window of 8 minutes and 80,000 messages, a page covers at most 1 minute and 10,000 IDs, so an ID
-// may be remembered for 9 minutes. The leader looks up IDs, and decides when to start a page and which pages to delete.
+// Every replica records an ID while applying the Raft entry that stores the message. A producer's IDs in one feed are grouped
+// into pages, so that one range deletion removes thousands of IDs. In exchange, an ID may be remembered for up to one page beyond
+// the deduplication window. For example, with a window of 8 minutes and 80,000 messages, a page covers an eighth of each: at most
+// 1 minute and 10,000 IDs. So an ID may be remembered for 9 minutes. The leader looks up IDs, and decides when to start a page
+// and which pages to delete.
 //
-// An ID counts only while a subscription that the message was stored for still exists. If only younger subscriptions remain, a
-// resent message is stored again.
+// An ID marks a resend as a duplicate only while a subscription that the original was stored for still exists. If all remaining
+// subscriptions were created after the original, the resent message is stored again.
 type DedupIndex struct {
 	m     *Machine
 	pages map[uint64]*dedupPage // by number
@@ -37,12 +38,13 @@ type DedupWindow struct {
 // pagesPerWindow is the number of pages that a full window is divided into.
 const pagesPerWindow = 8
 
-// minPageMessages is the page size for a producer with few IDs. Small pages keep eviction under memory pressure fine-grained.
-// Even smaller pages would slow down the lookup of a new ID, which probes every page.
+// minPageMessages is the number of IDs per page for a producer that has few IDs. When the IDs use too much memory, whole pages
+// are evicted, so small pages avoid forgetting more IDs than necessary. Even smaller pages would slow down the search for a new
+// ID, which probes every page.
 const minPageMessages = 500
 
-// minRetainedIDs is the number of recent IDs that eviction leaves to a producer while other producers have more. The value
-// matches the number of publishes that a link can have unsettled.
+// minRetainedIDs is the number of recent IDs that eviction leaves to a producer, as long as there are producers with more IDs to
+// evict from. The value is the number of publishes that a link can have unsettled, and may therefore have to resend.
 const minRetainedIDs = 1000
 
 // Estimated memory use of a page and of one ID.
@@ -54,9 +56,10 @@ const (
 // DedupBytes estimates the memory needed to remember the given number of message IDs.
 func DedupBytes(messages uint64) int64 { return int64(messages) * dedupEntryBytes }
 
-// keySet holds the message IDs of a feed. A fork (see rebind.go) shares the keySet of the original feed, so an edited
-// subscription still recognizes the messages that were stored before the edit. Copying the IDs instead would stall the shard for
-// a large set, and the memory for the copy could evict other IDs.
+// keySet holds the message IDs of a feed. When a subscription that shares its feed is edited, it moves to a copy of the feed,
+// called a fork (see rebind.go). The fork shares the keySet of the original feed, so the subscription still recognizes the
+// messages that were stored before the edit. Copying the IDs instead would stall the shard for a large set, and the memory for
+// the copy could evict other IDs.
 type keySet struct {
 	id        uint64                     // the ID of the feed that created the set; that feed may be deleted
 	feeds     int                        // how many feeds use the set
@@ -125,9 +128,10 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 		page.highest = n
 		page.highestAt = seq
 	}
-	// The page does not grow if it already has the ID.
+	// Measure how much the page grows, because an ID that the page already has takes no more memory.
 	before := len(page.seqs)
-	// The offset saturates at math.MaxUint32. The message then looks older, which can cause a duplicate but never a loss.
+	// The offset from page.base is capped at math.MaxUint32. A capped offset makes the message look older, so the message may
+	// seem to predate the feed's subscriptions. A resend would then be stored twice, but no message is lost.
 	page.seqs[id] = uint32(min(seq-page.base, math.MaxUint32))
 	d.bytes.Add(page.user, int64(len(page.seqs)-before)*dedupEntryBytes)
 }
@@ -157,8 +161,9 @@ func (page *dedupPage) contains(id model.Digest, after uint64) bool {
 
 // accepts reports whether the page can take another ID. total is the producer's number of IDs in all pages.
 func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
-	// Pages grow with the producer's number of IDs, so that a lookup probes few pages. But a page is deleted as a whole, so a
-	// page may cover only a fraction of the window, both in messages and in time.
+	// Allow larger pages as the producer's number of IDs grows, so that a search probes few pages. But a page expires only
+	// when its newest ID has left the window. So that the page's older IDs do not stay much too long, a page may cover at most
+	// 1/pagesPerWindow of the window, both in messages and in time.
 	limit := min(max(uint64(total/pagesPerWindow), minPageMessages), max(window.Messages/pagesPerWindow, 1))
 	hasRoom := uint64(len(page.seqs)) < limit
 	isRecent := uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
@@ -166,8 +171,8 @@ func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
 }
 
 // Find reports whether the feed has already stored a message with key k for a subscription that still exists. If not, Find also
-// returns the page that the ID should go into, or 0 if a new page with the given window is needed. The pages in deleting, which
-// must be sorted, are ignored.
+// returns the number of the page that the ID should go into, or 0 if a new page with the given window is needed. The parameter
+// deleting lists, in sorted order, the pages that the caller is about to delete. Find ignores these pages.
 func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -182,22 +187,23 @@ func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int6
 		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
 		}
-		// A message at or before firstStart precedes all of the feed's current subscriptions, and does not count.
+		// t.firstStart is the seq at which the feed's earliest subscription starts. A message at or before that seq was stored
+		// for no current subscription, so it does not make k a duplicate.
 		if page.contains(k.ID, t.firstStart) && !page.expired(now) {
 			return true, 0
 		}
 		total += len(page.seqs)
 	}
-	// Apply adds an ID only to the producer's last page.
+	// Only the producer's last page is a candidate, because Apply never adds an ID to an earlier page.
 	if _, gone := slices.BinarySearch(deleting, last.number); !gone && last.accepts(window, now, total) {
 		page = last.number
 	}
 	return false, page
 }
 
-// Superseded reports whether the feed has stored a later message of k's producer for a subscription that still exists. If so, and
-// k is not a duplicate, then k was refused or had no subscribers, and storing k now would break the producer's order. Only
-// numeric IDs can be superseded.
+// Superseded reports whether k's producer has already stored a message with a higher numeric ID than k's in the feed, for a
+// subscription that still exists. If so, and k is not a duplicate, then the first attempt to publish k was refused or had no
+// subscribers. Storing k now would put the producer's messages out of order. The result is false if k's ID is not numeric.
 func (d *DedupIndex) Superseded(feed uint64, k *DedupKey) bool {
 	n := Ordinal(k.ID)
 	if n == 0 {
@@ -256,9 +262,10 @@ func (d *DedupIndex) Exceeds(maxBytes int64) bool {
 	return excess > 0 || d.bytes.Total() > maxBytes
 }
 
-// ObsoletePages returns the sorted numbers of the pages that have left their window, by age or by message count. If the remaining
-// pages exceed maxBytes, as in Exceeds, the list also includes enough evicted pages to get a sixteenth of maxBytes below the
-// limit. evicted counts the IDs in the evicted pages, by user.
+// ObsoletePages returns the sorted numbers of the pages to delete. These are the pages that have left their window, by age or by
+// message count. If the remaining pages exceed maxBytes, or one user's share of maxBytes, ObsoletePages also evicts pages that
+// are still in their window, until the usage is maxBytes/16 below the exceeded limit. evicted counts the IDs in the evicted
+// pages, by user.
 func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted map[string]int) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -286,14 +293,15 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 		bytes.Add(page.user, -page.bytes())
 		evicted[page.user] += len(page.seqs)
 	}
-	slack := maxBytes / 16 // so that the next batch need not evict again
+	slack := maxBytes / 16 // Evict slightly more than necessary, so that the next publishes do not cause another eviction at once.
 	// If a user exceeds its share, evict that user's IDs before the IDs of other users.
 	if user, excess := bytes.Excess(maxBytes); excess > 0 {
 		evictPages(left[user], excess+slack, evict)
 	}
 	if bytes.Total() > maxBytes {
 		all := slices.Concat(slices.Collect(maps.Values(left))...)
-		// The eviction above may have left producers without pages.
+		// The eviction above may have taken all pages of some producers. Leave these producers out, because evictPages needs at
+		// least one page for each.
 		all = slices.DeleteFunc(all, func(pages []*dedupPage) bool { return len(pages) == 0 })
 		evictPages(all, bytes.Total()-maxBytes+slack, evict)
 	}
@@ -301,9 +309,8 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 	return list, evicted
 }
 
-// evictPages calls evict until the given number of bytes is freed or no page is left. left has the pages of each producer, and is
-// modified. Eviction has three stages:
-//
+// evictPages calls evict until the given number of bytes is freed or no page remains. The parameter left holds one list of pages
+// for each producer, and evictPages removes the evicted pages from these lists. Eviction has three stages:
 //  1. Evict the oldest pages of the largest producers, down to minRetainedIDs for each producer.
 //  2. Continue in the same way, down to one page for each producer.
 //  3. Evict producers entirely, least recently active first.
@@ -320,7 +327,8 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 		for _, pages := range left {
 			largest = max(largest, bytesOf(pages))
 		}
-		// Lower a cap on the producers' size by a quarter per round, so that the largest producers shrink first.
+		// Each round evicts only from the producers whose pages take at least share bytes, and then lowers share by a quarter. So
+		// the largest producers shrink first.
 		for share := largest; bytes > 0 && share > 0; share -= share/4 + 1 {
 			for i := range left {
 				for bytes > 0 && len(left[i]) > 1 && bytesOf(left[i]) >= share && messagesOf(left[i][1:]) >= minimum {
@@ -338,7 +346,8 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 
 // obsoletePages returns the number of leading pages that have left their window.
 func (p *producer) obsoletePages(now int64) int {
-	// since counts the producer's messages after the current page. All pages before an obsolete page are obsolete too.
+	// Walk from the newest page to the oldest, and stop at the first obsolete page, because all older pages are obsolete too. The
+	// variable since counts the producer's messages in the pages that are newer than the current page.
 	since := uint64(0)
 	for i, page := range slices.Backward(p.pages) {
 		if page.expired(now) || since >= page.window.Messages {

@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// withDiskLimit returns l with max-bytes lowered to diskLimit. A diskLimit of 0 means no disk limit.
+// withDiskLimit returns l with max-bytes lowered to diskLimit. A disk limit is an additional bound on a backlog's bytes, which
+// the leader sets when disk space is low. A diskLimit of 0 means no disk limit.
 func withDiskLimit(l model.Limits, diskLimit uint64) model.Limits {
 	if l.MaxBytes == 0 || (diskLimit != 0 && diskLimit < l.MaxBytes) {
 		l.MaxBytes = diskLimit
@@ -32,7 +33,7 @@ func (m *Machine) DiskLimited() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit != 0 })
 }
 
-// WithoutDiskLimit returns the sorted IDs of the subscriptions that have no disk limit and a Cursor.DiskBytes of at
+// WithoutDiskLimit returns the sorted IDs of the subscriptions that have no disk limit, and whose backlog and annotations take at
 // least minBytes. It scans all cursors.
 func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit == 0 && c.diskBytes() >= minBytes })
@@ -40,12 +41,15 @@ func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
 
 func (c *cursor) diskBytes() uint64 { return c.backlog().Bytes + c.annotationBytes }
 
-// FeedSize measures the backlogs and histories of one feed, including annotations, in bytes.
+// FeedSize measures the disk space of one feed's backlogs and histories (the messages retained for replay), in bytes. The sizes
+// include the annotations that subscribers have added.
 type FeedSize struct {
 	Needed  uint64 // what the backlogs and histories keep on disk; a shared message counts once
 	Largest uint64 // the size of the largest backlog or history
 	Payer   string // the user that is charged for Largest
-	Removed uint64 // stored in addition to Needed, for restorable removed subscriptions and recoverable drops
+	// Removed is the space in use beyond Needed. It holds recoverable dropped messages, and the backlogs of deleted subscriptions
+	// that can still be restored.
+	Removed uint64
 }
 
 // updateNonEmpty updates Machine.nonEmptyFeeds. Call it when a feed may have become empty or non-empty.
@@ -57,7 +61,8 @@ func (m *Machine) updateNonEmpty(t *feed) {
 	}
 }
 
-// FeedSizes returns the size of every feed that stores a message. As with Feeds, the result is not a consistent snapshot.
+// FeedSizes returns the size of every feed that stores a message. Commands may be applied during the call, so the result is not a
+// consistent snapshot.
 func (m *Machine) FeedSizes() []FeedSize {
 	m.mu.RLock()
 	feeds := slices.Collect(m.nonEmptyFeeds.from(0))
@@ -83,7 +88,8 @@ func (t *feed) size() (s FeedSize) {
 			s.Payer = c.payer
 		}
 	}
-	// Backlogs overlap, so their sum may be many times what is stored.
+	// The backlogs of a feed share their messages, so the sum of the backlogs may be many times what is stored. Cap the sizes at
+	// the stored bytes.
 	stored := t.stored().Bytes
 	s.Needed = min(s.Needed, stored)
 	_, recoverable := t.recoverableBytes()

@@ -8,26 +8,27 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A cursor's drop log records which messages the cursor has dropped, when and why (G17). The log is a set of disjoint drop
-// extents (DropExtent). Apply adds an extent with each drop, and the leader's commands change the extent's state:
+// A cursor's drop log records which messages the cursor has dropped, when and why (G17). The log is a set of disjoint extents
+// (DropExtent), each a range of consecutive messages that were dropped for the same cause. Apply adds an extent with each drop,
+// and the leader's commands change the extent's state:
 //
 //	drop ──> recoverable ──┬── Redeliver ──> redelivered
 //	  │                    └── EditDrops ──> erased or moved
 //	  └────> erased
 //
 // For example, with a keep-dropped of one hour, max-messages drops the messages 101..150, and 4 s later 151..200. Both drops lie
-// within extentPeriod, so they merge into the recoverable extent 101..200. Redelivering message 120 splits that extent into
-// 101..119 (recoverable), 120 (redelivered) and 121..200 (recoverable).
+// within extentPeriod (10 s), so they merge into the recoverable extent 101..200. Redelivering message 120 splits that extent
+// into 101..119 (recoverable), 120 (redelivered) and 121..200 (recoverable).
 //
-// A Sweep skips recoverable extents, so recoverable messages stay on disk without being copied. Nothing else treats these
-// messages as needed: to floors, limits and dispatch they are simply settled.
+// The search for messages to delete (Sweep) skips recoverable extents, so recoverable messages stay on disk without being copied.
+// For every other purpose, such as limits and delivery, these messages have left the backlog.
 //
-// To bound the log, extents are folded into one sum for each cause (FoldedDrops). The leader decides when to fold, because the
-// bound is the node's memory. A fixed bound per cursor was rejected: a slow consumer under drop-oldest adds an extent with each
-// acknowledgement, so one cursor needs 100,000 extents while most need none.
+// To bound the log's memory, extents are folded, which replaces them with one sum for each cause (FoldedDrops). The leader
+// decides when to fold, based on the node's memory. A fixed number of extents per cursor would not work: a slow consumer under
+// drop-oldest adds an extent with each acknowledgement, so one cursor may need 100,000 extents while most need none.
 //
-// A publish does not visit suspended cursors. The messages that a suspended cursor has dropped since its log last changed
-// therefore form an implied extent, which is not stored and ends at the head of the feed.
+// A suspended cursor drops every new message, but a publish does not update the logs of suspended cursors. The drops that are not
+// logged yet form an implied extent, which is not stored, and which runs from the last logged position to the head of the feed.
 
 // DropState says whether a dropped message can still be redelivered, and if not, why.
 type DropState uint8
@@ -55,13 +56,14 @@ type DropExtent struct {
 // recoverable.
 type FoldedDrops struct {
 	From, Through      uint64 // the lowest and highest seq of the folded extents
-	First, Last        int64  // as in DropExtent
+	First, Last        int64  // the times of the earliest and latest folded drop
 	Cause              model.Cause
 	Totals             Totals
 	Redelivered, Moved uint64 // how many messages were in DropRedelivered and DropMoved
 }
 
-// A drop log sorts its extents into tiers. When the log must shrink, the lowest tier is folded first.
+// A drop log sorts its extents into tiers, by how important they are to keep. When the log must shrink, the extents of the lowest
+// tier are folded first.
 const (
 	tierClosed   = iota // not recoverable
 	tierOverflow        // recoverable, for any cause but those of tierFailed
@@ -85,7 +87,7 @@ type DropLog struct {
 	Recoverable Totals // the sum over the recoverable extents
 	Redelivered uint64 // how many messages were ever redelivered
 
-	tiers [numTiers]seqMap[DropExtent] // by From
+	tiers [numTiers]seqMap[DropExtent] // The extents of each tier, keyed by their first seq.
 }
 
 // DropLog returns a snapshot of a subscription's drop log, in constant time. The log is empty if the subscription has no cursor.
@@ -233,8 +235,9 @@ func (c *cursor) nextRecoverable(seq uint64) (Range, bool) {
 	return implied, implied.Through >= seq
 }
 
-// recoverableBytes returns the sum of the recoverable bytes of the feed's cursors, and an upper bound on the disk space of these
-// messages. The sum is much larger if many cursors have dropped the same messages.
+// recoverableBytes returns two sizes of the feed's recoverable messages. sum adds up the recoverable bytes of all cursors, and so
+// counts a message once for each cursor that has dropped it. onDisk is an upper bound on the disk space that the messages really
+// take.
 func (t *feed) recoverableBytes() (sum, onDisk uint64) {
 	var all Range
 	for _, c := range t.dropping {
@@ -251,12 +254,17 @@ type DropUsage struct {
 	RecoverableExtents uint64
 	ClosedExtents      uint64 // the extents that are not recoverable
 	RecoverableBytes   uint64
-	DiskBytes          uint64 // RecoverableBytes, with shared messages divided among the cursors
-	LimitBytes         uint64 // keep-dropped-bytes, or 0 if the subscription keeps no dropped messages
-	Unlogged           bool   // the cursor has an implied extent, which any EditDrops logs
+	// DiskBytes estimates this log's share of the disk space. It is RecoverableBytes, scaled down if several cursors have dropped
+	// the same messages.
+	DiskBytes  uint64
+	LimitBytes uint64 // keep-dropped-bytes, or 0 if the subscription keeps no dropped messages
+	// Unlogged means that the cursor has an implied extent: drops while suspended that are not in the log yet. Any EditDrops adds
+	// them to the log.
+	Unlogged bool
 }
 
-// DropUsages returns the usage of every drop log. As with Feeds, the result is not a consistent snapshot.
+// DropUsages returns the usage of every drop log. Commands may be applied during the call, so the result is not a consistent
+// snapshot.
 func (m *Machine) DropUsages() (list []DropUsage) {
 	m.mu.RLock()
 	feeds := slices.Collect(m.droppingFeeds.from(0))

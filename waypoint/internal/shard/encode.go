@@ -8,26 +8,29 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Flags for the optional fields of an encoded StreamPublish. The fields are encoded in the order of the flags, except that the
-// key's User directly follows the key. All eight bits are used, so further flags belong in the extension.
+// An encoded command is a protobuf header with the infrequent operations, followed by the per-message operations in binary form.
+//
+// These flags say which optional fields an encoded StreamPublish has, and the comment on each flag lists the fields. The fields
+// are encoded in the order of the flags, except that Key.User directly follows the rest of Key. All eight bits are used, so
+// further flags belong in the second flag byte, called the extension (see appendExtension).
 const (
 	publishNewAddress    = 1 << iota // the address, on its first use in the command
 	publishExpiry                    // TTL, Until
 	publishUpload                    // Upload, TailSize
-	publishKey                       // Producer, ID, Page
+	publishKey                       // Key.Producer, Key.ID, Key.Page
 	publishFilteredFeeds             // a count, then Feed and Page of each entry
 	publishDelay                     // Millis, Until
-	publishKeyUser                   // the key's User
+	publishKeyUser                   // Key.User
 	publishGroup                     // Group
 )
 
-// Flags in the byte of the decision.
+// These flags use the two high bits of the byte that encodes StreamPublish.Decision.
 const (
-	decisionHasOrigin    = 0x40 // StreamPublish.Origin
-	decisionHasExtension = 0x80 // see appendExtension
+	decisionHasOrigin    = 0x40 // the publish has an Origin
+	decisionHasExtension = 0x80 // the publish has an extension, with Priority or ValueKey
 )
 
-// Encode is EncodeAt for the base level, which every cluster accepts.
+// Encode appends the command to b, in the format of the lowest feature level (pb.BaseVersion), which every cluster accepts.
 func (c *Command) Encode(b []byte) []byte { return c.EncodeAt(b, pb.BaseVersion) }
 
 // EncodeAt appends the command to b, in the format of a feature level that the cluster has reached.
@@ -227,8 +230,9 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 	return b
 }
 
-// addressTable numbers the distinct addresses of a command in order of first use, so that each is encoded once. A
-// command usually has many publishes to a few addresses, for which a linear search beats a map.
+// addressTable numbers the distinct addresses of a command in order of first use, so that each is encoded once. A command usually
+// has many publishes to a few addresses, so the first eight addresses are kept in an array, where a linear search is faster than
+// a map.
 type addressTable struct {
 	first [8]string
 	more  map[string]int // the addresses that do not fit in first

@@ -6,29 +6,28 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 )
 
-// ExpiryTracker tells the leader when to check a subscription for messages that exceed max-age or have expired, so that the other
-// subscriptions cost nothing. A cursor has at most one deadline for each of two rules:
-//
-//   - max-age. The time of a cursor's oldest message is on disk and changes with every acknowledgement, but only moves forward.
-//     So the tracker keeps a lower bound on that time, and reads the real time only when the bound would violate max-age. For
-//     example, with a max-age of one hour and a bound of 12:00, the tracker reads at 13:00. If the oldest message is then from
-//     12:59, the next read is at 13:59, however many messages are acknowledged in between.
+// ExpiryTracker tells the leader when to check a subscription for messages that exceed max-age or their TTL, so that the leader
+// need not poll every subscription. A cursor has at most one deadline for each of two rules:
+//   - max-age. The time at which a cursor's oldest message was stored must be read from disk. That time changes with every
+//     acknowledgement, but only moves forward. So the tracker keeps a lower bound on the time, and reads the real time only when
+//     the bound would violate max-age. For example, with a max-age of one hour and a bound of 12:00, the tracker reads at 13:00.
+//     If the oldest message is then from 12:59, the next read is at 13:59, however many messages are acknowledged in between.
 //   - TTL. An expired message is dropped once it is at the front of a backlog, meaning the oldest message that is not in flight.
 //     Only the leader knows which message is at the front, so the leader checks the front and reports when to check again. Any
 //     change of the front schedules a check, at most once per minCheckInterval. A late check is harmless, because the leader also
 //     checks each message before delivery.
 //
-// If a rule cannot apply to anything in the backlog, the cursor has no deadline for that rule and is parked in a list of its
-// feed. The next message that the rule applies to marks the list as awake, and the leader's next call schedules the parked
-// cursors. Apply therefore does no work per cursor.
+// If a rule cannot apply to anything in the backlog, the cursor has no deadline for that rule, and is parked: it waits in a list
+// that belongs to its feed. When the feed stores a message that the rule applies to, Apply only marks the list as awake, and so
+// does no work per cursor. The leader's next call to Next or Due then gives the parked cursors their deadlines.
 //
-// Due alternates between the rules, and serves each rule's earliest deadline first. With a single queue for both rules, thousands
-// of subscriptions that keep exceeding max-age would delay every TTL check by a whole round.
+// ExpiryTracker.Due alternates between the rules, and serves each rule's earliest deadline first. With a single queue for both
+// rules, every TTL check would have to wait behind the thousands of subscriptions that may keep exceeding max-age.
 //
 // Only the leader uses the tracker. The tracker is derived from the replicated state, and never affects the outcome of Apply.
 type ExpiryTracker struct {
 	m     *Machine
-	heaps [numExpiryRules]cursorHeap // by deadline
+	heaps [numExpiryRules]cursorHeap // for each rule, the cursors ordered by deadline
 	turn  expiryRule                 // the rule that goes first in the next call to Due
 	awake []*parkedCursors           // the lists that a new message has woken
 }
@@ -48,14 +47,14 @@ func (r expiryRule) other() expiryRule { return (r + 1) % numExpiryRules }
 // have expired.
 const minCheckInterval = 1000
 
-// Never is an elapsed time that is never reached.
+// Never is an elapsed time (the Raft group's monotonic time in milliseconds) that is never reached.
 const Never = int64(1<<63 - 1)
 
 // expirySchedule is the tracker's state for one cursor. Times are elapsed milliseconds.
 type expirySchedule struct {
 	parkedIndex [numExpiryRules]int // 1-based index in parkedCursors.cursors; 0 if absent
 
-	oldestBound  int64 // no message in the backlog is older; valid with a max-age
+	oldestBound  int64 // No message in the backlog was stored before oldestBound. The field is valid only if the cursor has a max-age.
 	lastTTLCheck int64
 }
 
@@ -64,12 +63,14 @@ type expirySchedule struct {
 type parkedCursors struct {
 	rule    expiryRule
 	cursors []*cursor
-	awake   bool  // a message that the rule applies to has arrived
-	first   int64 // While awake, the earliest time at which such a message was stored (max-age) or needs a check (TTL).
+	awake   bool // a message that the rule applies to has arrived
+	// first is valid while the list is awake. For max-age, it is when the first new message was stored. For TTL, it is the
+	// earliest time at which a new message needs a check.
+	first int64
 }
 
-// ExpiryCheck is a subscription whose deadline for one rule has passed. Neither flag is set if a max-age deadline turned out to
-// be early.
+// ExpiryCheck is a subscription whose deadline for one rule has passed. Both OverAge and TTL are false if the max-age deadline
+// has passed, but no message turned out to be too old.
 type ExpiryCheck struct {
 	Sub     uint64
 	OverAge bool // the oldest message exceeds max-age
@@ -110,7 +111,9 @@ func (e *ExpiryTracker) Next() (int64, bool) {
 func (e *ExpiryTracker) Due(now int64, limit int) ([]ExpiryCheck, error) {
 	due := e.findDue(now, limit)
 	checks := make([]ExpiryCheck, len(due))
-	oldest := map[backlogStart]int64{} // cursors with the same feed and floor share a read
+	// Cursors with the same feed and the same floor (the seq after which the backlog starts) have the same oldest message, so
+	// read the message's time only once.
+	oldest := map[backlogStart]int64{}
 	var failure error
 	for i, d := range due {
 		checks[i] = ExpiryCheck{Sub: d.c.sub, TTL: d.rule == ruleTTL}
@@ -174,7 +177,7 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 	return due
 }
 
-// Checked records that the leader has handled a check at now. A subscription that stays due goes behind the other due
+// Checked records that the leader has handled a check at the time now. A subscription that is still due goes behind the other due
 // subscriptions.
 //
 // nextTTL is ignored unless check.TTL is set. nextTTL is when the message at the front expires: Never if that message has no
@@ -189,14 +192,16 @@ func (e *ExpiryTracker) Checked(check ExpiryCheck, now, nextTTL int64) {
 	if !check.TTL {
 		e.turn = ruleTTL
 		if e.deadline(c, ruleMaxAge) <= now {
-			e.schedule(c, ruleMaxAge, now+1) // the next read shows whether the old messages are gone
+			// Keep the cursor due, but behind the other due cursors. The next call to Due reads the oldest message again, and
+			// postpones the deadline if the overage messages are gone.
+			e.schedule(c, ruleMaxAge, now+1)
 		}
 		return
 	}
 	e.turn = ruleMaxAge
 	c.expiry.lastTTLCheck = now
 	if nextTTL == 0 {
-		// The backlog has no front. The next message that can expire wakes the cursor.
+		// No message is waiting for delivery. Park the cursor until the feed stores a message that can expire.
 		e.park(c, ruleTTL)
 	} else {
 		e.schedule(c, ruleTTL, max(nextTTL, now+1))
@@ -215,7 +220,7 @@ func (e *ExpiryTracker) FrontMoved(sub uint64) {
 // frontMoved schedules a TTL check if a message in c's backlog may expire.
 func (e *ExpiryTracker) frontMoved(c *cursor) {
 	if c.floor.Seq >= c.feed.lastExpiring {
-		// The cursor has settled every message that can expire.
+		// The cursor has acknowledged or dropped every message that can expire.
 		e.park(c, ruleTTL)
 		return
 	}
@@ -267,12 +272,15 @@ func (e *ExpiryTracker) observeOldest(c *cursor, floor uint64, stored int64) int
 	}
 	c.expiry.oldestBound = max(c.expiry.oldestBound, stored)
 	deadline := e.exceedsMaxAgeAt(c, stored)
-	e.schedule(c, ruleMaxAge, max(deadline, scheduled)) // a cursor that was just checked stays behind the others
+	// Never move the deadline earlier. Checked may have just put the cursor behind the other due cursors, and the cursor must
+	// stay there.
+	e.schedule(c, ruleMaxAge, max(deadline, scheduled))
 	return deadline
 }
 
-// Reschedule recomputes the max-age deadlines and discards the times reported through ExpiryTracker.Checked. A leader calls
-// Reschedule at the start of its term and when the timeline changes. The timeline has no effect on the replicated state.
+// Reschedule recomputes the max-age deadlines, and discards the TTL deadlines that were reported through ExpiryTracker.Checked.
+// The timeline relates elapsed time to the wall clock, and changes when the clock jumps. A leader calls Reschedule at the start
+// of its term and after each such change. The timeline has no effect on the replicated state.
 func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -284,7 +292,7 @@ func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 
 // restart schedules c as if c had never been checked. c's backlog must have no message older than bound.
 func (e *ExpiryTracker) restart(c *cursor, bound int64) {
-	// This allows a TTL check at once, even at elapsed time 0.
+	// Pretend that the last TTL check was a full interval before time 0, so that the next check is allowed at once.
 	c.expiry.lastTTLCheck = -minCheckInterval
 	e.setOldestBound(c, bound)
 	e.frontMoved(c)
@@ -310,7 +318,8 @@ func (e *ExpiryTracker) schedule(c *cursor, rule expiryRule, at int64) {
 func (e *ExpiryTracker) park(c *cursor, rule expiryRule) {
 	switch {
 	case c.suspension.cause != 0:
-		// A suspended cursor receives no messages. resumeCursor schedules the cursor again.
+		// A suspended cursor receives no new messages, so it does not join the parked list. resumeCursor schedules the cursor
+		// again.
 		e.schedule(c, rule, Never)
 	case c.expiry.parkedIndex[rule] == 0:
 		e.schedule(c, rule, Never)
@@ -342,8 +351,9 @@ func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
-		// The check cannot wait until this message expires. The message may be delivered first, which can bring a later message
-		// with a shorter TTL to the front. The leader reports such changes only after a check.
+		// Schedule the first check within minCheckInterval, even if this message expires much later. Once this message is
+		// delivered, a later message with a shorter TTL may come to the front. The leader calls FrontMoved after a delivery only
+		// if it has checked the front before, so without an early check the tracker would miss that change.
 		e.wake(&t.parked[ruleTTL], min(expiry.Deadline(e.m.time, e.m.timeline), e.m.time+minCheckInterval))
 	}
 }

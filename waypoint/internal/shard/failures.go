@@ -9,9 +9,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// These flags in FailDelivery.Failures mark a message as a pending dead letter, because the subscriber rejected the message or
-// the message reached max-deliveries. A flagged message is never delivered again, even if the limit or the consumer changes. The
-// leader drops the message once the dead-letter address has stored it.
+// FailDelivery.Failures holds a failure count in its low bits, and these flags in its two high bits. A flag marks the message as
+// a pending dead letter, because the subscriber rejected the message (FlagRejected) or the message reached max-deliveries
+// (FlagExhausted). A flagged message is never delivered again, even if the limit or the consumer changes. The leader drops the
+// message once the dead-letter address has stored it.
 const (
 	FlagRejected  uint32 = 1 << 31
 	FlagExhausted uint32 = 1 << 30
@@ -20,8 +21,8 @@ const (
 	lowestFlag      = FlagExhausted
 )
 
-// failedMessages holds a cursor's entries for the unsettled messages that have failed deliveries, have annotations, or are
-// flagged as superseded.
+// failedMessages holds one entry, by seq, for each message in a cursor's backlog that has failed deliveries, has annotations from
+// the subscriber, or has been superseded by a newer message with the same last-value key.
 type failedMessages struct {
 	seqMap[*failedMessage]
 	// byFailures indexes the entries that have failures, so that a search for the highest counts does not visit the other
@@ -42,7 +43,7 @@ func (a failureKey) less(b failureKey) bool {
 	return a.seq < b.seq
 }
 
-// setFailures is the only way to change f.failures.
+// setFailures sets f.failures, and updates the index byFailures. Never assign to f.failures directly.
 func (s *failedMessages) setFailures(f *failedMessage, failures uint32) {
 	if f.failures == failures {
 		return
@@ -60,7 +61,7 @@ func (s *failedMessages) setFailures(f *failedMessage, failures uint32) {
 	}
 }
 
-// setAnnotationVersion is the only way to change f.annotationVersion.
+// setAnnotationVersion sets f.annotationVersion, and updates the count of annotated entries. Never assign to the field directly.
 func (s *failedMessages) setAnnotationVersion(f *failedMessage, version uint32) {
 	if f.annotationVersion > 0 {
 		s.annotated--
@@ -106,7 +107,8 @@ func (s *failedMessages) withFailures(minimum, maximum uint32) (seqs []uint64) {
 	return seqs
 }
 
-// deadLetterThreshold returns the lowest value of failedMessage.failures that has a deadLetterCause.
+// deadLetterThreshold returns the lowest value of failedMessage.failures at which a message must not be delivered again. That is
+// max-deliveries, or the lowest dead-letter flag if the cursor has no such limit.
 func (c *cursor) deadLetterThreshold() uint32 {
 	if limit := c.limits.MaxFailures(); limit > 0 {
 		return min(limit, lowestFlag)
@@ -137,9 +139,9 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	return 0
 }
 
-// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If all is set, the
-// result includes the unflagged messages that have reached max-deliveries because the limit was lowered. Such messages may still
-// be in flight.
+// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If the parameter
+// all is true, the result also includes the unflagged messages that have reached max-deliveries because the limit was lowered.
+// Such messages may still be in flight.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -153,8 +155,8 @@ func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	return c.failed.withFailures(lowestFlag, math.MaxUint32)
 }
 
-// WithPendingDeadLetters returns the sorted IDs of the subscriptions that have messages with a DeadLetterCause. It scans all
-// cursors.
+// WithPendingDeadLetters returns the sorted IDs of the subscriptions that have a message that must not be delivered again (see
+// DeadLetterCause). It scans all cursors.
 func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	return m.subsWhere(func(c *cursor) bool {
 		_, found := c.failed.leastFailing(c.deadLetterThreshold())
@@ -162,7 +164,8 @@ func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	})
 }
 
-// ExhaustedBy returns the seqs of a subscription's unflagged messages that would reach the given max-deliveries.
+// ExhaustedBy returns the seqs of a subscription's messages that have at least limit failures, and are not flagged as dead
+// letters. These messages would have reached max-deliveries if it were set to limit.
 func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -203,10 +206,10 @@ func (f *failedMessage) exhausted(limit uint32) bool {
 
 // DeliveryState is what a cursor has recorded about the deliveries of one message.
 type DeliveryState struct {
-	Settled    bool   // see Machine.IsSettled; if set, the other fields are zero
-	Attempts   uint32 // see Machine.Attempts
-	Failures   uint32 // see Machine.Failures
-	RetryAt    int64  // see FailDelivery.RetryAt
+	Settled    bool   // The message is acknowledged or dropped, or the cursor does not exist. The other fields are then zero.
+	Attempts   uint32 // unsuccessful deliveries, including those that seeks have added
+	Failures   uint32 // failures that count toward max-deliveries
+	RetryAt    int64  // the end of the backoff, in elapsed milliseconds; 0 for none
 	DeadLetter bool   // the message has FlagRejected or FlagExhausted
 }
 

@@ -9,37 +9,44 @@ import (
 
 // feed is the in-memory state of a feed: the ordered log of the messages that the shard stores for one View (an address or a
 // pattern, and an optional selector). Subscriptions with the same view share the feed, each with its own cursor, and the feed
-// exists as long as it has a cursor. Messages are appended at head and deleted up to trimmed. The message records themselves are
-// only on disk.
+// exists as long as it has a cursor. Messages are appended at the position feed.head, and all messages up to the position
+// feed.trimmed have been deleted. The message records themselves are only on disk.
 //
 // For example, two plain subscriptions to orders.eu share one feed, and a subscription to orders.* has a second feed. A message
 // to orders.eu gets a record in both feeds, with the same seq and one shared payload.
 type feed struct {
-	id         uint64
-	view       View
-	pattern    bool // the view may cover several addresses, so each new record stores its address
-	head       Position
-	trimmed    Position
-	holes      spans     // deleted ranges after trimmed
-	tails      partsList // the tails of the stored large messages
+	id      uint64
+	view    View
+	pattern bool // the view may cover several addresses, so each new record stores its address
+	head    Position
+	trimmed Position
+	holes   spans // the ranges deleted from the middle of the feed, after feed.trimmed
+	// The tails of the stored large messages. A tail is the part of a message that follows the payload, and is stored separately.
+	tails      partsList
 	cursors    []*cursor // sorted by subscription ID
 	dropping   []*cursor // the cursors that have a drop log, in no particular order
 	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 
-	// See copies.go.
-	copies        spans  // the ranges of redelivered copies, deleted or not
-	brokenThrough uint64 // the highest seq in a hole, ignoring deleted copies; 0 if there is none
+	// Redelivering a dropped message appends a copy of it to the feed. Seeks skip such copies; see copies.go.
+	copies spans // the ranges of redelivered copies, deleted or not
+	// The highest seq in a hole, which is as far back as a seek can go, or 0 if there is no hole. Deleted copies do not count as
+	// holes here.
+	brokenThrough uint64
 
-	// prependedAt is the head at the last Prepend. After a Prepend, Restore cannot derive the head from the last message.
+	// prependedAt is the head at the time of the last Prepend, which adds older messages at the feed's start. Machine.Restore
+	// normally derives the head from the last stored message. That fails if the feed stores only prepended messages, so Restore
+	// also consults prependedAt.
 	prependedAt Position
 
-	fork       *fork    // nil unless a cursor of the feed is being rebound
-	earlierEnd Position // No message from before the last Rebind, and no copy of such a message, lies after this position.
+	fork *fork // The copy of this feed that is being built for a cursor whose view is about to change (see rebind.go), or nil.
+	// earlierEnd is where the messages that were stored for earlier views end, including the redelivered copies of such messages.
+	// It is zero if no Rebind has changed the view.
+	earlierEnd Position
 
-	keys *keySet // for deduplication; never nil
+	keys *keySet // the message IDs for deduplication; never nil
 
-	// For ExpiryTracker.
+	// The state of the ExpiryTracker. parked lists the cursors that need no max-age or TTL check until a new message arrives.
 	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
 
@@ -59,7 +66,7 @@ func newFeed(id uint64, view View, begin Position) *feed {
 	return t
 }
 
-// setView sets the view of a feed. The feed must not be in the Machine's indexes.
+// setView sets the view of a feed. The Machine indexes feeds by view, so the feed must not be in these indexes during the call.
 func (t *feed) setView(view View) {
 	t.view = view
 	t.pattern = view.Sub != 0 || model.IsPattern(view.Address)
@@ -102,10 +109,12 @@ func (t *feed) find(sub uint64) (int, bool) {
 	return slices.BinarySearchFunc(t.cursors, sub, func(c *cursor, sub uint64) int { return cmp.Compare(c.sub, sub) })
 }
 
-// updateHeaps repositions c in the feed's heaps after c's progress or limits have changed.
+// updateHeaps repositions c in the feed's heaps after c's progress or limits have changed. The heaps order the cursors by floor
+// (the position up to which a cursor has acknowledged or dropped everything), and by how soon they reach a size limit.
 func (t *feed) updateHeaps(c *cursor) {
 	if c.needsNothing() {
-		// The floor of a suspended cursor does not advance, and must not hold back trimming.
+		// The cursor is suspended and has no backlog. Its floor does not advance, so leave the cursor out of the heap, where it
+		// would prevent the deletion of all later messages.
 		t.heaps[byFloor].remove(c)
 	} else {
 		t.heaps[byFloor].set(c, c.floor.Seq)
@@ -119,11 +128,11 @@ func (t *feed) updateHeaps(c *cursor) {
 	}
 }
 
-// setThreshold keys c by the feed total above which c exceeds a limit. For example, a cursor that has settled 700 messages
-// exceeds max-messages 1,000 when the feed's total passes 1,700.
+// setThreshold sets c's key in the heap o to the value of the feed's running total above which c exceeds limit. For example, a
+// cursor that has settled (acknowledged or dropped) 700 messages exceeds max-messages 1,000 when the feed's total passes 1,700.
 func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
-		// No publish can push the cursor over this limit.
+		// The cursor has no such limit, or is suspended and receives nothing, so no publish can push it over the limit.
 		t.heaps[o].remove(c)
 		return
 	}
@@ -135,8 +144,9 @@ func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	t.heaps[o].set(c, at)
 }
 
-// floor returns the lowest floor of the cursors that need messages. Apply may use only the result's Seq, because replicas may
-// break ties in the heap differently.
+// floor returns the lowest floor of the cursors that need messages, or the head if no cursor does. If several floors have the
+// same Seq, replicas may pick different cursors from the heap. To stay deterministic, Apply may therefore use only the result's
+// Seq, and not its Totals.
 func (t *feed) floor() Position {
 	if c := t.heaps[byFloor].top(); c != nil {
 		return c.floor

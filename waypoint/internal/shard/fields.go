@@ -72,8 +72,8 @@ func appendDelay(b []byte, d Delay) []byte {
 
 func appendCopy(b []byte, c Copy) []byte { return codec.AppendUints(b, c.Sub, c.Seq, c.Age) }
 
-// Flags in the second flag byte of a publish or a message record. That byte and the fields that it announces are called the
-// extension.
+// An encoded publish or message record can have an extension: a second byte of flags, followed by the fields whose flags are set.
+// These are the flags of that byte.
 const (
 	extensionPriority = 1 << iota
 	extensionValueKey

@@ -7,37 +7,41 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// gap numbers a cursor's drops (see model.Gap), and lists the drops that the subscriber has not acknowledged. A drop's number is
-// called its version.
+// gap lists the drops that a cursor must report to its subscriber (see model.Gap), until the subscriber acknowledges the report.
+// Each dropped message gets the next number, which is called its version. Drops with consecutive versions are described together,
+// in a piece.
 //
 // For example, one Raft entry drops 5 messages and a later entry drops 3. The gap then has two pieces, with the versions 1..5 and
 // 6..8. Acknowledging version 6 removes the first piece, and leaves 7..8 in the second.
 type gap struct {
-	version uint64                  // the last version that was assigned
-	totals  [model.NumCauses]uint64 // all drops by cause; unlike the cursor's counters, not reset by a seek
-	// pieces is ordered by version. Each Raft entry adds its own pieces. Beyond model.MaxGapRanges, two neighbors are merged.
+	version uint64 // the last version that was assigned
+	// The number of drops ever added to the gap, by cause. A seek resets the cursor's other counters, but not these.
+	totals [model.NumCauses]uint64
+	// pieces is ordered by version. A piece is extended only by the Raft entry that began it. When there are more than
+	// model.MaxGapRanges pieces, two neighboring pieces are merged.
 	pieces []gapPiece
 }
 
-// gapPiece describes the drops with the versions from Version-Messages+1 through Version. A merged or partly acknowledged piece
-// need not contain every message between From and Through.
+// gapPiece describes the drops with the versions from Version-Messages+1 through Version. From and Through are the lowest and
+// highest seq of the dropped messages. A merged or partly acknowledged piece need not contain every message between the two.
 type gapPiece struct {
 	Entry    uint64 // index of the Raft entry that began the piece
 	Version  uint64
 	Feed     uint64
 	From     uint64
 	Through  uint64
-	After    uint64 // the feed's message total at Through
+	After    uint64 // the feed's running count of messages, up to and including Through
 	Messages uint64
-	Bytes    uint64 // includes the acknowledged part
+	Bytes    uint64 // Unlike Messages, Bytes is not reduced when a part of the piece is acknowledged.
 
-	// Nearly every piece has a single cause, and inline counts for all causes would triple the size of a piece.
+	// Nearly every piece has a single cause, so the counts by cause are allocated only when needed. An inline array would triple
+	// the size of every piece.
 	dominant model.Cause              // the cause of the most messages
 	mixed    *[model.NumCauses]uint64 // messages by cause; nil if all have the dominant cause
 }
 
-// upstreamFeed is the Feed of a piece that includes the drops of another cluster or subscription. A seek cannot bring these
-// messages back.
+// upstreamFeed is the value of gapPiece.Feed for a piece that includes messages that another cluster or subscription dropped
+// before they could get here. A seek cannot bring these messages back.
 const upstreamFeed = 0
 
 // previousVersion returns the version before the piece's first.
@@ -52,7 +56,7 @@ func (p *gapPiece) causes() (causes [model.NumCauses]uint64) {
 	return causes
 }
 
-// setCauses stores the piece's messages by cause. Messages must be up to date.
+// setCauses stores the piece's message counts by cause. The caller must update p.Messages first.
 func (p *gapPiece) setCauses(causes [model.NumCauses]uint64) {
 	p.dominant = model.Cause(slices.Index(causes[:], slices.Max(causes[:])))
 	p.mixed = nil
@@ -61,10 +65,10 @@ func (p *gapPiece) setCauses(causes [model.NumCauses]uint64) {
 	}
 }
 
-// appendPiece adds a piece. Because every subscription at its limit has a full gap, the slice never grows beyond the capacity
-// that a gap can use.
+// appendPiece adds a piece. It grows the slice only to the capacity that a gap can use, where append would double the capacity.
+// The saving matters because every subscription that stays at its limit has the maximum number of pieces.
 func (g *gap) appendPiece(p gapPiece) {
-	const capacity = model.MaxGapRanges + 1 // add appends a piece before merging
+	const capacity = model.MaxGapRanges + 1 // One more than the maximum, because gap.add appends a piece before it merges two.
 	mustGrow := len(g.pieces) == cap(g.pieces)
 	doublingFillsGap := 2*len(g.pieces) >= model.MaxGapRanges
 	if mustGrow && doublingFillsGap {
@@ -111,8 +115,8 @@ func (g *gap) mergeSmallest() {
 	fewest := uint64(math.MaxUint64)
 	for i := range len(g.pieces) - 1 {
 		a, b := &g.pieces[i], &g.pieces[i+1]
-		// Merging across versions that a seek has removed would renumber the drops of piece a, which could then be reported
-		// twice.
+		// Merge only pieces whose versions are consecutive. A seek can remove the pieces between a and b. The merged piece counts
+		// its versions back from b.Version, so the drops of a would then get new versions, and could be reported twice.
 		consecutive := a.Version == b.previousVersion()
 		if consecutive && a.Messages+b.Messages < fewest {
 			best = i
@@ -156,13 +160,14 @@ func (g *gap) ack(version uint64) bool {
 	return true
 }
 
-// rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A piece that
-// begins earlier stays whole, because a piece does not record how its messages are distributed over its range.
+// rewind removes the pieces that lie wholly after seq, because a seek has put their messages back into the backlog. A piece that
+// begins at or before seq stays whole, because a piece does not record how its messages are distributed over its range.
 func (g *gap) rewind(seq uint64) {
 	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Feed != upstreamFeed })
 }
 
-// describe returns what the subscriber has not acknowledged. Each range is labeled with its most frequent cause.
+// describe returns the drops that the subscriber has not acknowledged. The parameter unknown adds a loss of unknown size, if the
+// cursor has one. Each range is labeled with its most frequent cause.
 func (g *gap) describe(unknown unknownGap) model.Gap {
 	t := model.Gap{UnknownCause: unknown.cause, UnknownVersion: unknown.version}
 	for _, n := range &g.totals {
@@ -171,7 +176,7 @@ func (g *gap) describe(unknown unknownGap) model.Gap {
 	if len(g.pieces) == 0 && unknown.cause == 0 {
 		return t
 	}
-	// After starts at the last version, and is lowered to just before the oldest unacknowledged one.
+	// t.After must become the version just before the oldest unacknowledged drop. Start at the last version, and lower it below.
 	t.After = g.version
 	t.Version = g.version
 	if unknown.cause != 0 {

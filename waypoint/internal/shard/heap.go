@@ -1,13 +1,15 @@
 package shard
 
-// heapOrder identifies a heap that a cursor can be in. The comments give each heap's key.
+// heapOrder identifies a heap that a cursor can be in. The heaps find the cursors that have reached a limit or a deadline without
+// visiting the other cursors. Each feed has the first four heaps, and the ExpiryTracker has the last two. The comment on each
+// constant gives the key by which that heap is ordered.
 type heapOrder int
 
 const (
-	byMessages heapOrder = iota // the feed's message total above which the cursor exceeds max-messages
-	byBytes                     // the feed's byte total above which the cursor exceeds max-bytes
+	byMessages heapOrder = iota // the feed's running message count above which the cursor exceeds max-messages
+	byBytes                     // the feed's running byte count above which the cursor exceeds max-bytes
 	byMaxBytes                  // the size above which the cursor drops a message on arrival; see cursor.largestMessage
-	byFloor                     // the seq of the floor
+	byFloor                     // the seq up to which the cursor has acknowledged or dropped every message
 	byAge                       // the earliest time at which the oldest message may exceed max-age
 	byExpiry                    // the time of the next check for expired messages
 	numHeapOrders

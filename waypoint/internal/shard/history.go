@@ -11,31 +11,38 @@ import (
 )
 
 // A history retains messages for replay. It is implemented as a cursor whose owner is model.RetentionOwner. The cursor has no
-// consumer and no gap, so its limits alone decide how long a message stays. The cursor's backlog is the history of every view
-// whose address the cursor's pattern covers.
+// consumer, so its limits alone decide how long a message stays in its backlog. That backlog serves as the history of every view
+// (an address or pattern, with an optional selector) whose addresses the cursor's pattern covers.
 //
-// A cursor can only move within its own feed, so a subscription's feed must have a record for each retained message. The leader
-// therefore trims no feed beyond the start of the feed's history, and a feed that is younger than its history gets the missing
-// records by Prepend, newest first. The prepended records point to the payloads that the history keeps alive. A new feed's totals
-// start at the size of all histories, which leaves room for prepended messages. For example, if the histories hold 1,000
-// messages, a new feed's message total starts at 1,000, and prepending 300 messages lowers the total at the feed's start to 700.
+// To replay, a subscription seeks back. A cursor can only move within its own feed, so the subscription's feed must have a record
+// for each retained message. The leader ensures this in two ways. It does not delete a feed's records while the history retains
+// their messages. And if the feed was created after the history, the leader adds the missing records at the feed's start, newest
+// first, with Prepend operations. The prepended records point to the payloads that the history keeps on disk.
 //
-// A new history inherits from the related histories, whose patterns are wider or narrower, by one seek to the earliest position.
-// So changing a rule's pattern keeps the messages that the new pattern covers.
+// Prepending lowers the running totals at a feed's start. To leave room for that, a new feed's totals start at the size of all
+// histories. For example, if the histories hold 1,000 messages, a new feed's message total starts at 1,000, and prepending 300
+// messages lowers the total at the feed's start to 700.
+//
+// A new history inherits (takes over) the messages of existing histories whose patterns are wider or narrower than its own. It
+// does so with a single seek to the earliest position. So changing the pattern of a retention rule keeps the messages that the
+// new pattern covers.
 
 // History describes the retained messages of a view.
 type History struct {
-	// Sources starts with the longest history that covers the view. While the view's own history is inheriting, the older
-	// histories of narrower patterns follow.
+	// Sources lists the feeds that hold the retained messages. The first is the history that covers the view and reaches furthest
+	// back. If the view's own history (the history of exactly this view) has yet to inherit, the older histories of narrower
+	// patterns follow.
 	Sources []HistorySource
 	Floor   uint64 // the lowest Floor in Sources
 
 	// Growing means that a new history that covers the view is about to inherit older messages. Blocked means that the view's own
-	// history cannot inherit all older messages yet, because the view's feed has a hole in their range.
+	// history cannot inherit yet, because the view's feed has a hole (a range deleted from the middle of the feed) among the
+	// messages to inherit.
 	Growing, Blocked bool
 }
 
-// HistorySource is the feed of a history. The feed has all retained messages of Address after Floor, and possibly others.
+// HistorySource is the feed of a history. The feed has all retained messages of Address whose seq is above Floor, and may have
+// further messages.
 type HistorySource struct {
 	Feed    uint64
 	Address string // an address or a pattern
@@ -74,9 +81,10 @@ func (m *Machine) longestHistory(view View) (longest *cursor) {
 	return longest
 }
 
-// addInheritance adds to h what newer, a new history that covers the view, has yet to inherit from narrower histories.
+// addInheritance adds to h the messages that a new history has yet to inherit from the histories of narrower patterns. The
+// parameter newer is the new history, and must cover the view.
 func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
-	// Unless newer is the view's own history, only h.Growing can change.
+	// Only the view's own history can add to h.Sources or set h.Blocked. A history with a wider pattern can only set h.Growing.
 	isOwn := newer.feed.view == view
 	var older []HistorySource
 	for _, c := range m.historyCursors {
@@ -84,10 +92,12 @@ func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 			continue // c has no older messages, or newer does not cover c's pattern
 		}
 		if newer.feed.brokenThrough > c.floor.Seq {
-			// The feed of newer has a hole in the range to inherit, and Prepend cannot fill a hole. The hole disappears once the
-			// backlog before the hole is gone, because the leader does not hold back trimming of the feed for c. That can take
-			// days, and until then newer inherits nothing, because a history inherits from all sources at once. So leave
-			// h.Growing unset, because readers must not wait that long.
+			// The new history's feed has a hole among the messages to inherit from c, and Prepend cannot fill a hole. The new
+			// history must wait until the backlog before the hole is gone. The leader then deletes the feed's front, including
+			// the hole, because it does not keep the feed's records for c's sake.
+			//
+			// That can take days. Meanwhile the new history inherits nothing, because it must inherit from all sources at once.
+			// Callers wait while h.Growing is set, and must not wait that long, so return without setting it.
 			h.Blocked = h.Blocked || isOwn
 			return
 		}
@@ -109,8 +119,8 @@ func (c *cursor) asSource() HistorySource {
 	return HistorySource{Feed: c.feed.id, Address: c.feed.view.Address, Floor: c.floor.Seq}
 }
 
-// mayInherit reports whether a history can still take older messages. A history that has dropped a message would drop the older
-// messages too.
+// mayInherit reports whether a history can still inherit older messages. A history inherits only once, with its first seek. It
+// does not inherit after a limit has made it drop a message, because the limit would drop the older messages too.
 func (c *cursor) mayInherit() bool { return c.seeks.count == 0 && c.truncation.Cause == 0 }
 
 // precedes reports whether c's history reaches further back than other's. If the floors are equal, the history that is complete
@@ -125,7 +135,8 @@ func (c *cursor) precedes(other *cursor) bool {
 	return c.sub < other.sub // so that all replicas choose the same history
 }
 
-// Retains reports whether a subscription holds a history. Unlike Cursor, Retains is cheap enough to call per batch.
+// Retains reports whether the cursor with the ID sub is a history. Unlike Machine.Cursor, Retains is cheap enough to call per
+// batch.
 func (m *Machine) Retains(sub uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -133,13 +144,14 @@ func (m *Machine) Retains(sub uint64) bool {
 	return c != nil && c.isHistory()
 }
 
-// retained returns an upper bound on the messages that may ever be prepended to a new feed. Every history counts, because a later
-// rule may inherit from any history.
+// retained returns an upper bound on the messages that may ever be prepended to a new feed. Every history counts, even if it does
+// not cover the new feed, because a history that is created later may inherit from it.
 func (m *Machine) retained() (sum Totals) {
 	for _, c := range m.historyCursors {
 		stored := c.feed.stored()
 		if !c.feed.pattern {
-			// These records omit the address, but records prepended to the feed of a pattern include it.
+			// The feed of a single address does not store the address in its records. The same messages are larger when prepended
+			// to the feed of a pattern, which does store it, so add the address's size.
 			stored.Bytes += stored.Messages * Totals{}.WithAddress(c.feed.view.Address).Bytes
 		}
 		sum = sum.Add(stored)
@@ -171,8 +183,10 @@ func (m *Message) Prepended() *pb.ShardPrepend_Message {
 	return p
 }
 
-// prepend extends a feed backward. The operation is stale if the feed does not start at x.Through. It is also stale if a source
-// no longer has every message that the leader read, because the payloads may be gone.
+// prepend extends a feed backward, with the messages whose seqs are above x.After and at most x.Through. The operation is ignored
+// as stale in two cases:
+//   - The feed no longer starts at x.Through.
+//   - A source feed has deleted some of the messages since the leader read them, so their payloads may be gone.
 func (ac *applyContext) prepend(item int, x *Prepend) {
 	t := ac.m.feedsByID[x.Feed]
 	if t == nil || t.trimmed.Seq != x.Through || x.After >= x.Through {
@@ -189,9 +203,12 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		return
 	}
 	if t.fork != nil && t.fork.begin.Seq < t.trimmed.Seq {
-		ac.discardFork(t) // the fork would lack some of the new records
+		// A fork (a copy of this feed that is being built for a rebind) has already copied the range that the new records fall
+		// into, and would lack them. Discard the fork, so that it is built again.
+		ac.discardFork(t)
 	}
-	// The records are newest first. Writing oldest first keeps the tails sorted.
+	// The records are newest first. Write them oldest first, so that the list of tails (the separately stored remainders of large
+	// messages) is sorted by seq.
 	var tails partsList
 	for _, r := range slices.Backward(records) {
 		ac.key = appendKey(ac.key[:0], keyMessage, t.id, r.seq)
@@ -208,7 +225,8 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 	}
 	t.tails = slices.Insert(t.tails, 0, tails...)
 	t.trimmed = begin
-	// The feed's last record may now be a prepended record, from which Restore could not derive the head.
+	// Save the head. Machine.Restore normally derives the head from the feed's last record, but that may now be a prepended
+	// record, which lies before the head.
 	t.prependedAt = t.head
 	ac.touchFeed(t)
 }

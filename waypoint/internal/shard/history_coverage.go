@@ -7,7 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A history that has inherited messages does not reach equally far back for all addresses. After news.eu is widened to news.#:
+// A history (the messages retained for replay) does not always reach equally far back for all its addresses. When the pattern of
+// a retention rule is widened, the new history inherits the messages of the old history, but has no earlier messages of the added
+// addresses. For example, after news.eu is widened to news.#:
 //
 //	news.eu   |-----------------------
 //	news.#                  |---------
@@ -25,7 +27,7 @@ type Coverage struct {
 
 // Truncation describes a history's latest drop, or the history's creation if nothing was dropped.
 type Truncation struct {
-	Time  int64       // elapsed time
+	Time  int64       // when the drop or creation happened, in elapsed milliseconds
 	Age   int64       // the dropped message was at least this many milliseconds old
 	Cause model.Cause // 0 if no message was dropped
 }
@@ -45,9 +47,9 @@ func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 	c.dirty |= dirtyCursor
 }
 
-// Coverage describes the first source of a view's History. whole says since when that history has every message of the view.
-// parts lists every Coverage that overlaps the view's addresses, including whole. Both results are empty if no history covers the
-// view.
+// Coverage describes how far back a view's messages are retained, in the longest history that covers the view. The result whole
+// says since when that history has every message of the view. The result parts lists every Coverage that overlaps the view's
+// addresses, including whole. Both results are empty if no history covers the view.
 func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -56,7 +58,8 @@ func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 		return whole, nil
 	}
 	parts = overlapping(longest.coverage(), view.Address)
-	// The parts are longest first, so the last match of this loop is the longest part that covers the whole view.
+	// The parts that reach furthest back come first. This loop runs backward, so its last match is the longest part that covers
+	// the whole view.
 	for _, part := range slices.Backward(parts) {
 		if model.Subscribes(part.Address, view.Address) {
 			whole = part
@@ -73,10 +76,11 @@ func (c *cursor) coverage() []Coverage {
 	parts := slices.Clone(c.inherited)
 	for i, part := range parts {
 		if part.Floor >= c.floor.Seq {
-			continue // the drops have not reached this part
+			continue // the history has dropped nothing after this part's Floor
 		}
 		parts[i].Floor = c.floor.Seq
-		// A part that became complete later than c.truncation keeps its own Truncation.
+		// Keep whichever Truncation gives the later time from which the messages are complete: the history's latest drop, or the
+		// part's own.
 		if c.truncation.Cause != 0 && c.truncation.complete() >= part.complete() {
 			parts[i].Truncation = c.truncation
 		}
@@ -84,8 +88,8 @@ func (c *cursor) coverage() []Coverage {
 	return parts
 }
 
-// inheritCoverage gives a new history the coverage of the histories from which its seek takes messages. The call must precede the
-// seek.
+// inheritCoverage gives a new history the coverage of the histories that it inherits from. A history inherits by seeking to the
+// earliest position, and the call must precede that seek.
 func (m *Machine) inheritCoverage(newer *cursor) {
 	all := m.longestHistory(newer.feed.view).coverage()
 	for _, c := range m.historyCursors {
@@ -96,7 +100,8 @@ func (m *Machine) inheritCoverage(newer *cursor) {
 	newer.inherited = overlapping(all, newer.feed.view.Address)
 }
 
-// overlapping returns the longest coverage of each pattern that has an address in common with pattern, longest first.
+// overlapping selects the entries of the list all whose Address overlaps pattern. For each Address, it keeps only the entry that
+// reaches furthest back. The result is sorted with the longest coverage first.
 func overlapping(all []Coverage, pattern string) (parts []Coverage) {
 	// Comparing every field makes the result independent of the order of the histories, which may differ between
 	// replicas.

@@ -2,25 +2,28 @@ package shard
 
 import "slices"
 
-// interruptions lists how often a cursor lost a router that may have held messages, in ascending order of position. The list
-// holds ranges instead of a count per message, because a new leader knows only the cursor's high-water mark, and not which
-// messages below the mark were delivered.
+// interruptions records how often the messages of a cursor may have been in flight to a router that was then lost. Each such loss
+// is an interruption. A new leader does not know which messages were delivered, but only the cursor's high-water mark, the seq up
+// to which messages may have been delivered. So an interruption counts for all messages up to a seq. The list is sorted by that
+// seq.
 //
-// For example, if routers are lost at the marks 100 and 150, message 80 counts two interruptions, message 120 one, and message
-// 160 none.
+// For example, if one router is lost when the mark is 100, and another when the mark is 150, then message 80 counts two
+// interruptions, message 120 one, and message 160 none.
 type interruptions []interruption
 
-// interruption counts the lost routers that may have held messages at or below the seq through.
+// interruption counts the lost routers that may have held any message whose seq is at most interruption.through.
 type interruption struct {
 	through uint64
 	times   uint32
 }
 
-// maxInterruptions bounds the list, which grows only while an old message stays unacknowledged.
+// maxInterruptions bounds the length of the list. An entry is removed once all its messages have left the backlog, so the list
+// gets long only while an old message stays unacknowledged.
 const maxInterruptions = 16
 
-// add returns the list with one more interruption, and without the entries that end at or below floor.
-// It never lowers the count of a position above floor.
+// add returns the list with one more interruption, for the messages up to the seq in the parameter through. It removes the
+// entries that end at or below floor, the seq up to which all messages have left the backlog. The count of a message above floor
+// never decreases.
 func (l interruptions) add(through, floor uint64) interruptions {
 	i := 0
 	for i < len(l) && l[i].through < through {
@@ -59,9 +62,9 @@ func (ac *applyContext) interrupt(x *Interrupt) {
 func (c *cursor) interrupt(through uint64) {
 	c.interruptions = c.interruptions.add(through, c.floor.Seq)
 	for i := range c.priorities {
-		// Under priority delivery, urgent messages overtake others, so the router may never have received some messages below
-		// through. A message can only have been delivered up to the cursor's mark or the mark of its priority, so cap through at
-		// the higher of the two.
+		// Under priority delivery, urgent messages overtake others, so the router may never have received some of the interrupted
+		// messages. Each priority therefore has its own list, and its own high-water mark. A message can only have been delivered
+		// if its seq is at most the cursor's mark or the mark of its priority, so cap the interruption at the higher of the two.
 		r := &c.priorities[i]
 		r.interruptions = r.interruptions.add(min(through, max(r.mark, c.highWaterMark)), c.floor.Seq)
 	}

@@ -5,30 +5,34 @@ import "encoding/binary"
 // keyKind is the first byte of a key. Up to two big-endian 64-bit numbers follow, so the keys of a kind sort numerically. Package
 // storage adds the Raft group's prefix.
 //
+// The table gives each kind's letter and numbers, the name of the record, and what the record holds. Among the numbers, sub is a
+// subscription's ID, seq is a message's sequence number, page identifies a batch of small items, and parts is the ID under which
+// the chunks of one large value are stored. The package documentation defines the other terms.
+//
 //	h                 header        the shard's counters
-//	t feed            feed
+//	t feed            feed          the address and selector of one log of messages
 //	x feed page       holes         messages deleted from the middle of a feed
 //	y feed page       copies        ranges of redelivered copies
 //	m feed seq        message       points to the message's payload
-//	w feed seq        tail          the parts that follow a large message's payload
-//	c sub             cursor        a subscription's name, limits and holders
-//	p sub             progress      the cursor's floor and totals
-//	r sub page        ranges        messages settled above the floor
+//	w feed seq        tail          names the parts that hold the rest of a large message
+//	c sub             cursor        a subscription's name, limits and attached consumers
+//	p sub             progress      the cursor's floor (where its backlog starts) and totals
+//	r sub page        ranges        messages above the floor that are acknowledged or dropped
 //	g sub             gap           drops that the subscriber has not acknowledged
 //	k sub seq         drop extent   consecutive dropped messages in the drop log
-//	K sub             drop sums     the folded part of the drop log
+//	K sub             drop sums     totals of the extents that were removed to shrink the drop log
 //	d sub seq         deliveries    the delivery and failure counts of a message
 //	n sub seq         annotations   added to a message by the subscriber
-//	s sub             status        absent if zero
-//	e sub             loss          the first limit drop, and the suspension
-//	l stream          stream        a publish stream
-//	f stream number   refusal
-//	u stream upload   upload        the parts received so far
-//	b parts offset    part          points to bytes of an upload, a tail or a prepared part
-//	o page            dedup page
+//	s sub             status        the SubscriptionStatus, unless it is zero
+//	e sub             loss          when a limit first dropped a message, and whether the cursor is suspended
+//	l stream          stream        the state of one router's numbered publishes
+//	f stream number   refusal       why a publish was refused, until the router acknowledges that
+//	u stream upload   upload        the parts of a large message that have arrived ahead of its publish
+//	b parts offset    part          points to bytes of an upload, a tail or a prepared transaction
+//	o page            dedup page    the producer and window of a batch of message IDs
 //	i page seq        dedup entry   a message ID
-//	P parts           prepared      a transaction part that waits for the decision
-//	D stream number   decision      a committed transaction with parts in other shards
+//	P parts           prepared      this shard's share of a transaction that another shard has yet to decide
+//	D stream number   decision      a committed transaction that involves other shards
 //	S source          source        a subscription of another cluster that forwards to this shard
 //	C source seq      checksums     of the latest messages from the source
 //
@@ -97,7 +101,7 @@ func appendKeyAfter(b []byte, kind keyKind, numbers ...uint64) []byte {
 			return b
 		}
 	}
-	// All numbers overflowed, so the bound is the next kind.
+	// Every byte of the numbers was 0xff, so the increment carries into the kind. The bound is the first key of the next kind.
 	b = b[:start+1]
 	b[start]++
 	return b

@@ -6,14 +6,17 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// LimitDropTime says when a subscription last dropped a message at a limit. Here, max-deliveries counts as a limit.
+// LimitDropTime says when a subscription last dropped a message at a backlog limit, such as max-messages, or at max-deliveries.
 type LimitDropTime struct {
-	Sub       uint64
-	At        int64 // elapsed milliseconds; 0 if the only drops are from the suspension and not logged yet
-	Suspended bool  // every new message is dropped, under the overflow mode drop-newest or suspend
+	Sub uint64
+	// At is the time of the drop in elapsed milliseconds (the Raft group's monotonic time). It is 0 if the subscription is
+	// suspended and has no such drop in its drop log yet, because the drops during a suspension are logged later.
+	At        int64
+	Suspended bool // every new message is dropped, under the overflow mode drop-newest or suspend
 }
 
-// noteDrop keeps c.limitDropAt and c.lastLimitDrop up to date.
+// noteDrop records a drop in c.limitDropAt, which covers the backlog limits and max-deliveries, and in c.lastLimitDrop, which
+// covers only the backlog limits.
 func (c *cursor) noteDrop(cause model.Cause, time int64) {
 	if cause.IsLimit() || cause == model.CauseMaxDeliveries {
 		c.limitDropAt = max(c.limitDropAt, time)
@@ -40,8 +43,8 @@ func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
 	return 0, 0
 }
 
-// LimitDropTimes returns an entry for each subscription that has dropped messages at a limit, or is suspended. As with Feeds, the
-// result is not a consistent snapshot.
+// LimitDropTimes returns an entry for each subscription that has dropped messages at a limit, or is suspended. Commands may be
+// applied during the call, so the result is not a consistent snapshot.
 func (m *Machine) LimitDropTimes() (list []LimitDropTime) {
 	m.mu.RLock()
 	feeds := slices.Collect(m.droppingFeeds.from(0))

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Overflowing returns the sorted IDs of the feed's subscriptions that would exceed max-messages or max-bytes if the feed's totals
-// were equal to at. The cost depends only on the number of results.
+// Overflowing returns the sorted IDs of the feed's subscriptions that would exceed max-messages or max-bytes if the feed's
+// running totals of messages and bytes grew to the parameter at. The cost depends only on the number of results.
 func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -30,11 +30,11 @@ func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 func (c *cursor) largestMessage() uint64 {
 	switch {
 	case c.limits.Overflow == model.OverflowReject:
-		// The leader refuses the message instead.
+		// In this overflow mode, the leader refuses a publish that does not fit, so nothing is dropped on arrival.
 		return 0
 	case c.isHistory():
-		// A history cannot report a gap, so it must always drop the oldest messages first. Otherwise a replay would silently omit
-		// a message.
+		// A history (a cursor that retains messages for replay) must only ever drop its oldest messages. It cannot report a
+		// missing message, so a replay would silently omit a message that was dropped on arrival.
 		return 0
 	}
 	return c.sizeLimits().MaxBytes
@@ -51,7 +51,8 @@ func (m *Machine) TooSmallFor(feed, bytes uint64) map[uint64]model.Cause {
 			if c.limits.MaxBytes != 0 && bytes > c.limits.MaxBytes {
 				causes[c.sub] = model.CauseMaxBytes
 			} else {
-				causes[c.sub] = model.CauseDisk // only the disk limit, which is lower than max-bytes, is exceeded
+				// The message fits max-bytes, but exceeds the lower limit that was set because of low disk space.
+				causes[c.sub] = model.CauseDisk
 			}
 		})
 	}
@@ -80,8 +81,9 @@ type AgeLimit struct {
 	Queue  bool
 }
 
-// AgeLimit returns the max-age of a feed's queue, or else the longest max-age among the feed's subscriptions. Histories and
-// removed subscriptions do not count, because they have no consumers. AgeLimit scans all of the feed's cursors.
+// AgeLimit returns the max-age of a feed's queue or, if the feed has no queue, the longest max-age among the feed's
+// subscriptions. Histories and removed subscriptions (deleted, but still restorable) do not count, because they have no
+// consumers. AgeLimit scans all of the feed's cursors.
 func (m *Machine) AgeLimit(feed uint64) (longest AgeLimit) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -24,7 +24,7 @@ type Config struct {
 // Entry is a committed Raft entry that holds an encoded Command.
 type Entry struct {
 	Index uint64
-	Time  int64 // elapsed milliseconds; never less than the previous entry's
+	Time  int64 // The Raft group's elapsed (monotonic) time in milliseconds, which is never less than that of the previous entry.
 	Data  []byte
 }
 
@@ -41,39 +41,42 @@ type Machine struct {
 
 	Transactions TransactionTable
 
-	config       Config
-	trackedBytes atomic.Int64 // see AllTrackedBytes
+	config Config
+	// The estimated memory of the ranges, failed messages and drop logs that the Machine tracks; see AllTrackedBytes.
+	trackedBytes atomic.Int64
 
-	mu             sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
-	last           counters
-	index          uint64 // set by Applied
-	time           int64  // the last command's time, in elapsed milliseconds
-	feeds          map[View]*feed
-	feedsByID      map[uint64]*feed
-	filteredFeeds  model.PatternMap[[]*feed] // the feeds with a selector or a pattern, by View.Address
-	partRefs       map[uint64]int            // reference counts of the parts that several messages share
+	mu            sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
+	last          counters
+	index         uint64 // the last entry that is committed to storage; see Applied
+	time          int64  // the last command's time, in elapsed milliseconds
+	feeds         map[View]*feed
+	feedsByID     map[uint64]*feed
+	filteredFeeds model.PatternMap[[]*feed] // the feeds with a selector or a pattern, by View.Address
+	// The reference counts of the tails (the separately stored remainders of large messages) that several message records share,
+	// by parts ID.
+	partRefs       map[uint64]int
 	cursors        map[uint64]*cursor
-	historyCursors []*cursor     // the cursors that hold a history, in no particular order
+	historyCursors []*cursor     // The cursors that retain messages for replay, in no particular order.
 	droppingFeeds  seqMap[*feed] // by ID, the feeds in which a cursor has a drop log
 	nonEmptyFeeds  seqMap[*feed] // by ID, the feeds that store a message
 	changes        changeList
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
-	timeline       *clustertime.Timeline // the basis of the deadlines in Expiries
+	timeline       *clustertime.Timeline // timeline relates elapsed time to the wall clock. Expiries computes its deadlines with it.
 
 	// Owned by the Raft group's goroutine.
 	decoder  decoder
 	command  Command
-	intern   func([]byte) string // internAddress, bound once to avoid an allocation per command
+	intern   func([]byte) string // The method value m.internAddress, created once to avoid an allocation per command.
 	applyCtx applyContext
 }
 
-// counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied request. No
-// number is ever reused.
+// counters holds the last sequence number and the last IDs that the shard has assigned. metaRequest is the number of the last
+// request from the meta group that the shard has applied. No number is ever reused.
 type counters struct {
 	seq, feed, stream, dedupPage, metaRequest uint64
 
-	recovery uint64 // see Machine.Recovery
+	recovery uint64 // the ID of the last recovery or restore, or 0; see Machine.Recovery
 	level    uint32 // the highest feature level of the applied commands; see pb.FeatureLevel
 }
 
@@ -136,7 +139,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 			m.config.Fatal("cannot apply a shard's command", err)
 			panic("shard: Fatal returned")
 		}
-		// Every replica decodes the same bytes, so every replica skips the command.
+		// Skipping a malformed command is safe, because every replica decodes the same bytes and skips the command too.
 		m.config.Logger.Error("skipped a malformed command", "index", e.Index, "error", err)
 		result.Err = err
 		return result
@@ -154,7 +157,8 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 		}
 	}
 	m.command.Reset() // release the entry's bytes
-	// A single transaction to many feeds must not leave every shard holding megabytes of scratch space.
+	// applyContext.stored is reused by the next command, unless it has grown very large. Otherwise a single transaction to many
+	// feeds would leave the shard holding megabytes of scratch space for good.
 	if cap(m.applyCtx.stored) > maxScratchRecords {
 		m.applyCtx.stored = nil
 	}
@@ -171,7 +175,8 @@ func (m *Machine) Applied(index uint64) {
 	m.index = index
 }
 
-// internAddress converts b to a string, without allocating if the address has an unfiltered feed.
+// internAddress converts the address b to a string. If the address has a feed without a selector, internAddress reuses that
+// feed's string instead of allocating.
 func (m *Machine) internAddress(b []byte) string {
 	// No lock is needed, because this runs on the only goroutine that changes m.feeds.
 	if t, ok := m.feeds[View{Address: string(b)}]; ok {

@@ -31,7 +31,8 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 		return Message{}, err
 	}
 	if r.after.Bytes-r.tail.size < Size(int(pointer.Length)).WithAddress(r.address).Bytes {
-		// The totals cannot include this message, so the subtraction below would underflow.
+		// The record is corrupt. r.after is the feed's running total including this message, and so cannot be less than the
+		// message's own size. The subtraction below would underflow.
 		return Message{}, recordError(codec.ErrRange)
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
@@ -70,8 +71,9 @@ func (m *Machine) MessagesAt(feed uint64, seqs []uint64) ([]Message, error) {
 	return messages, it.Close()
 }
 
-// ReadPayloads sets the Payload of messages, which should be in order. It removes from the slice any message that has been
-// deleted in the meantime, and returns the rest. The caller owns the payloads, which may share allocations.
+// ReadPayloads reads the payload of each message into its Payload field. The messages should be in order of seq. ReadPayloads
+// removes from the slice any message that has been deleted since it was read, and returns the rest. The caller owns the payloads,
+// which may share allocations.
 func (m *Machine) ReadPayloads(messages []Message) ([]Message, error) {
 	pointers := make([]storage.Pointer, len(messages))
 	for i := range messages {
@@ -119,14 +121,14 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 		return m.Oldest(sub)
 	}
 	if found {
-		// The read also tightens the max-age deadline, which saves the ExpiryTracker a read.
+		// Pass the oldest message's time on to the ExpiryTracker, which would otherwise have to read it again to check max-age.
 		m.Expiries.observeOldest(c, floor, first.Time)
 	}
 	return first, found, err
 }
 
-// firstAfter reads the first message after seq, without the payload. If seq is a cursor's floor, that message is unsettled,
-// because the floor would otherwise have moved past the message.
+// firstAfter reads the first message after seq, without the payload. If seq is a cursor's floor (the seq up to which every
+// message is acknowledged or dropped), the result is the oldest message of the cursor's backlog.
 func (m *Machine) firstAfter(feed, seq uint64) (Message, bool, error) {
 	w, err := m.Messages(feed, seq+1)
 	if err != nil {
@@ -164,13 +166,13 @@ func messageOf(it *storage.Iter) (Message, error) {
 	return m, nil
 }
 
-// Messages returns an iterator over a feed's messages, starting at seq from.
+// Messages returns an iterator over those messages of a feed whose seq is at least the parameter from.
 func (m *Machine) Messages(feed, from uint64) (*Iterator, error) {
 	return m.newIterator(feed, from, math.MaxUint64, spans{})
 }
 
-// Pending returns an iterator over a subscription's current backlog, starting at seq from. It returns
-// storage.ErrNotFound if the subscription has no cursor.
+// Pending returns an iterator over those messages in a subscription's current backlog whose seq is at least the parameter from.
+// It returns storage.ErrNotFound if the subscription has no cursor.
 func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	m.mu.Lock() // taking a snapshot of the ranges needs the write lock
 	c := m.cursors[sub]
@@ -187,7 +189,7 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	ranges := spans{seqMap: c.ranges.snapshot()}
 	m.mu.Unlock()
 	if from = max(from, floor+1); from > through {
-		from = through + 1 // an empty range
+		from = through + 1 // nothing is left to read, so make the iterator empty
 	}
 	it, err := m.newIterator(feed, from, through, ranges)
 	if err != nil || !m.HasMoved(sub, feed) {
@@ -212,7 +214,7 @@ func (m *Machine) newIterator(feed, from, through uint64, skip spans) (*Iterator
 type Iterator struct {
 	it      *storage.Iter
 	feed    uint64
-	skip    spans // the settled ranges
+	skip    spans // the ranges that the cursor has settled (acknowledged or dropped)
 	started bool
 	message Message
 	err     error
@@ -230,7 +232,8 @@ func (w *Iterator) Next() bool {
 	return w.readFrom(w.it.First())
 }
 
-// readFrom reads the first unsettled message from the current key on. valid reports whether there is such a key.
+// readFrom reads the first message outside w.skip, starting at the storage iterator's current key. valid is false if the storage
+// iterator is exhausted.
 func (w *Iterator) readFrom(valid bool) bool {
 	for valid {
 		if w.message, w.err = messageOf(w.it); w.err != nil {

@@ -9,13 +9,14 @@ import (
 )
 
 // A large message is stored as a payload, which is the start of the message, and a tail, which is the rest:
-//
-//  1. The router uploads the tail in parts, ahead of the publish. The shard assigns a parts ID when the first part arrives.
+//  1. The router uploads the tail in chunks, called parts, ahead of the publish. When the first part arrives, the shard assigns a
+//     parts ID, under which it stores all part records of the tail.
 //  2. The publish transfers the parts ID from the upload to the message, so no bytes move.
 //
-// For example, a tail of 1 MiB takes at least 32 part records (maxPartRecordBytes), and at least four calls to ReadTail.
+// For example, a tail of 1 MiB takes at least 32 part records of 32 KiB, and at least four calls to ReadTail, which returns up to
+// 256 KiB.
 //
-// A parts ID always belongs to one upload or one message, and the parts are deleted with that owner. The exception is a message
+// A parts ID normally belongs to one upload or one message, and the parts are deleted with that owner. The exception is a message
 // in several feeds, whose tail is reference counted; see selectors.go.
 
 const (
@@ -27,7 +28,9 @@ const (
 
 // partsRef refers to the part records of an upload or of a message's tail.
 type partsRef struct {
-	id   uint64 // the first number in the records' keys; a seq, and so never reused
+	// id is the parts ID, with which the keys of the part records start. It is taken from the shard's counter of sequence
+	// numbers, and so is never reused.
+	id   uint64
 	size uint64 // in bytes
 }
 
@@ -179,8 +182,9 @@ func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer,
 	return pointers, skip, nil
 }
 
-// check verifies that the entries are ordered and non-empty, and that no parts ID has more references than refs allows. The
-// references in l are added to ids.
+// check verifies that the entries are ordered and non-empty, and that no parts ID has too many references. refs holds the
+// recorded reference counts, in which a missing ID stands for one reference. ids counts the references found so far, and check
+// adds those in l.
 func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
 		tooManyRefs := ids[x.id] >= max(refs[x.id], 1)

@@ -9,7 +9,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// readDefinition derives c.payer and c.boundQueue from the cursor's definition.
+// readDefinition derives two fields from c.definition, the meta group's encoded description of the subscription. c.payer is the
+// user who is charged for the subscription: its creator if the definition names one, and otherwise its owner. c.boundQueue is the
+// queue's address if the subscription is a bound queue.
 func (c *cursor) readDefinition() {
 	var create pb.MetaCreate
 	if err := proto.Unmarshal([]byte(c.definition), &create); err != nil {
@@ -26,8 +28,8 @@ func (m *Machine) CursorsOf(user string) int {
 	return len(m.subsWhere(func(c *cursor) bool { return c.payer == user }))
 }
 
-// LargestUnlimited returns the size in bytes of a user's largest backlog in a feed, ignoring backlogs that have a disk limit. It
-// scans the feed's cursors.
+// LargestUnlimited returns the size in bytes of a user's largest backlog in a feed. It ignores the backlogs that have a disk
+// limit, meaning that they are already limited because of low disk space. It scans the feed's cursors.
 func (m *Machine) LargestUnlimited(feed uint64, user string) (bytes uint64, found bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -1,26 +1,30 @@
 package shard
 
-// Size returns the totals of one message with the given length in bytes, including its tail.
+// Size returns what one message adds to a feed's totals: one message, and its length plus a fixed Overhead in bytes. For a large
+// message, the length must include the tail (the part that is stored separately).
 func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: MessageBytes(bytes)} }
 
-// freeAddressBytes is the number of address bytes that Overhead already includes.
+// freeAddressBytes is the length up to which a stored address adds nothing to a message's size, because Overhead covers it.
 const freeAddressBytes = 64
 
-// WithAddress returns a message's size t plus the cost of the address that is stored in the message's record. Only the feed of a
-// pattern or of a rebound subscription stores addresses (see View.Recorded); for other feeds, pass "".
+// WithAddress returns a message's size t plus the cost of the address that is stored in the message's record. A feed stores
+// addresses only if it can hold messages of several addresses: the feed of a pattern, or of a subscription whose addresses were
+// edited (see View.Recorded). For other feeds, pass "".
 func (t Totals) WithAddress(stored string) Totals {
 	t.Bytes += uint64(max(len(stored)-freeAddressBytes, 0))
 	return t
 }
 
-// Position is the point in a feed just after Seq, with the feed's totals up to and including Seq.
+// Position is the point in a feed just after the sequence number Seq. Totals is the running count of the feed's messages and
+// bytes, up to and including Seq.
 type Position struct {
 	Seq    uint64
 	Totals Totals
 }
 
-// follows reports whether p can be a position at or after q in the same feed. Each message between q and p needs a distinct seq
-// and counts at least Overhead bytes.
+// follows reports whether p can be a position at or after q in the same feed. Besides the order, it checks that the difference in
+// the totals is possible: there cannot be more messages than seqs between q and p, and each message counts at least Overhead
+// bytes.
 func (p Position) follows(q Position) bool {
 	if p.Seq < q.Seq || !p.Totals.Covers(q.Totals) {
 		return false
@@ -32,12 +36,13 @@ func (p Position) follows(q Position) bool {
 	return t.Messages <= p.Seq-q.Seq && t.Bytes/Overhead >= t.Messages
 }
 
-// Range is the messages of a feed with seqs from From through Through, inclusive. The bounds need not be seqs of the feed's
-// messages. Before and After are the feed's totals on either side of the range. The totals give the size of the range, and show
-// whether two ranges are adjacent, with no message in between.
+// Range is the messages of a feed whose seqs lie in the inclusive interval [From, Through]. All feeds of a shard take their seqs
+// from one counter, so a feed's seqs are not consecutive, and the bounds need not be seqs of the feed's messages. Before and
+// After are the feed's totals on either side of the range. The totals give the size of the range, and show whether two ranges are
+// adjacent, with no message in between.
 //
-// For example, if a feed has only the seqs 3, 7 and 9, then the ranges 3..3 and 7..9 are adjacent, because After of the first
-// equals Before of the second.
+// For example, if a feed has only the seqs 3, 7 and 9, then the ranges 3..3 and 7..9 are adjacent, because the first range's
+// After equals the second range's Before.
 type Range struct {
 	From    uint64
 	Through uint64
@@ -45,7 +50,7 @@ type Range struct {
 	After   Totals
 }
 
-// begin and end return the positions on either side of the range. From must not be zero.
+// Range.begin and Range.end return the positions on either side of the range. r.From must not be zero.
 func (r *Range) begin() Position { return Position{Seq: r.From - 1, Totals: r.Before} }
 func (r *Range) end() Position   { return Position{Seq: r.Through, Totals: r.After} }
 

@@ -27,9 +27,12 @@ func (p Priority) Level() int { return int(p - MinPriority) }
 
 func isPriority(n int32) bool { return int32(MinPriority) <= n && n <= int32(MaxPriority) }
 
-// PriorityMarks is nil, or has a high-water mark for each Priority.Level. A message may have been delivered if its seq is at or
-// below either the cursor's high-water mark or the mark of the message's priority (G4). With a single mark, delivering one urgent
-// message at seq 1,000 would make a new leader flag the whole backlog below 1,000 as redelivered.
+// PriorityMarks is nil, or has a high-water mark for each Priority.Level. A high-water mark is the seq up to which messages may
+// have been delivered, and tells a new leader which messages to flag as redelivered (G4). A message may have been delivered if
+// its seq is at or below either the cursor's own mark or the mark of the message's priority.
+//
+// The cursor's mark alone would be too coarse, because urgent messages overtake others. Delivering one urgent message at seq
+// 1,000 would make a new leader flag the whole backlog below 1,000 as redelivered.
 type PriorityMarks []uint64
 
 // At returns the mark of a priority.
@@ -61,8 +64,10 @@ func (m *PriorityMarks) Raise(p Priority, seq uint64) {
 type priorityRecords []priorityRecord
 
 type priorityRecord struct {
-	mark          uint64
-	interruptions interruptions // The cursor's interruptions, each capped at the marks that applied to this priority at the time.
+	mark uint64
+	// interruptions counts the lost routers that may have held messages of this priority. Each entry reaches only as far as such
+	// messages could have been delivered when the router was lost; see cursor.interrupt.
+	interruptions interruptions
 }
 
 func (records priorityRecords) marks() (marks PriorityMarks) {

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Index returns the index last passed to Applied.
+// Index returns the index of the last Raft entry whose changes are committed to storage, as reported through Applied.
 func (m *Machine) Index() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -25,14 +25,15 @@ func (m *Machine) LastSeq() uint64 {
 	return m.last.seq
 }
 
-// Time returns the elapsed time of the last applied command. After Restore, the result may be the time of an earlier command.
+// Time returns the elapsed time (the Raft group's monotonic time in milliseconds) of the last applied command. After Restore, the
+// result may be the time of an earlier command, because not every command writes its time to storage.
 func (m *Machine) Time() int64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.time
 }
 
-// LastMetaRequest returns the highest Command.MetaRequest that the shard has applied.
+// LastMetaRequest returns the highest number among the meta group's requests that the shard has applied (Command.MetaRequest).
 func (m *Machine) LastMetaRequest() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -46,8 +47,9 @@ func (m *Machine) Feed(id uint64) (Feed, bool) {
 	return m.feedsByID[id].describeIfExists()
 }
 
-// Needed returns a lower bound on the messages of a feed that are in any backlog. The bound is the backlog of a cursor with the
-// lowest floor.
+// Needed returns a lower bound on the messages of a feed that are in any backlog. The bound is the backlog of the cursor that is
+// furthest behind, meaning the cursor with the lowest floor. A cursor's floor is the position up to which every message is
+// settled (acknowledged or dropped).
 func (m *Machine) Needed(feed uint64) Totals {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -58,7 +60,7 @@ func (m *Machine) Needed(feed uint64) Totals {
 	return t.heaps[byFloor].top().backlog()
 }
 
-// FindFeed returns the feed of a view.
+// FindFeed returns the feed of a view (an address or pattern, with an optional selector).
 func (m *Machine) FindFeed(view View) (Feed, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -101,7 +103,8 @@ func inChunks[K any](m *Machine, keys []K, visit func(K)) {
 	}
 }
 
-// eachCursor calls fn for the cursors in subs that still exist. It locks like inChunks.
+// eachCursor calls fn for the cursors in subs that still exist. It holds the read lock during each call, and releases the lock
+// after every chunk.
 func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
 	inChunks(m, subs, func(sub uint64) {
 		if c := m.cursors[sub]; c != nil {
@@ -138,9 +141,10 @@ func (m *Machine) Cursors() iter.Seq[Cursor] {
 	return m.CursorsExcept(func(uint64, bool) bool { return false })
 }
 
-// CursorsExcept is like Cursors, but omits each caught-up subscription for which skip returns true, which saves building the
-// Cursor. A caught-up subscription has no backlog, drop, seek or pause. skip runs with the lock held and must not call the
-// Machine.
+// CursorsExcept is like Cursors, but lets the caller omit subscriptions that are caught up, which saves building their Cursor
+// values. A subscription is caught up if it has acknowledged every message that it received, has never been moved by a seek, and
+// is not paused, suspended or removed. Such a subscription is omitted if skip returns true. skip runs with the lock held and must
+// not call the Machine.
 func (m *Machine) CursorsExcept(skip func(sub uint64, hasAcked bool) bool) iter.Seq[Cursor] {
 	return func(yield func(Cursor) bool) {
 		var chunk []Cursor
@@ -166,7 +170,7 @@ func (c *cursor) isCaughtUp() bool {
 	return hasAckedAll && isRunning && c.seeks.count == 0 && !c.isHistory()
 }
 
-// FeedOf returns the ID of a subscription's feed. Unlike Cursor, FeedOf is cheap enough to call per message.
+// FeedOf returns the ID of a subscription's feed. Unlike Machine.Cursor, FeedOf is cheap enough to call per message.
 func (m *Machine) FeedOf(sub uint64) (feed uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -201,9 +205,11 @@ func (c *cursor) describe() Cursor {
 	d.DiskBytes = c.diskBytes()
 	d.Recoverable = c.recoverable()
 	d.Forwarded = c.forwarder.id != 0
-	// The cursor counts the messages dropped while suspended only on resuming, but these messages are already lost.
+	// A suspended cursor drops every new message, but adds these drops to c.dropped only when it resumes. The messages are
+	// already lost, so include them here.
 	d.Causes[d.SuspendCause] = d.Causes[d.SuspendCause].Add(d.DroppedWhileSuspended)
-	// These messages were meant for another subscription, and are no loss to this subscription.
+	// Leave out the two causes that are no loss to this subscription. A message with CauseElsewhere was meant for another
+	// subscription. A superseded message was replaced by a newer message, and is reported separately.
 	d.Causes[model.CauseElsewhere] = Totals{}
 	d.Superseded = c.dropped[model.CauseSuperseded].Messages
 	d.Causes[model.CauseSuperseded] = Totals{}
@@ -229,7 +235,8 @@ func (m *Machine) Backlog(sub uint64) (Totals, bool) {
 	return backlog, ok
 }
 
-// Usage returns a subscription's backlog and its Cursor.SizeLimits.
+// Usage returns a subscription's backlog, and its limits with max-bytes lowered to any limit for low disk space
+// (Cursor.SizeLimits).
 func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -240,12 +247,14 @@ func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok boo
 	return c.backlog(), c.sizeLimits(), true
 }
 
-// AtLimit returns the sorted IDs of the subscriptions whose status has AtLimit set.
+// AtLimit returns the sorted IDs of the subscriptions that were reported as reaching a limit, and not yet as leaving it
+// (SubscriptionStatus.AtLimit).
 func (m *Machine) AtLimit() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.AtLimit })
 }
 
-// AtMaxAge returns the sorted IDs of the subscriptions whose status has AtMaxAge set.
+// AtMaxAge returns the sorted IDs of the subscriptions that were reported as dropping messages for max-age, and not yet as having
+// stopped (SubscriptionStatus.AtMaxAge).
 func (m *Machine) AtMaxAge() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.AtMaxAge })
 }
@@ -298,8 +307,9 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 }
 
 // MayHaveSettledForOthers reports whether a cursor may have settled a message because the message was meant only for other
-// subscriptions, as a requeued dead letter is. The answer is conservative, because the cursor only counts such messages, and a
-// seek resets the count.
+// subscriptions of the feed. An example is a dead letter that was requeued for one subscription. The cursor records only how many
+// such messages it has settled, so the result is true for every seq if that count is nonzero. A seek resets the count, so the
+// result is also true for every message that was stored before the last seek.
 func (m *Machine) MayHaveSettledForOthers(sub, seq uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -330,8 +340,9 @@ func (m *Machine) failedMessage(sub, seq uint64) failedMessage {
 	return failedMessage{}
 }
 
-// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count), including
-// the attempts that seeks have added.
+// Attempts returns the number of unsuccessful deliveries of a message. That is the count that routers have reported
+// (FailDelivery.Count) or, if higher, the number of attempts that seeks have added by putting the delivered message back into the
+// backlog.
 func (m *Machine) Attempts(sub, seq uint64) (n uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

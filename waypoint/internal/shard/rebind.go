@@ -13,18 +13,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A Rebind gives a cursor another address or selector for later messages. The cursor's floor, ranges, gap and drop log are all
-// expressed in the totals of its feed, so the cursor can only continue in a feed with the same records:
-//
+// A Rebind gives a cursor another view (address and selector) for later messages, and keeps the cursor's backlog. Everything that
+// the cursor has recorded about acknowledged and dropped messages refers to the running totals of its feed. So the cursor can
+// only continue in a feed that has the same records, with the same totals:
 //   - If the cursor is alone in its feed, the feed takes the new view.
-//   - Otherwise the leader first builds a fork. Each Fork operation copies some records, unchanged, to a new feed ID. The copied
-//     records point to the same payloads. Nothing reads a fork, so the subscription works as usual meanwhile. Once the fork has
-//     reached the head, the Rebind turns the fork into a feed and moves the cursor there.
+//   - Otherwise the leader first builds a fork, which is a private copy of the feed. Each Fork operation copies some records,
+//     unchanged, to a new feed ID. The copied records point to the same payloads. Nothing reads a fork, so the subscription works
+//     as usual meanwhile. Once the fork has reached the feed's head, the Rebind turns the fork into a feed and moves the cursor
+//     there.
 //
-// For example, a cursor with floor 400 and no recoverable drops shares a feed whose head is 1,000. The fork gets the records
-// 401..1,000, and any that are published while the fork is built.
+// For example, a cursor has acknowledged everything up to seq 400, has no recoverable drops, and shares a feed whose head is
+// 1,000. The fork gets the records 401..1,000, and any that are published while the fork is built.
 //
-// Either way, the cursor's feed then has messages of two views, and so stays private to the cursor (View.Sub).
+// Either way, the cursor's feed then has messages of two views, so no other subscription may use it. View.Sub marks the feed as
+// private.
 //
 // The rejected design was to requeue the backlog to a new subscription. That copies payloads, mixes old and new messages, and
 // loses the delivery counts and the drop log.
@@ -33,7 +35,7 @@ import (
 type fork struct {
 	sub     uint64
 	id      uint64   // the ID of the future feed
-	begin   Position // the cursor needs nothing up to here
+	begin   Position // where copying starts; the cursor needs no earlier message
 	through uint64   // the records up to this seq are copied
 }
 
@@ -71,7 +73,8 @@ func (c *cursor) forkedThrough() uint64 {
 const forkRecordBytes = 12
 
 // ReadFork returns the next Fork that must precede a subscription's Rebind, or nil if no Fork is needed. size is the size of the
-// Fork's records in bytes, and exceeds maxBytes by at most one record. No command may be in flight.
+// Fork's records in bytes, and exceeds maxBytes by at most one record. The caller must have no command in flight, because such a
+// command could change the records before the Fork is applied.
 func (m *Machine) ReadFork(sub uint64, maxBytes int) (x *Fork, size int, err error) {
 	m.mu.RLock()
 	c := m.cursors[sub]
@@ -99,7 +102,8 @@ func (m *Machine) ReadFork(sub uint64, maxBytes int) (x *Fork, size int, err err
 	return x, size, messages.Close()
 }
 
-// extendFork applies a Fork. It replaces the fork of any other cursor, which an earlier leader may have left.
+// extendFork applies a Fork, which copies more records into the cursor's fork. If the feed has a fork for another cursor, which
+// an earlier leader may have left unfinished, that fork is discarded.
 func (ac *applyContext) extendFork(item int, x *Fork) {
 	c := ac.m.cursors[x.Sub]
 	if c == nil || x.After != c.forkedThrough() {
@@ -178,7 +182,9 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	t := c.feed
 	view := c.nextView(x, ac.m.last.seq)
 	if len(t.cursors) == 1 {
-		ac.discardFork(t) // the other cursors have left since the fork began
+		// The cursor is alone in its feed and needs no fork. A fork may still exist, if the other cursors were removed while it
+		// was being built.
+		ac.discardFork(t)
 		ac.m.removeFeed(t)
 		t.setView(view)
 		ac.m.addFeed(t)
@@ -193,7 +199,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	ac.touchFeed(t)
 }
 
-// nextView returns the view that a Rebind gives to c, for the messages after the seq since.
+// nextView returns the view that a Rebind gives to c. The view applies to the messages whose seq is above the parameter since.
 func (c *cursor) nextView(x *Rebind, since uint64) View {
 	t := c.feed
 	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}
@@ -202,7 +208,9 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 	}
 	addresses := slices.Collect(model.Elements(view.Address))
 	if c.hasMessages() {
-		// The list can fail model.CheckListSize. Further edits are then refused until the list has shrunk.
+		// The cursor still has messages of its earlier addresses, so AllAddresses must list these addresses too. The combined
+		// list may exceed the size that model.CheckListSize allows. Further edits of the subscription are then refused until the
+		// list has shrunk.
 		addresses = slices.AppendSeq(addresses, model.Elements(cmp.Or(c.storedAddresses(), t.view.Address)))
 	}
 	view.AllAddresses = model.JoinList(addresses)
@@ -212,20 +220,24 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 // hasMessages reports whether c has a backlog or recoverable messages.
 func (c *cursor) hasMessages() bool { return c.backlog().Messages > 0 || c.recoverable().Messages > 0 }
 
-// storedAddresses returns Cursor.StoredAddresses.
+// storedAddresses returns the current and earlier addresses of a rebound cursor (View.AllAddresses), as long as messages from
+// before the last Rebind are in the backlog or recoverable. Otherwise it returns "".
 func (c *cursor) storedAddresses() string {
 	t := c.feed
 	if t.view.Sub == 0 || !c.hasMessages() {
 		return ""
 	}
-	// Compare totals instead of seqs, because the floor need not advance over the seqs of other feeds.
+	// Check whether c is done with all messages up to earlierEnd, where the messages from before the last Rebind end. Compare
+	// totals instead of seqs. The seqs just before earlierEnd may belong to other feeds, so c's position can have a lower seq
+	// although no message lies in between.
 	if c.firstNeeded().Totals.Covers(t.earlierEnd.Totals) {
 		return ""
 	}
 	return t.view.AllAddresses
 }
 
-// ReboundSince reports whether any cursor was rebound after the transaction part p was prepared. It scans all cursors.
+// ReboundSince reports whether any cursor was rebound after p, this shard's part of a transaction, was prepared. It scans all
+// cursors.
 func (m *Machine) ReboundSince(p PreparedPart) bool {
 	return len(m.subsWhere(func(c *cursor) bool { return c.feed.view.Since >= p.parts })) > 0
 }
@@ -260,8 +272,8 @@ func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 	ac.touchFeed(t)
 	ac.m.moveCursor(c, t)
 
-	// The records before the fork's beginning were not copied. Trimming that range frees nothing, and does not count in
-	// Result.Trimmed.
+	// The new feed starts where the old feed starts, but the records before f.begin were not copied. Trim (delete) that range, so
+	// that the new feed does not count these records as stored. The trim frees no space, so keep it out of Result.Trimmed.
 	if f.begin.Seq > t.trimmed.Seq {
 		trimmed := ac.result.Trimmed
 		ac.trim(item, &Trim{Feed: t.id, Range: between(t.trimmed, f.begin)})
@@ -285,7 +297,8 @@ func (m *Machine) moveCursor(c *cursor, to *feed) {
 }
 
 // HasMoved reports whether a Rebind has moved a subscription out of a feed. A caller that has read the old feed must then repeat
-// the read, because the old feed may have lacked messages of the subscription.
+// the read in the new feed. After the move, the old feed neither keeps the subscription's backlog nor gets its new messages, so
+// the read may have missed messages.
 func (m *Machine) HasMoved(sub, feed uint64) bool {
 	current, exists := m.FeedOf(sub)
 	return exists && current != feed

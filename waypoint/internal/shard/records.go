@@ -11,6 +11,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// This file holds the hand-written encodings of the records that a shard keeps in storage. Each encoding starts with a version
+// byte, and is written by an append method and read by a decode method. The protobuf records are in records_proto.go.
+
 // openRecord checks a record's version and returns a reader for its fields.
 func openRecord(b []byte) fieldReader {
 	f := fieldReader{codec.Reader{Buf: b}}
@@ -35,14 +38,14 @@ type messageRecord struct {
 	after   Totals // the feed's totals, including this message
 	expiry  Expiry
 	delay   Delay
-	group   uint64   // see StreamPublish.Group
-	tail    partsRef // the bytes that follow the payload, if any
+	group   uint64   // a hash of the message's group-id; 0 for none
+	tail    partsRef // For a large message, tail refers to the bytes that follow the payload, which are stored separately.
 	shared  bool     // other feeds also stored the message
-	address string   // set only if the view does not imply it; see View.Recorded
+	address string   // The publish address is stored only if the feed's view does not imply it; see View.Recorded.
 	copy    Copy     // zero unless the message is a redelivered copy
 
 	priority Priority
-	valueKey model.Digest // see StreamPublish.ValueKey
+	valueKey model.Digest // a hash of the address and the last-value key; zero without a key
 }
 
 // Flags for the optional fields of a messageRecord.
@@ -54,7 +57,7 @@ const (
 	messageDelay
 	messageGroup
 	messageCopy
-	messageExtension // see appendExtension
+	messageExtension // a second flags byte follows, for priority and valueKey
 )
 
 func (m *messageRecord) append(b []byte) []byte {
@@ -132,7 +135,7 @@ type progress struct {
 	floor         Position // every message up to here is settled
 	highWaterMark uint64   // no later message has been delivered
 	acknowledged  Totals
-	ackedAt       int64 // see Cursor.AckedAt
+	ackedAt       int64 // elapsed time of the last acknowledgement; 0 if none
 	dropped       [model.NumCauses]Totals
 }
 
@@ -142,7 +145,7 @@ func (p *progress) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, p.highWaterMark)
 	b = binary.AppendUvarint(b, uint64(p.ackedAt))
 	b = append(appendTotals(b, p.acknowledged), 0)
-	count := len(b) - 1 // index of the number of causes that follow, a one-byte varint
+	count := len(b) - 1 // b[count] is the number of causes that follow, a one-byte varint
 	for cause := range p.dropped {
 		if t := p.dropped[cause]; t != (Totals{}) {
 			b[count]++
@@ -165,8 +168,8 @@ func (p *progress) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// spanRecord is a page of a feed's holes or of a cursor's settled ranges. Each range is encoded relative to the end of the
-// previous range.
+// spanRecord is a page (a batch that is stored under one key) of ranges. The ranges are either a feed's holes, where messages
+// were deleted, or a cursor's settled ranges. Each range is encoded relative to the end of the previous range.
 type spanRecord struct {
 	first  uint64  // the lowest seq of the page; stored in the key, not in the record
 	ranges []Range // sorted; never empty
@@ -199,7 +202,7 @@ func (s *spanRecord) decode(b []byte) error {
 		r.Before = previous.Totals.Add(f.totals())
 		r.After = r.Before.Add(f.totals())
 
-		// The additions may have overflowed.
+		// In a corrupt record, the additions above may overflow, so check that no seq or total has decreased.
 		f.Require(previous.Seq <= r.From && r.From <= r.Through)
 		f.Require(r.Before.Covers(previous.Totals) && r.After.Covers(r.Before))
 		f.Require(r.From-s.first < spanPageSeqs)
@@ -208,8 +211,9 @@ func (s *spanRecord) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes the gap by hand. A subscription that stays at its limit rewrites this record with every batch of publishes, and
-// protobuf would double the cost of each write.
+// append encodes a cursor's gap (the drops that the subscriber has not acknowledged). The encoding is hand-written because a
+// subscription that stays at its limit rewrites this record with every batch of publishes, and protobuf would double the cost of
+// each write.
 func (g *gap) append(b []byte) []byte {
 	b = binary.AppendUvarint(append(b, pb.BaseVersion), g.version)
 	b = appendCauses(b, &g.totals)
@@ -225,7 +229,7 @@ func (g *gap) append(b []byte) []byte {
 
 func appendCauses(b []byte, causes *[model.NumCauses]uint64) []byte {
 	b = append(b, 0)
-	count := len(b) - 1 // index of the number of causes that follow, a one-byte varint
+	count := len(b) - 1 // b[count] is the number of causes that follow, a one-byte varint
 	for cause, n := range causes {
 		if n != 0 {
 			b[count]++
@@ -254,7 +258,8 @@ func (g *gap) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes the drop extent, except for From, which is stored in the key.
+// append encodes a drop extent (a range of messages dropped for one cause). The field From is omitted, because it is stored in
+// the key.
 func (r *DropExtent) append(b []byte) []byte {
 	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.State))
 	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)
@@ -274,7 +279,8 @@ func (r *DropExtent) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// appendSums encodes the parts of the drop log other than the extents: Redelivered and Folded.
+// appendSums encodes the fields of the drop log other than the extents: DropLog.Redelivered, and DropLog.Folded, which sums up
+// the removed extents by cause.
 func (l *DropLog) appendSums(b []byte) []byte {
 	b = codec.AppendUints(append(b, pb.BaseVersion), l.Redelivered, uint64(len(l.Folded)))
 	for _, f := range l.Folded {
@@ -294,7 +300,7 @@ func (l *DropLog) decodeSums(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// dedupEntryRecord is a message ID in a dedup page.
+// dedupEntryRecord is a message ID that is remembered for deduplication, as one entry of a dedupPage.
 type dedupEntryRecord struct {
 	time int64 // elapsed milliseconds when the message was stored
 	id   model.Digest

@@ -11,13 +11,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// This file converts between the shard's in-memory state and the protobuf records in which that state is stored.
+
 // appendProto appends the encoding of m. The encoding is deterministic because shard.proto has no map fields.
 func appendProto(b []byte, m proto.Message) []byte {
 	b, err := proto.MarshalOptions{}.MarshalAppend(b, m)
 	if err != nil {
-		// Encoding fails only on invalid UTF-8 in a string field, which cannot occur. The string fields hold constants, and names
-		// of routers and subscriptions that were already decoded from a protobuf string, because package rpc encodes even the
-		// calls that a node makes to itself.
+		// Encoding fails only on invalid UTF-8 in a string field, and every string here is valid. A string field holds either a
+		// constant, or the name of a router or subscription. Such a name arrived in a protobuf string, whose UTF-8 was checked
+		// during decoding. That is true even of a call that a node makes to itself, because package rpc encodes those calls too.
 		panic(fmt.Sprintf("shard: encode %T: %v", m, err))
 	}
 	return b

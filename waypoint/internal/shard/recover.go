@@ -16,10 +16,11 @@ import (
 // unknown size, and marks every backlog as possibly delivered. For example, suppose that a backup ends at seq 900 and the lost
 // history reached seq 1,000. The ID is a time in microseconds, far above 1,000, so seqs 901 to 1,000 are never reused.
 
-// unknownGap records that a cursor may have lost an unknown number of messages. Like a gapPiece, an unknownGap lasts until its
-// version is acknowledged. Unlike a gapPiece, it is never removed by a seek.
+// unknownGap records that a cursor may have lost an unknown number of messages. Like the counted drops in the cursor's gap
+// (gapPiece), an unknownGap is reported until the subscriber acknowledges its version. A seek can remove counted drops from the
+// gap, but never removes an unknownGap.
 type unknownGap struct {
-	version uint64 // see model.Gap
+	version uint64 // the loss's number in the cursor's numbering of drops; see model.Gap
 	cause   model.Cause
 }
 
@@ -42,27 +43,30 @@ func (ac *applyContext) recover(x *Recover) {
 		ac.fault("Recover", 0, 0, "missing cause, or the ID does not exceed the shard's counters")
 		return
 	}
-	// Seqs and stream IDs must not be reused. Subscribers and the keys of dead letters identify a message by seq, and a
+	// Raise the counters above every value that the lost history may have assigned. A reused seq would make two messages look the
+	// same to subscribers and in the keys of dead letters. A reused stream ID would do the same to two transactions, because a
 	// TransactionID contains a stream ID.
 	m.last.recovery = x.Id
 	m.last.seq = x.Id
 	m.last.stream = x.Id
 
-	// Delete all streams. A router that continued its stream would mistake the numbers of lost publishes for committed numbers.
-	// Without the stream, the router reports those publishes as unknown. Deleting a stream also ends its uploads and undecided
-	// transactions.
+	// Delete all publish streams. A router that continued its stream would believe that its publishes in the lost history are
+	// still committed. Without the stream, the router reports the outcome of those publishes as unknown. Deleting a stream also
+	// ends the stream's uploads of large messages and its undecided transactions.
 	each(slices.Sorted(maps.Keys(m.streams)), ac.deleteStream)
 
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
 		c := m.cursors[sub]
 		if c.isHistory() {
-			// A history has no subscriber, and therefore no gap and no deliveries.
+			// This cursor only retains messages for replay (a "history", unrelated to the lost history). It has no subscriber,
+			// and therefore no gap and no deliveries.
 			continue
 		}
-		c.gap.version = max(c.gap.version+1, x.Id) // an edge may remember versions of the lost history
+		// An edge router remembers which gap versions it has reported, so skip the versions that the lost history may have used.
+		c.gap.version = max(c.gap.version+1, x.Id)
 		c.unknownGap = unknownGap{c.gap.version, model.Cause(x.Cause)}
-		// Links from the lost history may have higher generations than c.gen. Raise c.gen so that these links cannot attach
-		// again.
+		// Each attach has a generation, which serves as a fencing token: a new link is accepted only if its generation exceeds
+		// c.gen. Links from the lost history may have such generations, so raise c.gen to keep these links from attaching again.
 		c.gen = max(c.gen, x.Id)
 		c.holders = nil
 		// Any message in the backlog may have been delivered, so its next delivery counts as a redelivery (G4).

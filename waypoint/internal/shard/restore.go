@@ -28,17 +28,19 @@ func (m *Machine) Restore() error {
 type restorer struct {
 	m        *Machine
 	cursors  []*cursor          // in order of subscription ID
-	partRefs map[uint64]int     // number of messages that refer to each parts ID
-	keySets  map[uint64]*keySet // by ID
+	partRefs map[uint64]int     // number of messages that share each tail of a large message, by the tail's ID
+	keySets  map[uint64]*keySet // the sets of deduplication keys, by ID; feeds may share a set
 }
 
-// recordFunc receives the two numbers of a record's key, and the record's value.
+// recordFunc loads one stored record. A record's key consists of a kind and up to two numbers, such as a subscription ID and a
+// seq. The function receives the two numbers and the record's value.
 type recordFunc func(first, second uint64, value []byte) error
 
 func (r *restorer) run() error {
 	m := r.m
 	m.time = 0
-	// Each owner, such as a feed or a cursor, is loaded before the records that refer to it.
+	// Many records belong to an owner, such as a feed or a cursor. The kinds are listed so that each owner is loaded before the
+	// records that belong to it.
 	for _, step := range []struct {
 		kind keyKind
 		load recordFunc
@@ -73,8 +75,9 @@ func (r *restorer) run() error {
 		}
 	}
 	for _, t := range m.feedsByID {
-		// A publish does not rewrite the feed's record, so the last message determines the head, unless a hole follows that
-		// message.
+		// The feed's head (its newest position) is not stored, because that would take an extra write for each publish. The head
+		// is the last stored message or the end of the last hole (deleted range), whichever is later. restorer.holes has already
+		// set the head to the last hole.
 		last, ok, err := lastMessage(m.config.State, t.id)
 		if err != nil {
 			return err
@@ -83,14 +86,16 @@ func (r *restorer) run() error {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
 		if t.prependedAt.Seq > t.head.Seq {
-			// Every stored message was prepended, so the head lies beyond the last stored message.
+			// A Prepend has added older messages to the front of the feed, and the feed stores no others. The last stored message
+			// is then older than the head, so use the head that the Prepend recorded.
 			t.head = t.prependedAt
 		}
-		t.lastExpiring = t.head.Seq // any stored message may expire
+		// Which messages have an expiry time is unknown without reading them, so assume that any stored message may expire.
+		t.lastExpiring = t.head.Seq
 		m.updateNonEmpty(t)
 	}
-	// This step comes last, because a cursor's keys in the heaps depend on the cursor's progress, status and suspension, and on
-	// the feed's head.
+	// Add the cursors to their feeds only after everything else is loaded. A feed keeps its cursors in heaps, whose order depends
+	// on each cursor's progress, status and suspension, and on the feed's head.
 	for _, c := range r.cursors {
 		c.feed.addCursor(c)
 		m.Expiries.restart(c, 0)
@@ -122,7 +127,8 @@ func scan(state *storage.State, kind keyKind, fn recordFunc) error {
 
 var errOrphan = fmt.Errorf("%w: the record's owner does not exist", storage.ErrCorrupt)
 
-// ownedBy adapts load for keys whose first number is the ID of an owner, which must exist.
+// ownedBy returns a recordFunc for records whose key starts with the ID of an owner. The recordFunc looks the ID up in owners and
+// passes the owner to load, or returns errOrphan if there is no such owner.
 func ownedBy[T any](owners map[uint64]*T, load func(owner *T, second uint64, value []byte) error) recordFunc {
 	return func(id, second uint64, value []byte) error {
 		owner := owners[id]
@@ -171,7 +177,8 @@ func (r *restorer) feed(id, _ uint64, value []byte) error {
 
 func (r *restorer) holes(t *feed, page uint64, value []byte) error {
 	last, err := t.holes.restore(page, value)
-	// The pages arrive in order, so the head ends up at the last hole. restorer.run advances the head if a message follows.
+	// The pages of holes are loaded in seq order, so after the last page, the head is the end of the last hole. restorer.run
+	// advances the head if a message follows that hole.
 	t.head = last.end()
 	return err
 }
@@ -185,7 +192,8 @@ func (r *restorer) tail(t *feed, seq uint64, value []byte) error {
 	var record pb.ShardPartsRecord
 	err := unmarshalRecord(value, &record)
 	t.tails = append(t.tails, partsEntry{seq, partsRef{record.Id, record.Bytes}})
-	// Reference counts are not stored, so recompute them. Machine.partRefs has entries only for shared tails.
+	// The tails' reference counts are not stored, so recompute them. Machine.partRefs has entries only for tails with more than
+	// one reference.
 	if r.partRefs[record.Id]++; r.partRefs[record.Id] > 1 {
 		r.m.partRefs[record.Id] = r.partRefs[record.Id]
 	}

@@ -1,6 +1,7 @@
 package shard
 
-// Result is the outcome of Apply, which the leader receives. A Result does not alias the bytes of the log entry.
+// Result is what Machine.Apply reports to the leader about one command. The slices with one element for each operation are in the
+// command's order. A Result does not alias the bytes of the log entry.
 type Result struct {
 	Index uint64 // index of the log entry
 	Time  int64  // time of the log entry, in elapsed milliseconds
@@ -9,14 +10,15 @@ type Result struct {
 	Created  []CreateResult  // one for each CreateCursor
 	Attached []bool          // one for each Attach; false if the Attach was ignored
 	Publish  []PublishResult // one for each publish
-	Trimmed  Totals          // deleted by Trim operations
+	Trimmed  Totals          // the messages that the command's Trim operations deleted
 
-	// UpstreamGaps lists the subscriptions whose gaps grew because another cluster dropped messages. The list may contain
-	// duplicates.
+	// UpstreamGaps lists the subscriptions whose gaps grew because another cluster dropped messages that it should have forwarded
+	// here. The list may contain duplicates.
 	UpstreamGaps []uint64
 
-	// Faults lists the operations that were skipped as invalid, for example because of totals that are inconsistent with the
-	// cursor. A fault indicates a bug in the leader. A stale operation is not a fault.
+	// Faults lists the operations that were skipped as invalid, for example because their message and byte totals are
+	// inconsistent with the cursor. A fault indicates a bug in the leader. An operation that is merely out of date is ignored,
+	// and is not a fault.
 	Faults []Fault
 	// Err is set if the command was malformed, in which case nothing was applied.
 	Err error
@@ -25,10 +27,11 @@ type Result struct {
 // CreateResult is the outcome of a CreateCursor.
 type CreateResult struct {
 	Sub     uint64
-	Refused bool // the request was invalid, or the existing cursor has another view
+	Refused bool // Refused means that the request was invalid, or that the cursor already exists with another address or selector.
 }
 
-// PublishStatus is the outcome of a publish.
+// PublishStatus is the outcome of a publish. Each publish has a number in its router's publish stream, and Apply accepts only the
+// stream's next number.
 type PublishStatus uint8
 
 const (
@@ -39,15 +42,15 @@ const (
 	StatusOutOfOrder    // ignored: the number skips ahead
 	StatusUnknownStream // ignored: the stream does not exist
 	StatusDuplicate     // a message with the same DedupKey is already stored
-	StatusTransaction   // the transaction's part is committed or prepared
-	StatusNotice        // the notice of a forwarding rule is recorded
+	StatusTransaction   // this shard's part of a transaction is committed or prepared
+	StatusNotice        // a notice (a forwarding rule's report, without a message) is recorded
 )
 
 // PublishResult is the outcome of a publish, and where the message was stored.
 type PublishResult struct {
 	Status        PublishStatus
-	Location                 // in the address's unfiltered feed
-	FilteredFeeds []Location // one for each of StreamPublish.FilteredFeeds
+	Location                 // in the feed that stores all messages of the address
+	FilteredFeeds []Location // in each feed with a selector or pattern, as in StreamPublish.FilteredFeeds
 }
 
 // Location is the feed and position of a stored message. The zero value means that the message was not stored.
@@ -58,8 +61,8 @@ type Location struct {
 
 // Fault describes an operation that was skipped as invalid.
 type Fault struct {
-	Op     string // name of the Command field
-	Item   int    // index in that field
+	Op     string // name of the field of Command that holds the operation
+	Item   int    // the operation's index in that field
 	Sub    uint64 // affected subscription, if any
 	Reason string
 }

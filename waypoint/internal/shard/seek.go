@@ -6,9 +6,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A seek moves a cursor to a target position and starts a new generation of the cursor. Every message after the target enters the
-// backlog, regardless of earlier outcomes, and the counters restart. The unsettled messages before the target are the first drops
-// of the new generation. Redelivered copies are an exception; see copies.go.
+// A seek moves a cursor to a target position and starts a new generation of the cursor, in which the counters of acknowledged and
+// dropped messages restart from zero. Every message after the target enters the backlog, regardless of earlier outcomes. The
+// unsettled messages before the target are the first drops of the new generation. The copies that Redeliver has appended to the
+// feed follow their own rules; see copies.go.
 //
 // A delivery is identified by seq and by the number of earlier attempts. A seek adds an attempt to every message that may have
 // been delivered. As a result, every leader ignores outcomes from before the seek, and no router mistakes the new delivery for a
@@ -24,8 +25,9 @@ type Seek struct {
 	To        Position
 	Delivered uint64 // no message after this seq has been delivered
 
-	// Adjusted means that the history lacks some messages since the requested position. If the history dropped any of those
-	// messages, GapCause is the cause of the drops, and the cursor gets a gap of unknown size.
+	// Adjusted means that the seek cannot go back as far as the client asked, because the history (the messages retained for
+	// replay) lacks some messages since the requested position. If the history dropped any of those messages, GapCause is the
+	// cause of the drops, and the cursor gets a gap of unknown size.
 	Adjusted bool
 	GapCause model.Cause
 }
@@ -43,9 +45,10 @@ type seeks struct {
 	rewinds  interruptions // the delivery attempts that seeks have added
 }
 
-// PositionAt returns the position in a feed just after seq, which must not precede the trimmed position. If a hole follows seq,
-// the result is a later position with no stored message in between. The error is storage.ErrNotFound if the feed does not exist.
-// No command may be in flight.
+// PositionAt returns the position in a feed just after the message seq. seq must not lie in the deleted front of the feed (before
+// Feed.Trimmed). If a hole (a deleted range) follows seq, the result is a later position with no stored message in between. The
+// error is storage.ErrNotFound if the feed does not exist. The caller must have no command in flight, which could change the feed
+// during the call.
 func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
 	t, ok := m.Feed(feed)
 	if !ok {
@@ -55,14 +58,16 @@ func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
 	case !found:
 		return t.Head, err
 	case seq < t.LastHole:
-		// A hole may lie between seq and the next message, so next.Before is known to be valid only directly before that message.
+		// A hole may lie between seq and the next stored message. next.Before would then include the deleted messages, and be too
+		// high for seq. So return the position directly before the next message, where next.Before is correct.
 		return Position{Seq: next.Seq - 1, Totals: next.Before}, err
 	default:
 		return Position{Seq: seq, Totals: next.Before}, err
 	}
 }
 
-// Skipped returns the part of a backlog that a seek would drop. ok is false if the seek would be invalid.
+// Skipped returns the totals of the backlog's messages that a seek to the given position would drop. ok is false if the seek
+// would be invalid.
 func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -74,21 +79,25 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 	return sumOf(skipped), ok
 }
 
-// skipped returns the ranges of the backlog that precede to, or false if the cursor cannot seek there.
+// skipped returns the ranges of the backlog that lie before the target position, or false if the cursor cannot seek there.
 func (c *cursor) skipped(to Position) ([]Range, bool) {
 	t := c.feed
 	if c.isHistory() && to.Totals.Messages > c.floor.Totals.Messages {
-		return nil, false // A history seeks only to inherit older messages, and has no gap in which to report skipped messages.
+		// The cursor of a history may not seek forward. It seeks only to take over older messages, and has no gap in which to
+		// report skipped messages.
+		return nil, false
 	}
 	// Every message after the target enters the backlog, so the feed must still store all of these messages.
 	if !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() {
 		return nil, false
 	}
-	// The target becomes the floor, and the floor of an empty backlog must be exactly the head.
+	// The target becomes the floor (the position up to which everything is settled). The floor of an empty backlog must be
+	// exactly the feed's head, so refuse a target that has the head's totals but another seq.
 	if to.Totals == t.head.Totals && to.Seq != t.head.Seq {
 		return nil, false
 	}
-	// A seek past a suspension drops the range from the suspension to the target, so that range must be valid.
+	// A suspended cursor has received no messages after c.end. A seek beyond c.end drops the range from there to the target, so
+	// the seqs and totals of that range must be consistent.
 	if end := c.end(); to.Totals.Messages > end.Totals.Messages && !to.follows(end) {
 		return nil, false
 	}
@@ -114,9 +123,12 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
-	ac.discardForkOf(c) // the fork may begin after the target
+	// If an edit of the subscription is building a fork (a private copy of the feed), discard the fork, which may lack the
+	// messages directly after the target.
+	ac.discardForkOf(c)
 	if c.isHistory() {
-		// A history seeks in order to inherit older messages from related histories; see history.go.
+		// A history seeks back in order to take over older messages from related histories. It also takes over their coverage,
+		// which records how far back the messages are complete; see history.go.
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)
@@ -125,11 +137,14 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.logDroppedWhileSuspended(c, c.feed.head)
 		returned = ac.dropsOf(c).rewind(x.To, copies)
 	}
-	// The counters restart. The high-water mark never falls here, because earlier deliveries may have been seen (G4).
+	// The counters restart. The high-water mark (the highest seq that may have been delivered) must not fall, so that the
+	// messages delivered before the seek are flagged as redelivered (G4).
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
-	// Each drop moves c.start back by the dropped totals, which preserves acknowledged + dropped + backlog = received.
+	// The number of messages that a cursor has received is computed from c.start, which is now the target. The skipped messages
+	// lie before the target, but count as dropped. Each drop therefore moves c.start back by the dropped totals, which preserves
+	// acknowledged + dropped + backlog = received.
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause] = c.dropped[cause].Add(r.Totals())
 		c.start.Totals = c.start.Totals.Sub(r.Totals())
@@ -161,19 +176,21 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}
 	if x.Delivered != 0 {
-		// The floor argument is 0, because a later seek may return to messages below the current floor.
+		// Add an attempt to every message up to x.Delivered. The method add discards the entries at or below its second argument.
+		// Pass 0 to keep all entries, because a later seek may go back to messages below the current floor.
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}
 	ac.restartFailed(c)
 	c.feed.firstStart = min(c.feed.firstStart, c.start.Seq)
 	c.feed.updateHeaps(c)
-	// The age of the new backlog is unknown. A bound of 0 is safe, and the ExpiryTracker corrects the bound with a read.
+	// The ExpiryTracker enforces max-age from a lower bound on the time of the backlog's oldest message. That time is unknown
+	// after a seek. A bound of 0 is always safe, and is corrected when the oldest message is read.
 	ac.m.Expiries.setOldestBound(c, 0)
 	ac.m.Expiries.frontMoved(c)
 }
 
-// restartFailed adds the seek's attempt to each message that has an individual delivery count in c.failed, and clears the
-// message's failures and retry time.
+// restartFailed updates the messages in c.failed after a seek. Such a message has its own delivery count, so restartFailed adds
+// the seek's attempt to that count. It also clears the message's failures and retry time.
 func (ac *applyContext) restartFailed(c *cursor) {
 	ac.pruneFailed(c, 0, c.floor.Seq)
 	for f := range c.failed.from(0) {

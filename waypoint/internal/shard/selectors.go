@@ -9,15 +9,17 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each View has its own feed, whose totals count only the matching messages (see View for an example). Limits, gaps and trimming
-// therefore need no knowledge of selectors or patterns, and a subscription that rarely matches pins only the matching messages on
-// disk. The leader evaluates the selectors and lists the matching feeds in the command, so Apply never parses a message.
+// Each View (an address or pattern, with an optional selector) has its own feed, which is the log of the matching messages (see
+// View for an example). A feed's totals count only these messages, so limits, gaps and trimming need no knowledge of selectors or
+// patterns. A subscription that rarely matches also pins only the matching messages on disk. The leader evaluates the selectors
+// and lists the matching feeds in the command, so Apply never parses a message.
 //
 // A feed is only an index. A message has a record in every matching feed, because feeds are trimmed independently. All of these
-// records have the same seq and point to the same payload. The records also share the tail of a large message, which is reference
-// counted and deleted with the last record.
+// records have the same seq and point to the same payload. The records of a large message also share its tail (the bytes after
+// the payload, which are stored separately). The tail is reference counted, and is deleted with the last record.
 
-// filtered reports whether the view differs from the unfiltered view of a single address.
+// filtered reports whether the view is anything other than all messages of a single address, for example because it has a
+// selector or a pattern.
 func (v View) filtered() bool { return v != Unfiltered(v.Address) || model.IsPattern(v.Address) }
 
 // compare orders views by address, selector and subscription.
@@ -26,8 +28,8 @@ func (v View) compare(w View) int {
 }
 
 // FilteredFeeds returns the feeds that may store a message published to address, except for the address's unfiltered feed. These
-// are the feeds with a selector on the address, and the feeds whose pattern matches the address. The list is sorted by ID.
-// compared is the number of address segments that the search compared.
+// are the feeds with a selector on the address, and the feeds whose pattern matches the address. The list is sorted by ID. The
+// result compared measures the cost of the search, as the number of address segments that were compared.
 func (m *Machine) FilteredFeeds(address string) (list []Feed, compared int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -37,7 +39,7 @@ func (m *Machine) FilteredFeeds(address string) (list []Feed, compared int) {
 		return true
 	})
 	slices.SortFunc(found, func(a, b *feed) int { return cmp.Compare(a.id, b.id) })
-	// A feed whose address is a list is found once for each matching element, so remove the duplicates.
+	// A view may list several addresses or patterns. Its feed is found once for each one that matches, so remove the duplicates.
 	for _, t := range slices.Compact(found) {
 		if t.selects(address) {
 			list = append(list, t.describe())
@@ -89,7 +91,8 @@ func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	return found
 }
 
-// target is a feed that stores the current publish, and the window for a new dedup page in that feed, if any.
+// target is a feed that stores the current publish. If the publish starts a new dedupPage (a batch of remembered message IDs) in
+// that feed, the field page is the deduplication window of the new batch.
 type target struct {
 	feed *feed
 	page DedupWindow
@@ -99,7 +102,7 @@ type target struct {
 // feed is nil if that feed does not store the message. The result is the number of feeds that store the message.
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
-	// DecisionStoreSelected excludes the unfiltered feed.
+	// The leader chooses DecisionStoreSelected instead of DecisionStore if only p.FilteredFeeds are to store the message.
 	if own := ac.m.feeds[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
 		ac.targets[0].feed = own
 		n++
@@ -107,7 +110,7 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	if ac.targets[0].feed != nil && p.Key != nil {
 		ac.targets[0].page = p.Key.Page
 	}
-	last := uint64(0) // the IDs must increase, because a feed can store a seq only once
+	last := uint64(0) // The feed IDs must increase. That rules out a feed that is listed twice, and would store the same seq twice.
 	for _, x := range p.FilteredFeeds {
 		k := target{feed: ac.m.feedsByID[x.Feed], page: x.Page}
 		if k.feed != nil && k.feed.id > last && k.feed.selects(p.Address) {

@@ -7,7 +7,7 @@ import (
 )
 
 // seqMap is a map that is ordered by seq. The zero value is empty. An empty map takes only one word, which matters because a
-// shard may have 100,000 cursors. Most cursors settle messages in order, and so have empty maps.
+// shard may have 100,000 cursors, each with several maps. Most cursors settle messages in order, which leaves their maps empty.
 type seqMap[V any] struct {
 	tree *btree.Map[uint64, V] // nil while empty
 }
@@ -68,7 +68,8 @@ func (m *seqMap[V]) atOrBefore(seq uint64) (value V, ok bool) {
 	return value, ok
 }
 
-// from iterates in order over the values whose key is at least seq. The map must not change during the iteration.
+// from returns an iterator over the values whose key is at least seq, in order of key. The map must not change during the
+// iteration.
 func (m *seqMap[V]) from(seq uint64) iter.Seq[V] {
 	return func(yield func(V) bool) {
 		if m.tree == nil {
@@ -80,7 +81,8 @@ func (m *seqMap[V]) from(seq uint64) iter.Seq[V] {
 	}
 }
 
-// snapshot returns a copy-on-write copy of m in constant time. For locking, the call counts as a write to m.
+// snapshot returns a copy-on-write copy of m in constant time. The call modifies the tree's internal state, so the caller needs
+// the same lock as for a write to m.
 func (m *seqMap[V]) snapshot() seqMap[V] {
 	if m.tree == nil {
 		return seqMap[V]{}

@@ -12,16 +12,18 @@ import (
 // SourceTable deduplicates forwarded messages. It records which messages the shard has received from each source. A source is a
 // subscription in another cluster whose messages a forwarding rule sends to this cluster.
 //
-// A source resends only the messages that were in flight, so the table needs only the checksums of the latest messages
-// (sources_checksums.go). An older message can only be a late arrival from a lost connection, and the message's model.Stamp shows
-// that.
+// Each forwarded message carries a model.Stamp, with the message's number and checksum, and the source's floor: the number up to
+// which all messages have left the source's backlog. A source resends only the messages that were in flight, so the table needs
+// only the checksums of the latest messages (sources_checksums.go). An older message can only be a late arrival from a lost
+// connection. The table recognizes such a message because its number is at or below the floor, or because it was sent over an
+// earlier link.
 //
 // For example, a source with floor 100 sends messages 101 to 110, loses the connection after the shard has stored 105, and
 // resends all ten. The shard finds the checksums of 101 to 105, and stores only 106 to 110. A late copy of message 90, whose
 // checksum has been freed, is refused as stale.
 //
-// The DedupIndex cannot serve this purpose. It evicts entries by age, by count and under pressure from other publishers, whereas
-// a source may resend a message after an outage of any length.
+// The DedupIndex, which deduplicates ordinary publishes, cannot serve this purpose. It evicts entries by age, by count and to
+// make room for other publishers, whereas a source may resend a message after an outage of any length.
 type SourceTable struct {
 	m        *Machine
 	byDigest map[model.Digest]*source
@@ -41,19 +43,23 @@ type Origin struct {
 }
 
 type source struct {
-	id               uint64 // seq of the source's first message or notice
-	digest           model.Digest
-	backlog          model.Digest // model.Origin.Backlog; zero until the first notice
+	// The ID is the shard's seq at the source's first message or notice. A notice is a stamp without a message, which only
+	// reports the source's state.
+	id     uint64
+	digest model.Digest
+	// backlog identifies the source's subscription in a way that survives the subscription's replacement (model.Origin.Backlog).
+	// It is zero until the first notice.
+	backlog          model.Digest
 	user             string
 	generation       uint64
 	floor            uint64
 	link             uint64
-	pages            []*checksumPage // oldest first
-	pageBytes        int64           // the charge for pages in SourceTable.bytes
-	drops            model.Drops     // the drops that have already been added to gaps
-	reportedPatterns []string        // the patterns for which drops were reported; see rememberedPatterns
+	pages            []*checksumPage // the checksums of the latest messages, in batches, oldest first
+	pageBytes        int64           // the memory that SourceTable.bytes counts for pages
+	drops            model.Drops     // the source's drops that have already been added to this shard's gaps
+	reportedPatterns []string        // the rule's address patterns at the last report of drops; see rememberedPatterns
 	lastActive       int64
-	dirty            bool // in applyContext.sources
+	dirty            bool // listed in applyContext.sources, to be written to storage
 }
 
 func (t *SourceTable) reset() {
@@ -85,13 +91,17 @@ func (t *SourceTable) countBacklog(s *source, n int) {
 type SourceLookup struct {
 	// IsStale means that the source has already advanced beyond the message. Either the message is a late arrival from a lost
 	// connection, or the source's disk was rolled back or cloned.
-	IsStale        bool
-	HasMessage     bool
-	HasPredecessor bool        // the message need not wait for Stamp.After
+	IsStale    bool
+	HasMessage bool
+	// HasPredecessor means that the message that must be published first (Stamp.After) has been published, or that there is no
+	// such message.
+	HasPredecessor bool
 	Drops          model.Drops // the source's drops that have already been added to gaps
-	CatchesUp      bool        // storing the message may add Drops to further gaps
-	Cursors        int         // upper bound on the gaps that new drops can be added to
-	Compared       int         // number of checksums that the lookup compared
+	// CatchesUp means that the rule's patterns have changed, so storing the message may report Drops to subscriptions that have
+	// missed them.
+	CatchesUp bool
+	Cursors   int // upper bound on the number of cursors whose gaps may grow
+	Compared  int // number of checksums that the lookup compared
 
 	source                   model.Digest
 	addsSource, addsChecksum bool
@@ -105,8 +115,9 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	s := t.byDigest[o.Source]
-	// The oldest message in the source's backlog needs no reservation, so a full table throttles a known source but never stops
-	// it. The memory of that message's checksum is freed once the source's floor has passed the message.
+	// The leader reserves memory in the table before it stores a message (see Reserve). The oldest message in the source's
+	// backlog is exempt, so that a known source can still send one message at a time when the table is full. The exempt checksums
+	// do not accumulate, because each is freed once the source's floor has passed its message.
 	needsRoom := isAheadOfOldest(&o.Stamp)
 	found := SourceLookup{
 		HasPredecessor: o.After == 0, Cursors: len(t.m.cursors),
@@ -155,7 +166,8 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 		bytes = sourceBytes + checksumPageBytes
 	}
 	if found.addsChecksum {
-		// Pages are charged in full, and a source's first checksum in the command may start a new page.
+		// Memory is charged for whole pages of checksums. Assume that the source's first checksum in this command starts a new
+		// page, and that another page starts after every checksumsPerPage checksums.
 		if checksums%checksumsPerPage == 0 {
 			bytes += checksumPageBytes
 		}
@@ -172,12 +184,13 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 	return true
 }
 
-// fitsShare reports whether a user may add amount bytes to the table.
+// fitsShare reports whether a user may add amount bytes to the table, whose size is limited to maxBytes.
 //
-// The usual rule (account.Claim.Check) opens the last tenth of a bound to any user who holds at most half of the bound. Two users
-// could then fill the table, and sources stay in the table for months. So once less than a tenth of maxBytes is free, a user may
-// hold only an eighth of the free space, which leaves most of that space to other users. For example, if maxBytes is 8 MiB, this
-// stricter rule applies below 819 KiB. If 400 KiB would remain free, the user may hold 50 KiB in total.
+// Other memory limits (account.Claim.Check) let any user take from the last tenth, as long as that user holds at most half of the
+// limit. Under that rule two users could fill this table, and keep it full, because sources stay in the table for months. So once
+// less than a tenth of maxBytes is free, a user may hold only an eighth of the free space, which leaves most of that space to
+// other users. For example, if maxBytes is 8 MiB, this stricter rule applies below 819 KiB. If 400 KiB would remain free, the
+// user may hold 50 KiB in total.
 func fitsShare(stored, growth *account.Tally, user string, amount, maxBytes int64) bool {
 	if amount == 0 {
 		return true
@@ -214,13 +227,16 @@ func (ac *applyContext) recordOrigin(o *Origin, isStored bool) {
 		s = &source{id: ac.m.last.seq, digest: o.Source, user: o.User, generation: o.Generation}
 		ac.m.Sources.add(s)
 	case o.Generation < s.generation:
-		return // an earlier message of this command has begun the next generation
+		// The stamp is from before a seek or recovery at the source. The leader let it pass, because the newer generation began
+		// only with an earlier message of this same command.
+		return
 	case o.Generation > s.generation:
 		ac.deleteChecksums(s, everyPage)
 		s.generation = o.Generation
 		s.floor = 0
 		s.link = 0
-		// A seek or a recovery at the source may have lowered the drop totals.
+		// A new generation follows a seek or a recovery at the source, either of which may lower the source's drop totals. Lower
+		// the known totals too, or new drops would go unreported until the totals had caught up.
 		s.drops.Own = min(s.drops.Own, o.Drops.Own)
 		s.drops.Upstream = min(s.drops.Upstream, o.Drops.Upstream)
 	}

@@ -8,12 +8,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A source whose disk is rolled back or cloned reuses old numbers for new messages. A message therefore counts as a duplicate
-// only if the shard also has the message's checksum.
+// A source (a subscription in another cluster, whose messages are forwarded here) numbers its messages. But a source whose disk
+// is rolled back or cloned reuses old numbers for new messages. A message therefore counts as a duplicate only if the shard also
+// has the message's checksum. This file keeps these checksums, in pages of checksumsPerPage.
 //
-// Checksums are freed when the source's floor passes them. But a delayed message holds the floor back while millions of later
-// messages are forwarded, so the number of checksums is also bounded. Evicting a checksum too early can cause a duplicate, but
-// never a loss.
+// A checksum is freed when its message is at or below the source's floor, up to which all messages have left the source's
+// backlog. But a message with a delivery delay can hold the floor back while millions of later messages are forwarded, so the
+// number of checksums is also bounded. Evicting a checksum too early can cause a duplicate, but never a loss.
 //
 // For example, a source with 1,000 unsettled messages may keep 4,096 + 2 × 1,000 = 6,096 checksums. That rounds up to 96 pages,
 // or 54 KiB.
@@ -22,13 +23,15 @@ const (
 	checksumsPerPage  = 64
 	checksumPageBytes = 8*checksumsPerPage + 64 // estimated memory use
 
-	// A source may keep spareChecksums plus twice model.Stamp.Unsettled checksums, up to maxChecksums.
+	// A source may keep spareChecksums checksums, plus two for each message that it has in flight (model.Stamp.Unsettled), but at
+	// most maxChecksums.
 	spareChecksums = 4 << 10
 	maxChecksums   = 128 << 10
 
-	// notStored is a flag bit above the range of checksums. It marks a message that no subscription selected. Such a message
-	// counts as the predecessor of the next message. But a resend is not treated as a duplicate, because the router may have
-	// released the first attempt.
+	// notStored is a flag bit, above the bits of a checksum, for a message that was not stored because no subscription selected
+	// it. hasPredecessor ignores the flag, so the next message does not wait for such a message. hasChecksum does not match a
+	// flagged checksum, so a resend is not treated as a duplicate. The router may have released the first attempt, in which case
+	// the resend must get another chance to be stored.
 	notStored = model.MaxStampValue << 1
 )
 
@@ -55,8 +58,8 @@ func (s *source) hasChecksum(stamp *model.Stamp, compared *int) bool {
 	})
 }
 
-// hasPredecessor reports whether the message that stamp.After identifies has been published. It adds the number of comparisons to
-// compared.
+// hasPredecessor reports whether the message's predecessor has been published. The predecessor is the earlier message to the same
+// address whose checksum is stamp.After. The number of comparisons is added to compared.
 func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 	for _, p := range slices.Backward(s.pages) {
 		*compared += len(p.checksums)
@@ -72,17 +75,18 @@ func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 // hasAllPages reports whether the source has reached its limit of pages, so that a new page must replace the oldest page.
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	allowed := uint64(spareChecksums)
-	// The oldest message in the source's backlog reserves no memory (see SourceTable.Find), so for that message the limit is only
-	// spareChecksums. With the higher limit, the message could add a page that later messages would then keep, also without a
-	// reservation.
+	// The oldest message in the source's backlog is accepted without reserving memory (see SourceTable.Find), so it must not make
+	// the list of pages grow. For that message, the limit therefore stays at spareChecksums. With the higher limit, the message
+	// could add a page for which no memory was reserved, and later messages would keep that page in use.
 	if isAheadOfOldest(stamp) {
 		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 	}
 	return uint64(len(s.pages))*checksumsPerPage >= allowed
 }
 
-// chargePages updates the memory that is charged for a source's pages. The source's oldest message is never refused, and so must
-// never raise the charge. One page for that message is therefore always charged, whether or not the page exists.
+// chargePages updates the memory that is charged to the source's user for the pages. The oldest message in the source's backlog
+// is accepted even if the table is full, and so must never raise the charge. One page is therefore always charged in advance for
+// that message, in addition to the pages that hold later messages.
 func (t *SourceTable) chargePages(s *source) {
 	bytes := int64(checksumPageBytes)
 	for _, p := range s.pages {
@@ -90,8 +94,8 @@ func (t *SourceTable) chargePages(s *source) {
 			bytes += checksumPageBytes
 		}
 	}
-	// The pages that only the oldest message needs can be several, if that message was retried often before it became the oldest.
-	// Never charge for fewer pages than exist.
+	// Never charge for fewer pages than exist. The sum above allows one page for the oldest message, but a message that was
+	// retried often before it became the oldest may fill several.
 	bytes = max(bytes, int64(len(s.pages))*checksumPageBytes)
 	t.bytes.Add(s.user, bytes-s.pageBytes)
 	s.pageBytes = bytes
@@ -111,11 +115,13 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp, isStored bool
 	}
 	if len(s.pages) == 0 || len(s.pages[len(s.pages)-1].checksums) == checksumsPerPage {
 		if oldest := max(s.floor, stamp.Floor) + 1; stamp.Number <= oldest {
-			// Only one page is charged for the oldest message, so retries of that message must not accumulate pages.
+			// This is the oldest message in the source's backlog, for which only one page is charged. Delete the pages that hold
+			// no later message, so that retries do not accumulate pages.
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= oldest })
 		}
-		// Evict only one page, even if the source is far above its limit. After a crash, a source reports few unsettled messages,
-		// but has yet to resend the messages that were unsettled before the crash.
+		// Evict only one page, even if the source is far above its limit. After a crash, a source reports few messages in flight,
+		// which lowers the limit. But the source has yet to resend the messages that were in flight before the crash, so their
+		// checksums are still needed.
 		if s.hasAllPages(stamp) {
 			oldest := s.pages[0]
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p == oldest })

@@ -2,12 +2,13 @@ package shard
 
 import "math"
 
-// spans is a set of disjoint, non-empty ranges in one feed, such as a cursor's settled ranges or the feed's holes. Adjacent
-// ranges are merged, so each range is preceded by a message that is in no range. A cursor therefore has no more ranges than
-// unsettled messages, and a feed has no more holes than stored messages.
+// spans is a set of disjoint, non-empty ranges of messages in one feed, such as the ranges that a cursor has settled out of
+// order, or the feed's holes (deleted ranges). A span is a range in this set. Adjacent ranges are merged, so each range is
+// preceded by a message that is in no range. A cursor therefore has no more ranges than unsettled messages, and a feed has no
+// more holes than stored messages.
 //
-// For example, a cursor with floor 10 that has settled 12, 13 and 15 has the ranges 12-13 and 15. Settling 14 merges both into
-// 12-15.
+// For example, a cursor that has settled everything up to 10, and also 12, 13 and 15, has the ranges 12-13 and 15. Settling 14
+// merges both into 12-15.
 type spans struct {
 	seqMap[Range]        // keyed by Range.From
 	totals        Totals // the sum over the ranges
@@ -29,8 +30,10 @@ func (s *spans) contains(seq uint64) bool {
 }
 
 // subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s, subtract
-// returns buf unchanged and false. The consistency check is p.follows(q), which holds if p is at or after q and the totals of
-// both positions fit the seqs.
+// returns buf unchanged and false.
+//
+// Consistency is checked with p.follows(q). That holds if position p is at or after position q, and the difference between their
+// totals is possible: for example, 5 seqs cannot hold 6 messages.
 func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if !r.end().follows(r.begin()) {
 		return buf, false
@@ -38,8 +41,8 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if s.len() == 0 {
 		return appendPiece(buf, r), true // the usual case: everything is settled in order
 	}
-	// Walk the spans that overlap r, and shorten r from the front. Every bound of a span is checked against r with follows,
-	// because a piece with wrong totals would corrupt the counters permanently.
+	// Walk the spans that overlap r, and cut each processed piece off the front of r. Both ends of every span are checked against
+	// r, because a piece with wrong totals would corrupt the cursor's or feed's counters permanently.
 	start := len(buf)
 	first := r.From
 	if previous, ok := s.atOrBefore(r.From); ok {

@@ -5,12 +5,14 @@ import (
 	"slices"
 )
 
-// spanPageSeqs is the number of seqs that one record of ranges or holes covers. A range is stored in the page that contains
+// spanPageSeqs is the number of seqs that one page covers. A page is a stored record that holds several ranges of a set of spans:
+// either ranges that a cursor has settled, or holes (deleted ranges) of a feed. A range is stored in the page that contains
 // Range.From: the range 65-200 is in the page for seqs 60 to 89. The value is part of the storage format.
 //
-// A consumer that skips waiting messages adds a range with each acknowledgement, and later a hole. A separate key for each range
-// would cost more than the delivery itself, in the memtable and in every compaction. A page takes about 100 bytes, so rewriting
-// the page for a single acknowledgement is still cheap.
+// Pages exist because ranges can be numerous. If unsettled messages lie between the messages that a consumer acknowledges, each
+// acknowledgement adds a range, and deleting the message later adds a hole. A separate key for each range would cost more than
+// the delivery itself, in the memtable and in every compaction. A page takes about 100 bytes, so rewriting the page for a single
+// acknowledgement is still cheap.
 const spanPageSeqs = 30
 
 // spanPage identifies a page of a set of spans.
@@ -39,7 +41,7 @@ type spanWriter struct {
 	*spans
 	ac    *applyContext
 	kind  keyKind
-	owner uint64 // the first number of the keys; see spanPage.owner
+	owner uint64 // the first number of the pages' keys: a subscription ID or a feed ID
 }
 
 func (ac *applyContext) rangesOf(c *cursor) spanWriter {
@@ -50,7 +52,8 @@ func (ac *applyContext) holesOf(t *feed) spanWriter {
 	return spanWriter{&t.holes, ac, keyHole, t.id}
 }
 
-// add inserts r, which must be a result of subtract, and returns r merged with any adjacent ranges.
+// add inserts r, and returns r merged with any adjacent ranges. r must not overlap the set, which spans.subtract ensures for the
+// ranges that it returns.
 func (w spanWriter) add(r Range) Range {
 	w.totals = w.totals.Add(r.Totals())
 	previous, hasPrevious := w.atOrBefore(r.From)
@@ -72,8 +75,8 @@ func (w spanWriter) add(r Range) Range {
 	return r
 }
 
-// absorb removes the first range if no message lies between pos and that range. It returns the end of the removed range, or pos
-// if no range was removed.
+// absorb advances pos, such as a cursor's floor, over the set's first range if no message lies between pos and that range. It
+// removes the range and returns the range's end. If there is no such range, absorb returns pos.
 func (w spanWriter) absorb(pos Position) Position {
 	first, ok := w.atOrAfter(0)
 	if !ok || first.Before.Messages != pos.Totals.Messages {
@@ -91,7 +94,8 @@ func (w spanWriter) remove(from uint64) {
 }
 
 func (w spanWriter) clear() {
-	// If the current command has emptied the set, all remaining pages are dirty, and writeSpanPages deletes them.
+	// An empty set needs no deletion here. Pages may still be in storage if the current command has emptied the set, but these
+	// pages are marked as dirty, so writeSpanPages deletes them.
 	if w.len() == 0 {
 		return
 	}
@@ -100,10 +104,11 @@ func (w spanWriter) clear() {
 	*w.spans = spans{}
 }
 
-// touch marks the page of the range that starts at from as dirty.
+// touch marks a page as dirty. The page is the one that holds the range with the given first seq.
 func (w spanWriter) touch(from uint64) {
 	page := spanPage{w.spans, w.kind, w.owner, from - from%spanPageSeqs}
-	// Consecutive changes usually hit the same page. writeSpanPages removes the other duplicates.
+	// Consecutive changes usually hit the same page, so do not list a page twice in a row. writeSpanPages removes any remaining
+	// duplicates from the list.
 	if n := len(w.ac.spanPages); n == 0 || w.ac.spanPages[n-1] != page {
 		w.ac.spanPages = append(w.ac.spanPages, page)
 	}

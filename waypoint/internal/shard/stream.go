@@ -6,7 +6,7 @@ type publishStream struct {
 	owner      streamOwner
 	last       uint64
 	lastActive int64
-	fence      uint64    // transactions up to this number can no longer commit
+	fence      uint64    // the stream's transactions with numbers up to fence can no longer commit
 	refused    []Refused // refusals that the router has not acknowledged, sorted by number
 	uploads    partsList
 	dirty      bool

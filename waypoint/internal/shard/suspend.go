@@ -7,18 +7,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// suspension is a position after which a cursor receives no messages. Later messages count as dropped with the suspension's
-// cause. A suspended cursor adds no cost to a publish, because these drops are settled as a single range when the cursor resumes.
+// suspension is the state of a suspended cursor, which keeps its backlog but receives no messages after a given position. Later
+// messages count as dropped with the suspension's cause. A suspended cursor adds no cost to a publish, because these drops are
+// settled as a single range when the cursor resumes.
 //
-// For example, if a cursor is suspended at seq 100 and resumes when the head is 5,000, resumeCursor drops 101 to 5,000 in one
-// step.
+// For example, if a cursor is suspended at seq 100 and resumes when the feed's head (its newest message) is 5,000, resumeCursor
+// drops 101 to 5,000 in one step.
 type suspension struct {
 	at    Position
 	cause model.Cause // 0 if the cursor is not suspended
 	time  int64
 
-	logged    Position // drops while suspended are in the drop log up to here
-	elsewhere Totals   // messages since the suspension that were only for other subscriptions
+	logged Position // the drop log has the suspension's drops up to this position
+	// elsewhere counts the feed's messages since the suspension that were meant only for other subscriptions, such as their
+	// redelivered copies. These messages are not drops of this cursor.
+	elsewhere Totals
 }
 
 // end returns the last position that the cursor has received.
@@ -34,10 +37,12 @@ func (c *cursor) droppedWhileSuspended() Totals {
 	return c.feed.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
-// droppedWhileSuspendedBefore returns the range from the suspension to pos, with totals that count only the messages for c and
-// not the messages for other subscriptions. The caller passes in later the totals of the logged drops after pos, which are
-// subtracted from droppedWhileSuspended. If some of the drops after pos were folded, later is too low, and the result may also
-// count messages for other subscriptions.
+// droppedWhileSuspendedBefore returns the range from the suspension to pos, with totals that count only c's drops and not the
+// messages for other subscriptions.
+//
+// The totals are all of c's drops while suspended, minus the parameter later, which is the drops after pos according to the drop
+// log. The drop log may have folded some of those drops into sums that it cannot split at pos. In that case the parameter is too
+// low, and the result may also count messages for other subscriptions.
 func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	at := c.suspension.at
 	if pos.Totals.Messages <= at.Totals.Messages {
@@ -52,7 +57,8 @@ func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	return own
 }
 
-// needsNothing reports whether the cursor is suspended and has no backlog. The floor of such a cursor does not prevent trimming.
+// needsNothing reports whether the cursor is suspended and has no backlog. Such a cursor needs none of the feed's messages, so it
+// does not keep the feed from deleting them.
 func (c *cursor) needsNothing() bool { return c.suspension.cause != 0 && c.backlog() == (Totals{}) }
 
 // clip removes the part of r that follows the suspension, and reports whether anything remains.
@@ -64,8 +70,9 @@ func (c *cursor) clip(r *Range) bool {
 	case r.From > end.Seq:
 		return false
 	}
-	// A range that ends with the last received message is extended to the suspension, because the floor of an empty backlog must
-	// be exactly at the suspension.
+	// Cut r off at the suspension. If r ends before the suspension, but no message lies in between, extend r to the suspension
+	// instead. Settling r may empty the backlog, and the floor (the end of the settled messages) must then be exactly at the
+	// suspension.
 	if r.Through > end.Seq || r.After == end.Totals {
 		r.Through = end.Seq
 		r.After = end.Totals
@@ -95,7 +102,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	if r, ok := c.ranges.last(); ok {
 		last = r.end()
 	}
-	// Positions with equal totals are equivalent, so normalize the seq.
+	// Two positions with equal totals have no message between them, but may differ in seq. If x.At is equivalent to one of its
+	// bounds in this way, give it that bound's seq, so that the bounds check below passes.
 	switch x.At.Totals {
 	case last.Totals:
 		x.At.Seq = last.Seq
@@ -103,8 +111,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 		x.At.Seq = head.Seq
 	}
 	inBounds := head.follows(x.At) && x.At.follows(last)
-	// The position may lie among the messages of this command. In that case the leader projected the position instead of reading
-	// it, so verify the projection; see evict.
+	// x.At may lie among the messages that this same command stores. The leader then had to predict the position's totals before
+	// the messages were stored, so matchesProjection verifies that prediction, as it does in applyContext.evict.
 	if x.Cause == 0 || !inBounds || !ac.matchesProjection(c.feed, x.At.Seq, x.At.Totals) {
 		ac.fault("SuspendCursor", item, x.Sub, "invalid cause or position")
 		return
@@ -113,7 +121,7 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	ac.m.ensureDropLog(c)
 	c.recordFirstLimitDrop(ac.m.time)
 	ac.touch(c, dirtyLoss)
-	// The messages after the suspension have left the backlog.
+	// The messages after the suspension have left the backlog, so delete their records of failed deliveries.
 	ac.pruneFailed(c, x.At.Seq+1, math.MaxUint64)
 	c.feed.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
@@ -141,8 +149,8 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 		return
 	}
 	ac.logDroppedWhileSuspended(c, c.feed.head)
-	// since is a lower bound on the time of the oldest message in the resumed backlog. An empty backlog will contain only future
-	// messages.
+	// The ExpiryTracker needs a lower bound on the time of the oldest message in the resumed backlog. If the backlog is empty,
+	// the bound is the current time, because only future messages will enter the backlog.
 	since := ac.m.time
 	if !c.needsNothing() {
 		since = ac.m.Expiries.oldestBound(c)
@@ -151,8 +159,8 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
 	if sinceSuspension := between(s.at, c.feed.head); sinceSuspension.After != sinceSuspension.Before {
-		// The range mixes dropped messages with messages for other subscriptions. The counters and the gap need only the size of
-		// each part, not where each message lies.
+		// The range mixes dropped messages with messages for other subscriptions. The counters and the gap need only the amount
+		// of each kind, not where each message lies, so treat the messages for other subscriptions as if they all came first.
 		dropped := sinceSuspension
 		dropped.Before = dropped.Before.Add(s.elsewhere)
 		if dropped.After != dropped.Before {
@@ -166,10 +174,10 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	ac.m.Expiries.setOldestBound(c, since)
 }
 
-// recordFirstLimitDrop records the time of the cursor's first limit drop.
+// recordFirstLimitDrop records the time at which a limit first made the cursor drop a message. Later calls have no effect.
 func (c *cursor) recordFirstLimitDrop(time int64) {
 	if c.limitDropsSince == 0 {
-		// Zero is reserved to mean that there has been no limit drop.
+		// Store at least 1, because 0 means that no limit has caused a drop.
 		c.limitDropsSince = max(time, 1)
 		c.dirty |= dirtyLoss
 	}

@@ -10,7 +10,8 @@ type Sweep struct {
 	Feed    uint64
 	Through uint64 // the sweep ends here, but the last range may extend further
 	Done    bool
-	// OnlyCopies restricts the sweep to redelivered copies, and makes the sweep continue to the head of the feed.
+	// OnlyCopies restricts the sweep to the copies of dropped messages that Redeliver has appended to the feed. Such a sweep
+	// ignores Through, and continues to the feed's newest message.
 	OnlyCopies bool
 
 	at Position // the messages up to here have been examined
@@ -19,8 +20,10 @@ type Sweep struct {
 // Unneeded advances a sweep, and appends the deletable ranges to found, in order. steps is the number of steps taken, which is
 // about maxSteps unless the sweep is done.
 //
-// A step is one lookup in the holes or in a cursor. Each range takes at least one step. A range above the lowest floor takes an
-// extra step for each cursor, as does applying the range's Trim, so maxSteps also bounds the cost of deleting the ranges.
+// A step is one lookup, either in the feed's holes (the ranges that are already deleted) or in a cursor. Each range takes at
+// least one step. Up to the feed's floor, every cursor has settled every message. A range above that floor takes an extra step
+// for each cursor. The Trim operation that deletes such a range also visits each cursor, so maxSteps bounds the cost of the
+// deletion too.
 func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -30,7 +33,8 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 		return found, 0
 	}
 	if s.at.Seq <= t.trimmed.Seq {
-		// The sweep is new, or a Trim has overtaken the sweep since the last call.
+		// Start at the feed's first stored message. Either the sweep is new, or a Trim has deleted the feed's front up to or
+		// beyond s.at since the last call.
 		s.at = t.trimmed
 	}
 	for steps < maxSteps {
@@ -73,17 +77,19 @@ func (t *feed) storedAfter(pos Position) Range {
 }
 
 // firstUnneeded narrows r to a range that every cursor has settled. Each message of r before the result is needed by some cursor.
-// The result may be empty. The search continues at the end of the result, which is after the start of r.
+// The result may be empty, but always ends after the start of r, so the caller makes progress by continuing at the result's end.
 func (t *feed) firstUnneeded(r Range) (_ Range, lookups int) {
 	if floor := t.floor(); r.From <= floor.Seq {
-		// Fast path for messages that are settled in order, which does not visit the cursors.
+		// Every cursor has settled the messages up to the feed's floor, so there is no need to visit the cursors. This is the
+		// usual case, in which messages are settled in order.
 		return r.intersect(between(r.begin(), floor)), 0
 	}
 	for _, c := range t.cursors {
 		lookups++
 		settled := c.nextSettled(r.begin())
 		if settled.From > r.Through {
-			// The cursor needs every message before its next settled range. Continuing there may skip many holes.
+			// This cursor needs every message before its next settled range, which begins beyond r. Return an empty range at that
+			// beginning, so that the sweep jumps there instead of examining each stored range in between.
 			return between(settled.begin(), settled.begin()), lookups
 		}
 		r = r.intersect(settled)
@@ -92,7 +98,8 @@ func (t *feed) firstUnneeded(r Range) (_ Range, lookups int) {
 }
 
 // beforeRecoverable narrows r to the part before the first recoverable message. If r starts with a recoverable message, the
-// result is an empty range at the end of that message's drop extent.
+// result is an empty range at the end of that message's drop extent (the run of messages that were dropped with it), so that the
+// sweep continues there.
 func (t *feed) beforeRecoverable(r Range) (_ Range, lookups int) {
 	if r.After == r.Before {
 		return r, 0
@@ -112,7 +119,7 @@ func (t *feed) beforeRecoverable(r Range) (_ Range, lookups int) {
 }
 
 // nextSettled returns the first range that c has settled and that ends after pos. If there is none, the result is an empty range
-// at the feed's head. The messages after a suspension count as settled.
+// at the feed's head. If c is suspended (drops all new messages), the messages after the suspension count as settled.
 func (c *cursor) nextSettled(pos Position) Range {
 	if pos.Seq < c.floor.Seq {
 		return between(pos, c.floor)

@@ -2,9 +2,12 @@ package shard
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// Throughput holds a subscription's cumulative counters. In counts the messages received. Out counts the messages that were
-// acknowledged, rejected, dead-lettered, expired, requeued or superseded, but not drops by a limit or an operator. Through is the
-// seq of the floor: while Through is unchanged, so is the oldest message in the backlog.
+// Throughput holds a subscription's cumulative counters:
+//   - In counts the messages that the subscription has received.
+//   - Out counts the messages that were acknowledged, rejected, dead-lettered, expired, requeued or superseded. It excludes the
+//     messages that a limit or an operator has dropped.
+//   - Through is the seq up to which every message is settled. While Through is unchanged, the backlog has the same oldest
+//     message.
 type Throughput struct {
 	In, Out Totals
 	Through uint64
@@ -20,7 +23,8 @@ func (c *cursor) throughput() Throughput {
 	return tp
 }
 
-// EachThroughput calls fn for the cursor of each of subs. fn runs with the lock held and must not call the Machine.
+// EachThroughput calls fn with the Throughput of each subscription in subs. fn runs with the Machine's lock held, and must not
+// call the Machine.
 func (m *Machine) EachThroughput(subs []uint64, fn func(sub uint64, tp Throughput)) {
 	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.throughput()) })
 }

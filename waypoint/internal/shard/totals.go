@@ -21,7 +21,7 @@ func (t Totals) Add(u Totals) Totals {
 	return Totals{t.Messages + u.Messages, t.Bytes + u.Bytes}
 }
 
-// Sub returns t - u. t must cover u.
+// Sub returns t - u. Neither count of u may exceed the same count of t.
 func (t Totals) Sub(u Totals) Totals {
 	return Totals{t.Messages - u.Messages, t.Bytes - u.Bytes}
 }

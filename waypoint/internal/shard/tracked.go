@@ -1,6 +1,11 @@
 package shard
 
-// The approximate heap bytes per entry, including the entry's share of B-tree nodes that are half full.
+// Besides its fixed state, a shard tracks entries whose number depends on the consumers' behavior. This file estimates their
+// memory. The constants are the approximate heap bytes of one entry, including the entry's share of B-tree nodes that are half
+// full:
+//   - spanBytes: a range that a cursor has settled out of order, or a hole (a deleted range in a feed).
+//   - failedBytes: the state of a message whose delivery has failed.
+//   - dropExtentBytes: a drop extent, which is a range of dropped messages in a drop log.
 const (
 	spanBytes       = 128
 	failedBytes     = 112

@@ -18,16 +18,19 @@ import (
 // part's own publishes follow in the command, with Stream 0, and are stored only if the part commits. For example, a part with
 // three messages that follows publish 41 takes number 42, and the router's next publish is 43.
 //
-// If a transaction involves several shards, one shard (the decider) records the decision, and the other shards (the participants)
-// first prepare their parts. ../leader/DESIGN.md describes this protocol.
+// If a transaction involves several shards, it uses two-phase commit. The participants (all shards but one) first prepare their
+// parts. The remaining shard, the decider, then records the decision to commit. ../leader/DESIGN.md describes this protocol.
 //
-// A prepared part has a payload, which the leader reads and proposes again when the part commits. Message records cannot point
-// into the log entry of the prepare, because storage requires the pointers of a feed to be in order.
+// A prepared part keeps its publishes in a payload. When the part commits, the leader reads that payload and proposes the
+// publishes again. The message records could not simply point into the older log entry that prepared the part, because storage
+// requires the payload pointers of a feed to be in log order.
 //
-// The tails of a part's large messages are uploads. The part takes over these uploads from the stream when the part commits or is
-// prepared, so that a prepared part can commit even after the router and the stream are gone.
+// The tail of a large message (the bytes after its start) arrives ahead of the part, as an upload that belongs to the stream. The
+// part takes over these uploads when the part commits or is prepared, so that a prepared part can commit even after the router
+// and the stream are gone.
 
-// These operations are documented in transaction.proto.
+// These are the operations on transactions, which transaction.proto documents: a shard's part, the outcome of one delivery within
+// a part, and the cleanup that ends a shard's role in a transaction.
 type (
 	Transaction    = pb.ShardTransaction
 	Settlement     = pb.ShardSettlement
@@ -55,7 +58,9 @@ func SettlementRange(s *Settlement) Range {
 // PreparedPart is a part that waits for the decider's decision. The record is shared and must not be modified.
 type PreparedPart struct {
 	*pb.ShardPreparedRecord
-	parts uint64 // the seq that is both the record's key and the payload's parts ID
+	// parts is the seq that was allocated when the part was prepared. It is the key of the record, and the ID under which the
+	// chunks of the payload are stored (partsRef.id).
+	parts uint64
 }
 
 // tails returns the uploads that the part has taken over.
@@ -117,7 +122,8 @@ func (t *TransactionTable) Committed(id TransactionID) bool {
 }
 
 // MayRecord reports whether a publish of the given stream may prepare x or record the decision of x. The result is false if the
-// transaction is already recorded, or if the stream's fence forbids the decision.
+// transaction is already recorded. It is also false for a decision whose number is at or below the stream's fence, the number up
+// to which the decider has promised to commit no more transactions.
 func (t *TransactionTable) MayRecord(stream uint64, x *Transaction) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -135,7 +141,8 @@ func (t *TransactionTable) mayRecord(s *publishStream, x *Transaction) bool {
 	case x.Step == pb.ShardTransaction_PREPARE:
 		return !prepared
 	}
-	// The fence of an expired stream is deleted with the stream, so the stream's transactions must not commit in a later stream.
+	// A transaction may commit only in the stream that its ID names. When a stream expires, its fence is deleted too, so in a
+	// later stream nothing would stop a fenced transaction.
 	return id.Stream == s.id && id.Number > s.fence && t.decisions[id] == nil
 }
 
@@ -167,7 +174,8 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 	case needsRecord && !t.mayRecord(s, x):
 		return ac.refuse(s, p.Number, LateRefusal())
 	case !s.uploads.hasAll(x.Uploads):
-		return ac.refuse(s, p.Number, LateRefusal()) // The router has stopped waiting for the part, and has aborted the part's uploads.
+		// An upload of the part is missing, because the router has stopped waiting for the part and has aborted the uploads.
+		return ac.refuse(s, p.Number, LateRefusal())
 	case prepare:
 		ac.prepare(s, p)
 		return PublishResult{Status: StatusTransaction}
@@ -180,7 +188,8 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 	return ac.commit(x, ac.takeUploads(s, x.Uploads))
 }
 
-// takeUploads calls takeUpload for each upload of a part.
+// takeUploads removes the uploads with the given numbers from the stream, and returns them. The caller must attach each upload to
+// a message or delete it.
 func (ac *applyContext) takeUploads(s *publishStream, numbers []uint64) (list partsList) {
 	for _, number := range slices.Compact(slices.Sorted(slices.Values(numbers))) {
 		list = append(list, partsEntry{number, ac.takeUpload(s, number)})
@@ -216,7 +225,8 @@ func (ac *applyContext) storeFromPart(p *StreamPublish) (out PublishResult, stor
 	return out, stored
 }
 
-// unnumberedPublish applies a publish with Stream 0: the commit of a prepared part, or a publish of the preceding part.
+// unnumberedPublish applies a publish with Stream 0, which belongs to no publish stream. Such a publish either commits a prepared
+// part, or is one of the messages of the part that precedes it in the command.
 func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 	switch {
 	case p.Decision == DecisionTransaction:
@@ -226,10 +236,12 @@ func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 				return ac.commit(part.Transaction, part.tails())
 			}
 		}
-		// No prepared part is left to commit. ac.committing stays false, so the publishes that follow are not stored.
+		// The part is no longer prepared, because it has already been committed or aborted. ac.committing stays false, so the
+		// part's publishes, which follow in the command, are not stored.
 		return PublishResult{Status: StatusRepeated}
 	case !ac.committing:
-		// The part of this publish was refused or ignored, and a part is applied as a whole or not at all.
+		// This publish belongs to a part that was refused or ignored. Skip the publish too, because a part is applied as a whole
+		// or not at all.
 		return PublishResult{Status: StatusUnknownStream}
 	case p.Decision == DecisionDuplicate:
 		return PublishResult{Status: StatusDuplicate}
@@ -283,11 +295,12 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	ac.setProto(record, keyPrepared, parts.id)
 }
 
-// copyReservations duplicates the prepared parts' reservations in the original feed for a fork of that feed, because the commit
-// will store the parts' messages in both feeds.
+// copyReservations is called when an edit of a subscription forks (duplicates) a feed. A prepared part has a reservation for each
+// feed, which is the amount that the part's messages will add to that feed. The commit will store the messages in both the
+// original and the fork, so the fork gets a copy of each reservation in the original.
 func (ac *applyContext) copyReservations(original, fork *feed) {
 	prepared := ac.m.Transactions.prepared
-	// Map order would make the writes differ between replicas.
+	// Visit the parts in sorted order, because map order would make the writes differ between replicas.
 	byParts := func(a, b PreparedPart) int { return cmp.Compare(a.parts, b.parts) }
 	for _, p := range slices.SortedFunc(maps.Values(prepared), byParts) {
 		i := slices.IndexFunc(p.Transaction.Reservations, func(r *pb.ShardReservation) bool { return r.Feed == original.id })
@@ -295,9 +308,10 @@ func (ac *applyContext) copyReservations(original, fork *feed) {
 			continue
 		}
 		reserved := p.Transaction.Reservations[i]
-		record := proto.CloneOf(p.ShardPreparedRecord) // the leader may be reading the old record
-		// The copy lists no publishes, because a commit after a Rebind matches the publishes against the views again; see
-		// ReboundSince.
+		record := proto.CloneOf(p.ShardPreparedRecord) // Change a clone, because the leader may be reading the record without the lock.
+		// The copy omits ShardReservation.Publishes, the list of the publishes that match the feed. The list is not needed: if a
+		// subscription's addresses or selector change after the prepare (see ReboundSince), the commit matches the publishes
+		// against the feeds again.
 		copied := &pb.ShardReservation{Feed: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
 		record.Transaction.Reservations = append(record.Transaction.Reservations, copied)
 		prepared[TransactionIDFromProto(record.Transaction.Id)] = PreparedPart{record, p.parts}
@@ -330,8 +344,9 @@ func (ac *applyContext) endTransaction(x *EndTransaction) {
 			}
 		}
 	case pb.ShardEndTransaction_FENCE:
-		// The decider refuses to commit this transaction and the earlier transactions of the same stream. Recorded decisions
-		// remain. A stream that does not exist needs no fence, because stream IDs are never reused.
+		// Raise the stream's fence, so that the decider refuses to commit this transaction and the stream's earlier transactions.
+		// A transaction that has already committed stays committed. A stream that does not exist needs no fence, because a
+		// transaction can commit only in its own stream, and stream IDs are never reused.
 		if s := ac.m.streams[id.Stream]; s != nil && s.owner.router == id.Router && t.decisions[id] == nil {
 			s.fence = max(s.fence, id.Number)
 			ac.touchStream(s)

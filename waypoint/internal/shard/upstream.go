@@ -11,23 +11,26 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// When a source (see SourceTable) drops messages, the subscribers in this cluster must get a gap report. Every forwarded message
-// carries the running totals of the source's drops, and the entry that stores the message adds the increase in these totals to
-// the gaps. Each drop is therefore added exactly once, even if messages are refused, resent or lost in transit. For example, if
-// successive messages carry the totals 5, 5 and 12, the gaps grow by 5, 0 and 7. A notice carries the same totals without a
-// message, so a subscription on an idle address also gets the report.
+// A source is a subscription in another cluster whose messages a forwarding rule sends here (see SourceTable). When a source
+// drops messages, the subscribers in this cluster must get a gap report. The stamp (the metadata) of every forwarded message
+// carries the running totals of the source's drops, and the Raft entry that stores the message adds the increase in these totals
+// to the gaps. Each drop is therefore added exactly once, even if messages are refused, resent or lost in transit. For example,
+// if successive messages carry the totals 5, 5 and 12, the gaps grow by 5, 0 and 7. A notice is a stamp without a message. It
+// carries the same totals, so a subscription on an idle address also gets the report.
 //
 // The source does not know the addresses of the dropped messages. Every subscription that could have selected any of these
 // messages gets the full count, as an upper bound.
 //
-// A subscription misses such a report while the forwarding rule lacks the permission for the subscription's address. When the
-// permitted patterns change, the subscription catches up and gets the whole total.
+// The drops are reported only to subscriptions on the patterns that the rule is permitted to forward to (model.Origin.Patterns).
+// If these patterns later change to include another subscription, that subscription catches up: it gets the source's whole total,
+// instead of only the increase.
 
-// maxPatternBytes is the part of sourceBytes that is reserved for source.reportedPatterns.
+// maxPatternBytes is how much of a source's fixed memory charge (sourceBytes) is set aside for source.reportedPatterns.
 const maxPatternBytes = 256
 
-// rememberedPatterns returns the patterns, or a hash if the patterns exceed maxPatternBytes. A hash still reveals a change of the
-// patterns, but the subscriptions on the earlier patterns then get the report a second time.
+// rememberedPatterns returns the value to keep in source.reportedPatterns: the patterns themselves, or their hash if they exceed
+// maxPatternBytes. A hash still reveals that the patterns have changed, but not which subscriptions the earlier patterns covered.
+// After a change, these subscriptions therefore catch up too, and are told of the same drops a second time.
 func rememberedPatterns(patterns []string) []string {
 	const stringBytes = 16
 	joined := strings.Join(patterns, "\x00")
@@ -37,7 +40,8 @@ func rememberedPatterns(patterns []string) []string {
 	return []string{strconv.FormatUint(xxhash.Sum64String(joined), 16)}
 }
 
-// catchesUp reports whether o may reach subscriptions that have missed earlier drops.
+// catchesUp reports whether some subscriptions may have to catch up: the source has drops, and the patterns of o differ from the
+// patterns at the last report.
 func (s *source) catchesUp(o *model.Origin) bool {
 	return o.Drops != (model.Drops{}) && !slices.Equal(s.reportedPatterns, rememberedPatterns(o.Patterns))
 }
@@ -46,11 +50,12 @@ func overlapsAny(patterns []string, address string) bool {
 	return slices.ContainsFunc(patterns, func(pattern string) bool { return model.Overlap(pattern, address) })
 }
 
-// forwarder records which installation of a site consumes a subscription's messages. The shard cannot distinguish a reinstalled
-// site from a second site with the same name, so the shard admits both, and reports each change of installation.
+// forwarder records which installation of a site (a cluster with forwarding rules) consumes a subscription's messages. The shard
+// cannot distinguish a reinstalled site from a second site with the same name. So the shard lets any installation attach, and
+// reports each change of installation, called a takeover, in the stamps.
 type forwarder struct {
-	id       uint64 // Attach.Forwarder; 0 until a rule has attached
-	takeover uint64 // model.Stamp.Takeover
+	id       uint64 // identifies the installation (Attach.Forwarder); 0 until a rule has attached
+	takeover uint64 // the link generation at the last takeover, or 0
 }
 
 func (f *forwarder) attach(x *Attach) {
@@ -63,7 +68,8 @@ func (f *forwarder) attach(x *Attach) {
 	f.id = x.Forwarder
 }
 
-// Stamp returns the fields of a stamp that are the same for all messages of a subscription.
+// Stamp returns the fields of a stamp that are the same for all messages of a subscription. It serves the sending side, where the
+// subscription in this shard is the source.
 func (m *Machine) Stamp(sub uint64) model.Stamp {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -71,7 +77,8 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	if c == nil {
 		return model.Stamp{Subscription: sub}
 	}
-	// A recovery's ID is a time in microseconds, so the ID exceeds every Generation from before the recovery.
+	// Generation must increase with every seek and every recovery. A recovery may reset the number of seeks to an earlier value.
+	// But the recovery's ID is a time in microseconds, so the sum still exceeds every Generation from before the recovery.
 	s := model.Stamp{Subscription: sub, Generation: m.last.recovery + c.seeks.count, Floor: c.floor.Totals.Messages}
 	// A gap omits the messages that the subscriber itself rejected. Count these as drops too, because the subscribers in the
 	// other cluster do not know about the rejections.
@@ -81,8 +88,8 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 		case model.CauseUpstream:
 			s.Drops.Upstream = n
 		case model.CauseFarUpstream:
-			// These drops are not passed on, because the counts would circulate forever between clusters that forward to each
-			// other.
+			// These drops happened two or more clusters upstream. Do not report them to the next cluster, or the counts would
+			// circulate forever between clusters that forward to each other.
 		default:
 			s.Drops.Own += n
 		}
@@ -103,7 +110,9 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	known := s.drops
 	if o.Floor > s.floor && o.Drops.Own < known.Own {
-		// A later stamp has a lower total, so the source was rolled back. Any of the source's drops may be new.
+		// The source's floor (the number up to which it has settled its messages) has advanced, so this stamp is newer, yet its
+		// total of drops is lower. The source must have been rolled back. It is unknown which of its drops were reported before,
+		// so treat all as new.
 		known.Own = 0
 	}
 	s.drops = model.Drops{Own: max(known.Own, o.Drops.Own), Upstream: max(known.Upstream, o.Drops.Upstream), Unknown: o.Drops.Unknown}
@@ -128,8 +137,9 @@ func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }
 
-// recordNotice records Origin.Backlog, which only a notice carries. If another source already has the same Backlog, the
-// subscription in the other cluster has been replaced, and the affected cursors get a gap of unknown size.
+// recordNotice records Origin.Backlog, which only a notice carries. Backlog identifies the subscription in the other cluster, but
+// unlike Origin.Source, it stays the same when that subscription is replaced. So if another source already has the same Backlog,
+// s is its replacement, and the affected cursors get a gap of unknown size.
 func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	if s.backlog != (model.Digest{}) {
 		return
@@ -140,8 +150,8 @@ func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	if !replacesAnother {
 		return
 	}
-	// The loss is unknown: nothing counted the replaced subscription's backlog, or the messages published while no subscription
-	// existed.
+	// The size of the loss is unknown, because nothing counted the replaced subscription's backlog, or the messages published
+	// while no subscription existed.
 	for _, c := range ac.m.cursorsOn(o.Patterns) {
 		if c.isReachedBy(&o.Origin) {
 			ac.addIncrease(c, model.Drops{}, model.Drops{Unknown: 1})
@@ -180,14 +190,14 @@ func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
 const maxUpstreamDrops = 1 << 30
 
 // addToGap adds n lost messages that have no seqs in this shard to the gap of c. The messages were either dropped in another
-// cluster, or were the backlog of a subscription that c replaces (ReportReplaced). The gap's range is the shard's last seq, which
-// for a forwarded message is the seq of the message that reports the drops.
+// cluster, or were the backlog of a subscription that c replaces (ReportReplaced). A gap needs a range of seqs, so the shard's
+// last seq stands in. For a forwarded message, that is the seq of the message that reports the drops.
 func (ac *applyContext) addToGap(c *cursor, n uint64, cause model.Cause) {
 	switch {
 	case n == 0:
 	case n > maxUpstreamDrops || c.gap.version+n > model.MaxStampValue:
-		// Only a faulty or hostile source gets here. Such a source must not exhaust the gap's version numbers, which other
-		// sources need too.
+		// Only a faulty or hostile source reports so many drops. Each drop uses up one of the gap's version numbers, which are
+		// finite and which other sources need too. So record a loss of unknown size, which uses only one number.
 		ac.addUnknownToGap(c)
 	default:
 		c.gap.add(ac.result.Index, upstreamFeed, Range{From: ac.m.last.seq, Through: ac.m.last.seq, After: Totals{Messages: n}}, cause)

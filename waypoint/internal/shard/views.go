@@ -23,13 +23,14 @@ import (
 // The shard stores six records, but only three payloads. If a cursor on orders.* has acknowledged only seq 1, the cursor's
 // backlog is 300 - 100 = 200 bytes.
 type View struct {
-	Address  string // an address or a pattern; see model.Subscribes
+	Address  string // an address, a pattern, or a list of these; see model.Subscribes
 	Selector string // empty to match every message
 
-	// The remaining fields are set only after a subscription has been rebound; see rebind.go.
+	// The remaining fields are set only after a rebind, which is a change of an existing subscription's addresses or selector.
+	// The feed then also holds messages that were stored for the earlier views; see rebind.go.
 	Sub uint64 // the only subscription that may use the feed
-	// FirstAddress is the feed's original address, which the records from that time omit. It is empty if the original address was
-	// a pattern.
+	// FirstAddress is the feed's address before the first rebind, or empty if that was a pattern. It is needed because the
+	// message records from that time do not store their address.
 	FirstAddress string
 	// AllAddresses lists Address, and the earlier addresses from which the cursor still had messages at the last Rebind.
 	AllAddresses string
@@ -59,17 +60,18 @@ type Feed struct {
 	ID uint64
 	View
 	Head    Position // the last message
-	Trimmed Position // everything up to here is deleted
-	Floor   Position // no cursor needs anything up to here
+	Trimmed Position // all messages up to this position are deleted
+	Floor   Position // no cursor needs a message up to this position
 	Stored  Totals   // the messages on disk
 	Cursors int
 	Holes   int
 
-	Contiguous uint64 // every message after this seq is stored, apart from redelivered copies
-	LastHole   uint64 // the seq at which the last hole ends, or the trimmed position
+	Contiguous uint64 // every message after this seq is still stored, except perhaps copies from Redeliver
+	LastHole   uint64 // the seq at which the last hole (deleted range) ends, or else Trimmed.Seq
 
-	// LargestMessage is the lowest max-bytes among the subscriptions that drop an oversized message (see Machine.TooSmallFor), or
-	// 0 if the feed has no such subscription. A message up to this size fits into all of these subscriptions.
+	// LargestMessage is the size of the largest message that no subscription of the feed drops as oversized (see
+	// Machine.TooSmallFor). That is the lowest max-bytes among the subscriptions that drop oversized messages, or 0 if the feed
+	// has no such subscription.
 	LargestMessage uint64
 }
 
@@ -78,16 +80,17 @@ type Cursor struct {
 	Sub  uint64
 	Feed uint64
 	View
-	Owner         string
-	Payer         string // the user who is charged for the subscription
-	Name          string
-	BoundQueue    string // for a bound queue, the queue address that it took over; otherwise empty
-	Definition    string // see CreateCursor
-	Limits        model.Limits
-	Gen           uint64
-	Shared        bool // several links compete for the messages
-	Holders       []Holder
-	HighWaterMark uint64 // no message after this seq has been delivered, except under PriorityMarks
+	Owner      string
+	Payer      string // the user who is charged for the subscription
+	Name       string
+	BoundQueue string // for a bound queue, the queue address that it took over; otherwise empty
+	Definition string // stored for meta, to rebuild a lost subscription after a recovery
+	Limits     model.Limits
+	Gen        uint64
+	Shared     bool // several links compete for the messages
+	Holders    []Holder
+	// No message after HighWaterMark has been delivered, except that each priority may have a higher mark in PriorityMarks.
+	HighWaterMark uint64
 	PriorityMarks PriorityMarks
 
 	BindingVersion uint64 // Rebind.Version of the last Rebind, or 0
@@ -101,8 +104,8 @@ type Cursor struct {
 	Backlog      Totals
 	Acknowledged Totals
 	Dropped      Totals                  // sum of Causes
-	Recoverable  Totals                  // the dropped messages that can be redelivered, from any generation
-	Causes       [model.NumCauses]Totals // dropped messages by cause, for the causes with IsLoss
+	Recoverable  Totals                  // the dropped messages that can be redelivered, even from before a seek
+	Causes       [model.NumCauses]Totals // dropped messages by cause, for the causes that count as a loss (Cause.IsLoss)
 	Gap          model.Gap
 	// GapTotalByCause is Gap.Total by cause.
 	GapTotalByCause [model.NumCauses]uint64
@@ -112,15 +115,17 @@ type Cursor struct {
 	Throughput Throughput
 	DiskBytes  uint64 // Backlog.Bytes plus the annotations that the subscriber has added to the backlog's messages
 
-	// Seeks is the cursor's generation. Each seek moves Start and resets the counters.
+	// Seeks is the number of seeks so far, also called the cursor's generation. Each seek moves Start and resets the counters.
+	// LastSeekID is the ID of the latest seek's request.
 	Seeks, LastSeekID uint64
-	StartAdjusted     bool   // Seek.Adjusted of the latest seek
+	StartAdjusted     bool   // the latest seek could not go back as far as requested (Seek.Adjusted)
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
 	AckedAt         int64 // time of the last acknowledgement; 0 if none
-	LimitDropsSince int64 // time of the first limit drop; 0 if none
-	// End is the last position that the cursor has received: the feed's head, or the point of suspension if SuspendCause is
-	// nonzero. DroppedWhileSuspended counts the messages after End, which are included in Dropped, but not yet in Gap.
+	LimitDropsSince int64 // time at which a limit first dropped a message; 0 if never
+	// End is the last position that the cursor has received. That is the feed's head, unless the cursor is suspended (drops all
+	// new messages), which a nonzero SuspendCause indicates. DroppedWhileSuspended counts the messages after End, which are
+	// included in Dropped, but not yet in Gap.
 	End                   Position
 	SuspendCause          model.Cause
 	SuspendedAt           int64
@@ -129,8 +134,8 @@ type Cursor struct {
 	Forwarded bool // a forwarding rule has attached to the subscription
 }
 
-// RuleKey returns the owner and the address that the policy uses to choose the dead-letter queue for a message published to
-// address. A bound queue has the same key as an ordinary queue of that name.
+// RuleKey returns the owner and the address by which the policy chooses the dead-letter queue, for a message that was published
+// to the given address. A bound queue has the same key as an ordinary queue of that name.
 func (c *Cursor) RuleKey(address string) (string, string) {
 	if c.BoundQueue != "" {
 		return model.QueueOwner, c.BoundQueue
@@ -150,11 +155,14 @@ type SubscriptionStatus struct {
 	Removed bool
 	// Version is the version of the request that last set or cleared Removed.
 	Version uint64
-	// AtLimit is set between the events that report reaching and leaving a limit.
+	// AtLimit is set from the event that reports that the backlog has reached a limit, until the event that reports that the
+	// backlog is below the limit again.
 	AtLimit bool
-	// AtMaxAge is set between the events that report the start and the end of drops because of max-age.
+	// AtMaxAge is set from the event that reports that max-age has begun to drop messages, until the event that reports the end
+	// of these drops.
 	AtMaxAge bool
-	// Fence makes the leader refuse links up to this generation, because the subscription was about to be removed as unused.
+	// Fence is set when the subscription is about to be removed as unused. The leader refuses links whose generation (the number
+	// of their attach) is at most Fence.
 	Fence uint64
 	// DiskLimit is the size in bytes to which the backlog is limited because of low disk space, or 0; see Cursor.SizeLimits.
 	DiskLimit uint64
@@ -190,12 +198,12 @@ type Message struct {
 	Time     int64 // when the message was stored, in elapsed milliseconds
 	Expiry   Expiry
 	Delay    Delay
-	Group    uint64       // see StreamPublish.Group
-	ValueKey model.Digest // see StreamPublish.ValueKey
+	Group    uint64       // a hash of the message's group-id; 0 for none
+	ValueKey model.Digest // a hash of the address and the last-value key; zero without a key
 	Before   Totals       // the feed's totals excluding this message
 	After    Totals       // the feed's totals including this message
 	Payload  []byte       // nil until Machine.ReadPayloads
-	TailSize uint64       // number of bytes after Payload; see Machine.ReadTail
+	TailSize uint64       // bytes of a large message that follow Payload; see Machine.ReadTail
 	Priority Priority
 	Shared   bool   // other feeds also stored the message, under the same Seq
 	Address  string // the publish address, or empty if the view implies it; see View.AddressOf

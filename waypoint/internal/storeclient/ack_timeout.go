@@ -10,65 +10,70 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// The router enforces the ack-timeout, not the shard's leader, because only the router knows when the consumer got a delivery,
-// and that knowledge survives a leader change.
+// The ack-timeout takes a delivery back from a consumer that does not settle it in time. The router enforces the timeout, not the
+// shard's leader, because only the router knows when the consumer got a delivery, and that knowledge survives a leader change.
 //
 // The timeout runs only for the link's oldest unsettled delivery, starting when that delivery became the oldest. Timing every
 // delivery from the moment of sending would fail messages that merely wait in a healthy consumer's prefetch. The effect of a
 // timeout depends on what the consumer did in the meantime; see timeoutVerdict.
 //
 // A consumer cannot be forced to discard its prefetch. After the link has taken deliveries back, the consumer still works through
-// the stale copies, and would reach a new delivery only long after the timeout. The link therefore puts the consumer on probation
-// until the consumer settles a delivery in time. On probation, the consumer has one delivery at a time, and a timeout counts no
-// failure. The link enforces this by limiting the leader's credit.
+// its now stale copies of them, and would reach a new delivery only long after the timeout. The link therefore puts the consumer
+// on probation until the consumer settles a delivery in time. On probation, the consumer has one delivery at a time, which the
+// link enforces by limiting the leader's credit. A timeout on probation does not count as a failure of the message.
 //
 // If that single delivery also times out, the link pauses until the consumer has reached the delivery. Sending a new copy at each
 // timeout would fill a slow consumer's prefetch faster than the consumer empties it. The work on stale copies is not wasted,
 // because accepting a stale copy still acknowledges the message (G16).
 //
-// A silent consumer may instead be idle, because its handler never settles certain messages. Only a different message can
-// distinguish the two cases. So while the consumer has ignored at most maxIgnored messages, the link probes instead of pausing:
-// the link holds back new copies of the ignored messages, and delivers the other messages one at a time (G14).
+// A consumer that settles nothing need not be slow. It may be idle, because its handler ignores certain messages and never
+// settles them. Only a different message can distinguish the two cases. So while the consumer has ignored at most maxIgnored
+// messages, the link probes instead of pausing: the link holds back new copies of the ignored messages, and delivers the other
+// messages one at a time (G14).
 //
 // For example, with an ack-timeout of 30 s, a consumer prefetches 10 messages and hangs. At 30 s the link takes all 10 back,
 // counts a failure for the first message only, and delivers one message on probation. At 60 s that delivery times out too. The
 // link then pauses until the consumer settles that delivery, or has been silent for 10 × 30 s = 5 minutes.
 
 const (
-	// pauseTimeouts is the number of ack-timeouts of silence after which the link stops waiting for a stale copy, which the
-	// consumer may never settle. The value is generous, because a consumer that is merely slow then gets more copies.
+	// pauseTimeouts is the number of ack-timeouts of silence after which a paused link resumes, because the consumer may never
+	// settle the awaited stale copy. The value is generous, because resuming too early sends yet more copies to a consumer that
+	// is merely slow.
 	pauseTimeouts = 10
-	// maxIgnored is the number of messages that a consumer may ignore and still be probed. Probing a hung consumer delays this
-	// many messages.
+	// maxIgnored is the number of messages that a consumer may ignore and still be probed. The value is small, because if the
+	// consumer has in fact hung, the probes delay this many messages.
 	maxIgnored = 2
-	// maxExtension is how long after the start of the timedPeriod a delivery's timeout can still be extended.
+	// maxExtension is the total time by which a consumer can postpone a delivery's timeout by asking for more time.
 	maxExtension = 12 * time.Hour
 )
 
 // ackTimeout times the deliveries of one link. It is guarded by subscription.mu.
 type ackTimeout struct {
-	onTimer func() // called without a lock when check may have a verdict
+	onTimer func() // called without a lock when the timer fires; runs ackTimeout.check
 
 	limit       time.Duration // 0 if there is no timeout
 	probation   bool
 	awaitedCopy *delivery // the stale copy whose outcome ends the pause; nil unless the link is paused or probes
-	// ignoredSeqs lists the seqs taken back in this probation. It is nil once the consumer has shown progress on the stale
-	// copies.
+	// ignoredSeqs lists the seqs that were taken back in this probation, which the consumer may be ignoring. It becomes nil once
+	// the consumer settles or extends a stale copy, which shows that the consumer is slow rather than idle.
 	ignoredSeqs []uint64
-	heldCopies  []*delivery // copies of ignoredSeqs that the leader sent while the link probes
+	heldCopies  []*delivery // new copies of the ignored messages, held back while the link probes
 	timer       *time.Timer
 
-	// timed holds the consumer's deliveries in delivery order. The first entry is neither settled nor overdue.
+	// timed holds the consumer's deliveries in delivery order. The first entry is the delivery that the timeout runs for. Later
+	// entries may already be settled or overdue (taken back).
 	timed []*delivery
 	// period measures how long timed[0] has been the oldest delivery, or how long a paused consumer has been silent.
 	period timedPeriod
 }
 
 type timedPeriod struct {
-	start        time.Time
-	extension    time.Duration // from start until the consumer last asked for more time
-	tailRead     uint64        // how many bytes of the oldest delivery's tail had been read at start
-	settledOther bool          // the consumer has settled or extended a later delivery
+	start     time.Time
+	extension time.Duration // from start until the consumer last asked for more time
+	// tailRead is how many bytes of the oldest delivery's tail had been read when the period began. The tail is the rest of a
+	// large message, which is streamed to the consumer after the start.
+	tailRead     uint64
+	settledOther bool // the consumer has settled or extended a later delivery
 }
 
 // timeoutVerdict is the result of checking the oldest delivery against the ack-timeout.
@@ -87,7 +92,8 @@ const (
 	consumerIsBehind
 )
 
-// setLimit applies a new ack-timeout. If the link had no timeout before, timing starts now for the deliveries in unacked.
+// setLimit applies a new ack-timeout. If the link had no timeout before, timing starts now for the link's existing deliveries,
+// which are passed in unacked.
 func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery) {
 	before := a.limit
 	a.limit = max(limit, 0)
@@ -96,7 +102,7 @@ func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery)
 	case a.limit == 0:
 		a.stop()
 	case before == 0:
-		// Nothing was timed so far, so rebuild the delivery order.
+		// a.timed is not maintained while there is no timeout, so rebuild it in delivery order.
 		for _, d := range unacked {
 			if d.delivered && isTimed(d) {
 				a.timed = append(a.timed, d)
@@ -128,7 +134,8 @@ func (a *ackTimeout) add(d *delivery, unacked int) {
 		return
 	}
 	if len(a.timed) > 64 && len(a.timed) > 2*unacked {
-		// Remove the settled entries, which accumulate behind a delivery that stays unsettled.
+		// Remove the settled entries, which accumulate behind a delivery that stays unsettled. Do so only when they make up most
+		// of a long list, so that the cost is amortized.
 		a.timed = slices.DeleteFunc(a.timed, func(d *delivery) bool { return !isTimed(d) })
 	}
 	a.timed = append(a.timed, d)
@@ -142,7 +149,9 @@ func (a *ackTimeout) add(d *delivery, unacked int) {
 // noteOutcome records that the consumer has settled d.
 func (a *ackTimeout) noteOutcome(d *delivery) {
 	if d.overdue {
-		return // this is the router's answer to Consumer.Overdue
+		// The router itself settles a delivery that was taken back (see Consumer.Overdue), so this outcome shows no progress by
+		// the consumer.
+		return
 	}
 	a.period.settledOther = true
 	a.endProbation()
@@ -154,17 +163,20 @@ func (a *ackTimeout) endProbation() {
 	a.ignoredSeqs = nil
 }
 
-// noteLateOutcome records that the consumer has settled a delivery that was taken back or superseded.
+// noteLateOutcome records that the consumer has settled a stale copy: a delivery that was taken back, or that the leader has
+// superseded by sending the message again.
 func (a *ackTimeout) noteLateOutcome() {
 	a.ignoredSeqs = nil
 	switch {
 	case a.isOnlyWaiting():
 		a.period.start = time.Now()
 	case a.probation:
-		// The period keeps running, so that the message on probation times out instead of waiting behind all of the stale copies.
+		// Do not restart the period. The delivery on probation should time out and return to the subscription, instead of waiting
+		// until the consumer has worked through all of the stale copies.
 	default:
-		// The settled delivery was ahead of the timed deliveries in the consumer's prefetch, as happens after a seek or an edge's
-		// failover.
+		// There are stale copies without a probation, as after a seek or an edge router's failover. They are ahead of the timed
+		// deliveries in the consumer's prefetch, so the consumer could not start on the oldest timed delivery yet. Restart that
+		// delivery's timeout.
 		a.restart()
 	}
 }
@@ -178,7 +190,7 @@ func (a *ackTimeout) advance() {
 		a.timed[0] = nil
 		a.timed = a.timed[1:]
 	}
-	a.restart() // the timer will fire early, and check will rearm it
+	a.restart() // The timer is left at the earlier deadline. When it fires, ackTimeout.check sets it again.
 }
 
 func (a *ackTimeout) restart() {
@@ -191,8 +203,8 @@ func (a *ackTimeout) restart() {
 	}
 }
 
-// extend restarts the timeout of d if d is the oldest delivery. The timeout of a later delivery has not started, so extending a
-// later delivery only counts as a sign of progress.
+// extend handles the consumer's request for more time for d. It restarts the timeout if d is the oldest delivery. The timeout of
+// a later delivery has not started, so extending a later delivery only counts as a sign of progress.
 func (a *ackTimeout) extend(d *delivery) {
 	if len(a.timed) > 0 && a.timed[0] == d {
 		a.period.extension = min(time.Since(a.period.start), maxExtension)
@@ -220,7 +232,9 @@ func (a *ackTimeout) remaining() time.Duration {
 
 // arm sets the timer to the end of the period.
 func (a *ackTimeout) arm() {
-	wait := min(a.remaining(), a.limit) // check for held copies after each ack-timeout
+	// Fire at least once per ack-timeout, even during the longer wait for a stale copy, so that checkAckTimeout can give the held
+	// copies back to the leader.
+	wait := min(a.remaining(), a.limit)
 	switch {
 	case len(a.timed) == 0 && a.awaitedCopy == nil:
 	case a.timer == nil:
@@ -283,7 +297,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 // timeoutFlags returns the flags that the ack-timeout adds to the outcome o of d.
 func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 	if o.State != rpc.Modified && o.State != rpc.Released {
-		// The flags apply only to a message that returns to the subscription.
+		// The flags matter only if the message goes back into the backlog, which takes the outcome modified or released.
 		return 0
 	}
 	if d.probation {
@@ -312,7 +326,7 @@ func (s *subscription) checkAckTimeout() {
 	if s.req.Queue || s.isShared() {
 		s.returnHeldCopies() // another consumer may be ready for the held messages
 	}
-	s.shard.markDirty(s) // the leader's credit depends on the probation
+	s.shard.markDirty(s) // Recompute the leader's credit, because a probation may have started or ended.
 	if verdict != inTime {
 		s.shard.markReady(s)
 	}
@@ -328,8 +342,8 @@ func (s *subscription) returnHeldCopies() {
 	s.ackTimeout.heldCopies = nil
 }
 
-// returnWaiting releases to the leader the deliveries that the consumer has not received yet. These deliveries do not count
-// against the consumer's credit.
+// returnWaiting releases to the leader the deliveries that the consumer has not received yet. The consumer's credit that these
+// deliveries had used becomes available again.
 func (s *subscription) returnWaiting() {
 	for _, d := range s.deliveries.waiting {
 		s.releaseUndelivered(d)
@@ -357,13 +371,15 @@ func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 		o.State = rpc.Rejected
 		o.Encoded = encodeOutcome(state, s.outcomeLimit())
 		s.leader.unsentLate = append(s.leader.unsentLate, o)
-	case amqp.Modified, amqp.Released, amqp.TransactionalState: // a transaction with a late outcome rolls back
+	case amqp.Modified, amqp.Released, amqp.TransactionalState: // a transaction with a late outcome rolls back, which is a failure
 		hasFailed = true
 	}
 	if awaited := s.ackTimeout.awaitedCopy; awaited != nil && s.handle(awaited) == h {
 		s.ackTimeout.awaitedCopy = nil
 		if hasFailed {
-			// The next timeout must count, or a slow job that fails would never reach max-deliveries.
+			// The consumer has reached the awaited delivery, and failed to process it. End the probation, so that the next
+			// timeout counts as a failure. Otherwise a message that is always slow and always fails would never reach
+			// max-deliveries.
 			s.ackTimeout.endProbation()
 		}
 	}

@@ -21,10 +21,11 @@ import (
 )
 
 // browser is the store.Subscription of a link that reads a queue without consuming. The browser requests the backlog from the
-// shard's leader page by page, and evaluates the selector locally. Outcomes have no effect on the queue.
+// shard's leader page by page, and evaluates the selector locally. Outcomes have no effect on the queue. For a large message, a
+// page has only the start. The rest, called the tail, is requested in chunks.
 //
-// A single goroutine, run, makes all requests and callbacks. It requests a page, or a chunk of a large message, only after the
-// previous page or chunk has left the router's memory.
+// A single goroutine, browser.run, makes all requests and callbacks. It requests a page or a chunk only after the previous page
+// or chunk has left the router's memory.
 type browser struct {
 	memory   *deliveryAccount
 	client   *Client
@@ -34,7 +35,7 @@ type browser struct {
 	cancel   context.CancelFunc
 	changed  chan struct{}
 
-	// Owned by run.
+	// Only the goroutine browser.run uses these fields.
 	shard    uint32
 	sub      uint64
 	selector *selector.Selector // may be nil
@@ -48,9 +49,9 @@ type browser struct {
 	flows     uint64 // number of calls to Credit
 	unsettled int
 	settled   []store.Handle // not yet reported to Consumer.Settled
-	bytes     int64          // delivery memory that the browser holds
-	freed     uint64         // number of releases, which shows progress
-	tail      *browsedTail   // of the latest large message; may be nil
+	bytes     int64          // bytes of messages that the browser holds, as charged to browser.memory
+	freed     uint64         // number of calls to browser.free; an increase shows that the consumer reads
+	tail      *browsedTail   // the tail of the latest large message; may be nil
 }
 
 const (
@@ -69,8 +70,8 @@ const (
 // browserSlots bounds the work that browsers cause (G15). Credit is not a sufficient bound, because a user may have many
 // browsers, and a selector that matches nothing uses no credit.
 type browserSlots struct {
-	// requests allows one request for a page or chunk at a time, per user and shard. A shard without a leader therefore does not
-	// block the browsers of other shards.
+	// requests allows one request for a page or chunk at a time, per user and shard. The slots are per shard so that a request
+	// that waits for a shard without a leader does not block the user's browsers on other shards.
 	requests account.Slots
 	// selectors limits the evaluation of selectors to half of the cores. Users are served round-robin, one message at a time.
 	selectors account.Slots
@@ -121,7 +122,7 @@ func (b *browser) open() error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: %v", text, err)
 		}
 	}
-	// The argument true bypasses the cached result, which may refer to a queue that has since been removed.
+	// Pass true to bypass openQueue's cache, whose result may refer to a queue that has since been removed.
 	call := b.client.openQueue(store.QueueRequest{Address: b.req.Source.Address, User: b.req.Owner}, true)
 	select {
 	case <-call.done:
@@ -171,7 +172,7 @@ func (b *browser) step() error {
 		// No other message is delivered until the whole tail has been fetched or the delivery has ended.
 		return tail.fill()
 	case !atEnd:
-		// The next step asks for the next page at once.
+		// The backlog has more messages, so the next call to step requests the next page without a pause.
 	case drain:
 		b.completeDrain(flows)
 	default:
@@ -215,7 +216,7 @@ func (b *browser) deliverPage(credit uint64) (tail *browsedTail, atEnd bool, err
 			return nil, false, nil
 		}
 		if tail != nil {
-			b.next = m.Seq + 1 // sending the tail takes time, so the rest of the page would be out of date
+			b.next = m.Seq + 1 // Discard the rest of the page, which would be out of date by the time the tail has been sent.
 			return tail, false, nil
 		}
 	}
@@ -240,8 +241,8 @@ func (b *browser) selects(m *pb.BrowsedMessage) (bool, error) {
 }
 
 // await waits until ready returns true, or until a nonzero timeout expires. ready is called with b.mu held. While waiting, await
-// reports settlements to the consumer. The call fails if the link is detached, or if memory is scarce and the consumer holds
-// memory without reading.
+// reports settlements to the consumer. The call fails if the link is detached. Without a timeout, it also fails if delivery
+// memory is scarce and the consumer has read none of its messages for stuckTimeout.
 func (b *browser) await(timeout time.Duration, ready func() bool) error {
 	timer := time.NewTicker(cmp.Or(timeout, stuckTimeout))
 	defer timer.Stop()
@@ -281,15 +282,16 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 	return b.ctx.Err()
 }
 
-// takeTurn waits until the browser may make a request, and reserves memory for the response, whose size is unknown. The caller
-// must charge the memory that it retains from the response, and then call end.
+// takeTurn waits until the browser may make a request, and reserves browseReserve bytes for the response, whose size is unknown.
+// The caller must charge the memory that it retains from the response, and then call the returned function, which frees the
+// reservation and the request slot.
 func (b *browser) takeTurn() (end func(), err error) {
 	release, err := b.client.browsers.requests.Acquire(b.ctx, fmt.Sprint(b.shard, "/", b.req.Owner))
 	if err != nil {
 		return nil, err
 	}
-	// Browsers leave half of the memory to consumers. Only the browser that holds the slot polls, so the waiting browsers cannot
-	// all proceed at once.
+	// Wait while delivery memory is scarce for this user, so that browsers leave memory to the links that consume. The browser
+	// keeps its request slot while waiting. Otherwise all waiting browsers could proceed at once when memory becomes free.
 	for b.memory.scarce() {
 		if err := b.await(20*time.Millisecond, func() bool { return false }); err != nil {
 			release()
@@ -310,7 +312,8 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	defer cancel()
 	req.Sub = b.sub
 	req.Address = b.req.Source.Address
-	// A browser that detaches keeps the user's slot until the leader has read the page.
+	// The leader finishes a request even if the caller cancels. OutlastCancel makes a detached browser wait for the response, and
+	// so keep its request slot. Otherwise a user could start unlimited work by attaching and detaching browsers.
 	leader := rpc.LeaderCaller{Hub: c.cfg.Hub, OutlastCancel: true}
 	response, err := rpc.Call[*pb.BrowseResponse](ctx, leader, b.shard, req)
 	refused, ok := errors.AsType[*rpc.Error](err)
@@ -318,7 +321,8 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	case err == nil:
 		return response, nil
 	case !ok:
-		// Completing a drain instead would tell the client that it has seen the whole queue.
+		// No leader has answered, so end the link. Treating this as the end of the backlog could complete a drain, which would
+		// tell the client that it has seen the whole queue.
 		return nil, amqp.Errorf(amqp.ErrCondDetachForced, "cannot browse %q: shard %d has no leader; try again later", req.Address, b.shard)
 	case refused.Condition == string(amqp.ErrCondNotFound):
 		return nil, amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed", req.Address)
@@ -340,7 +344,8 @@ func (b *browser) deliver(m *pb.BrowsedMessage) (tail *browsedTail, delivered bo
 	}
 	b.mu.Lock()
 	if b.delivered >= b.limit {
-		// The page can exceed the credit: a selector asks for whole pages, and the consumer may lower its credit.
+		// No credit is left. A page can have more messages than there is credit, because a browser with a selector requests full
+		// pages, and because the consumer may lower its credit.
 		b.mu.Unlock()
 		return nil, false
 	}
@@ -374,8 +379,9 @@ func (b *browser) free(n int64) {
 	tick.Wake(b.changed)
 }
 
-// completeDrain discards the remaining credit and reports the drain to the consumer. It does nothing if Credit was called after
-// the caller read flows.
+// completeDrain discards the remaining credit and reports the drain to the consumer. The parameter flows is the value of b.flows
+// when the caller saw the drain request. If Credit has been called since, that request is out of date, and completeDrain does
+// nothing.
 func (b *browser) completeDrain(flows uint64) {
 	b.mu.Lock()
 	current := b.flows == flows
@@ -466,7 +472,7 @@ func (t *browsedTail) fill() error {
 		b.mu.Lock()
 		readable := t.onReadable
 		b.mu.Unlock()
-		// The reader is also woken for a closed tail, so that the next Read fails.
+		// Wake the tail's reader, even if the tail was just closed. The reader learns of the closing only from a failed Read.
 		if readable != nil {
 			readable()
 		}
@@ -512,7 +518,7 @@ func (t *browsedTail) Read(p []byte) (int, error) {
 		return n, io.EOF
 	}
 	if n > 0 && len(t.chunk) == 0 {
-		// fill waits until the chunk is empty before fetching the next chunk.
+		// Wake browsedTail.fill, which fetches the next chunk once the current chunk has been read.
 		tick.Wake(b.changed)
 	}
 	return n, nil

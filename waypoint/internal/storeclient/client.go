@@ -28,19 +28,23 @@ type Client struct {
 	detachReports detachReports
 	queues        queueOpener
 	linkWorkers   *userWorkers
-	queueLinks    atomic.Uint64 // number of queue links so far, used as each link's generation
-	uploadBudget  uploadBudget
-	notices       noticeSlots
-	browsers      *browserSlots
-	transactions  transactionCounters
-	pressured     atomic.Int32 // number of shards under pressure
+	// queueLinks counts the links to queues. Each such link takes the next count as its generation, the number that distinguishes
+	// it from other links.
+	queueLinks   atomic.Uint64
+	uploadBudget uploadBudget
+	notices      noticeSlots
+	browsers     *browserSlots
+	transactions transactionCounters
+	pressured    atomic.Int32 // number of shards whose leader reports a shortage of disk space or memory
 
 	onAdmission, onPressure, onPolicy callback
 
-	mu        sync.Mutex // acquired after all other locks
-	closed    bool
-	shards    map[uint32]*shard
-	earlyLoss map[uint64]*pb.PartitionLossUpdate // the latest update for each subscription; see updateLoss
+	mu     sync.Mutex // lock order: no other lock may be acquired while mu is held
+	closed bool
+	shards map[uint32]*shard
+	// earlyLoss holds meta's latest count of the messages that each subscription has missed during partitions. A count may arrive
+	// before the link that needs it has attached; see updateLoss.
+	earlyLoss map[uint64]*pb.PartitionLossUpdate
 	wg        sync.WaitGroup
 }
 
@@ -55,7 +59,8 @@ func (c *callback) call() {
 	}
 }
 
-// New starts a client, which immediately dials the leaders of meta and the shards. Close the client before closing the hub.
+// New starts a client, which immediately dials the leaders of meta and the shards. Close the client before closing cfg.Hub, which
+// carries the client's connections.
 func New(cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -77,7 +82,8 @@ func New(cfg Config) (*Client, error) {
 	first := &addressTable{shards: new([rpc.Slots]*shard)}
 	first.setPolicy(&policy)
 	c.lease.restore(first)
-	// This shard map is a guess until meta sends the real map. The guess lets the sessions with the leaders open early.
+	// Guess the shard map (which shard stores which addresses) until meta sends the real map. The guess lets the client connect
+	// to the shards' leaders without waiting for meta.
 	for i := range first.shards {
 		first.shards[i] = c.shardOf(1 + uint32(i)%cfg.Shards)
 	}
@@ -117,7 +123,7 @@ func (c *Client) Close() {
 	c.wg.Wait()
 	c.lease.file.close()
 	c.lease.loss.close()
-	// The shards' goroutines have exited, so this goroutine completes the remaining work.
+	// The shards' goroutines have exited, so complete their pending publishes and detaches on this goroutine.
 	for _, s := range shards {
 		s.close()
 	}
@@ -127,7 +133,8 @@ func (c *Client) Close() {
 }
 
 // Drain waits until every publish and transaction is answered and every detach is committed, or until ctx is done. It does not
-// wait for stopped shards, but returns an *rpc.StoppedError if a stopped shard has work left.
+// wait for a stopped shard, which is a shard that has stayed without a leader although another group has one. If such a shard has
+// work left, Drain returns an *rpc.StoppedError.
 func (c *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
@@ -150,7 +157,9 @@ func (c *Client) Drain(ctx context.Context) error {
 // OnAdmissionChange implements store.Store.
 func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
 
-// Admit implements store.Store. It takes no lock, except a read lock while the shard refuses something.
+// Admit implements store.Store. It decides whether a publish to address is direct, is stored, must wait or is rejected. The
+// decision rests on the address table, the router's list of durable addresses, in which an address's interest says why the
+// address is listed. Admit takes no lock, except a read lock while the shard's leader refuses publishes to some addresses.
 func (c *Client) Admit(address string) store.Admission {
 	l := c.lease
 	t := l.table.Load()
@@ -161,11 +170,12 @@ func (c *Client) Admit(address string) store.Admission {
 	// needsQueue means that the policy declares a queue at this address, but the table does not list the queue, because the queue
 	// has not been created yet or was removed.
 	needsQueue := in != queueInterest && t.declaresQueue(address)
-	// A table from the configuration lists no addresses, so any address may be durable. A table loaded from disk does list the
-	// durable addresses.
+	// Until meta sends a table, the router uses one from the configuration or from disk. A table from the configuration lists no
+	// addresses, so any address may be durable. A table from disk lists the durable addresses.
 	mayBeDurable := t.origin == fromConfig || in != noInterest || needsQueue
 	if t.origin != fromMeta && mayBeDurable {
-		// The address is or may be durable, and meta has not sent the shard map yet.
+		// The address is or may be durable, but meta has not sent the shard map yet, so the publish must wait. If the router
+		// cannot reach meta, the wait ends with an error after LeaderTimeout.
 		if l.currentMode() == partitioned {
 			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.cfg.LeaderTimeout}
 		}
@@ -178,34 +188,39 @@ func (c *Client) Admit(address string) store.Admission {
 	if in == tombstoneInterest && !needsQueue {
 		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}
 	}
-	// A known durable address needs no lease, because the shard decides what is stored.
+	// An address that the table lists needs no lease (meta's promise that the table is complete). Even if the table is outdated,
+	// the publish goes to the shard, which knows the current subscriptions.
 	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}
-	// The table lacks the address, or the queue that the policy declares. Only a valid lease proves that the table is complete
-	// (G2).
+	// The table does not list the address, or does not list the queue that the policy declares there. Act on that absence only
+	// under a valid lease, because an outdated table could lack a new subscription or queue (G2).
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if l.table.Load() != t {
-			return c.Admit(address) // the lease may have come with the newer table, and says nothing about t
+			// The table was replaced after t was loaded. The lease may vouch only for the newer table, so start over.
+			return c.Admit(address)
 		}
 		if needsQueue {
 			return store.Admission{Kind: store.Wait, MissingQueue: true}
 		}
 		return store.Admission{Kind: store.Direct}
 	}
-	// A lease may be about to arrive: the mode is starting or waking, or lease.tick has not noticed the expiry yet.
+	// There is no valid lease, but the router does not count as partitioned yet, so wait for a lease. The process has just
+	// started or resumed from a suspension, or lease.tick has not noticed the expiry yet.
 	if l.currentMode() != partitioned {
 		return store.Admission{Kind: store.Wait}
 	}
 	if needsQueue {
 		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
 	}
-	// The router is partitioned, and the address may have gained a subscription that the router does not know about. The grace
-	// period lets publishes wait out an election in meta.
+	// The router is partitioned, and the address may have gained a subscription that the router does not know about. The
+	// address's policy decides whether to deliver or to reject such a publish. Either way, the publish first waits until the
+	// grace period ends, in case meta is only electing a new leader.
 	grace := max(time.Duration(l.graceEnd.Load())-c.cfg.Clock(), 0)
 	switch {
 	case t.policy.For(address).Isolated != model.IsolatedRefuse:
-		// Live subscribers get the message, and CountPartitioned counts the message for the gap reports.
+		// Only the connected subscribers get the message. CountPartitioned counts the message, so that a durable subscription
+		// that missed it later gets a gap report.
 		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
 	case grace > 0:
 		return store.Admission{Kind: store.Wait}
@@ -223,7 +238,8 @@ func (t *addressTable) admit(address string) store.Admission {
 	return a
 }
 
-// admit checks a publish against the shard's refusals and the bounds of the publish stream.
+// admit decides on a publish to this shard. The publish is rejected if the leader has announced that it refuses the address, and
+// waits if the publish stream (the router's queue of unanswered publishes to the shard) is full.
 func (s *shard) admit(address string) store.Admission {
 	if s.stopped.Load() {
 		return store.Admission{Kind: store.Reject, Err: s.errStopped}
@@ -238,14 +254,16 @@ func (s *shard) admit(address string) store.Admission {
 	if !s.full.Load() {
 		a := store.Admission{Kind: store.Durable}
 		if len(selected) > 0 {
-			// The refusal depends on the message's content, which only the caller has.
+			// The leader refuses only the messages that match certain selectors. admit does not have the message, so the caller
+			// must run the check.
 			a.Check = selected.check
 		}
 		if full := s.blockedPublishers.Load(); full != nil {
 			a.Throttle = *full
 		}
 		if s.disconnected.Load() {
-			// The publish may be rejected for lack of a leader, so live subscribers must not get a copy yet.
+			// The client has no connection to a leader, so the publish may end up rejected. Partitioned tells the router not to
+			// give the message to non-durable subscribers yet.
 			a.Partitioned = true
 			a.Err = s.errNoLeader
 			a.Timeout = s.client.cfg.LeaderTimeout
@@ -253,7 +271,8 @@ func (s *shard) admit(address string) store.Admission {
 		return a
 	}
 	if s.leaderless.Load() {
-		// The stream is full, and may not drain without a leader. See checkLeaderless.
+		// The stream is full, and the shard has had no leader for Config.LeaderTimeout. Reject the publish, because without a
+		// leader the stream may never have room again. See checkLeaderless.
 		return store.Admission{Kind: store.Reject, Err: s.errNoLeader}
 	}
 	return store.Admission{Kind: store.Wait}
@@ -272,7 +291,8 @@ func (c *Client) Publish(p store.Publish) {
 // route returns the shard for a publish, and whether the shard was chosen without a valid lease. It sets p.Type if the address is
 // a queue.
 func (c *Client) route(p *store.Publish) (s *shard, noLease bool) {
-	// The lease is checked first, because a new lease says nothing about a table that was loaded before it.
+	// Check the lease before loading the table. In the opposite order, a new table and lease could arrive in between, and the new
+	// lease would seem to vouch for the old table.
 	noLease = int64(c.cfg.Clock()) >= c.lease.expiry.Load()
 	t := c.lease.table.Load()
 	if t.isQueue(p.Address) {
@@ -300,7 +320,7 @@ func (c *Client) shardOf(id uint32) *shard {
 	return s
 }
 
-// wakeShards makes every shard's goroutine run a step.
+// wakeShards makes every shard's goroutine run a round of sending and callbacks (shard.step).
 func (c *Client) wakeShards() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -333,7 +353,8 @@ func (c *Client) spawn(f func()) bool {
 	return true
 }
 
-// handleNotice ends the links that meta reports as stolen or deleted.
+// handleNotice ends the links that meta reports as ended, because another link has taken the subscription over or because the
+// subscription was deleted.
 func (c *Client) handleNotice(n *pb.LinkEnded) {
 	for _, s := range c.shardList() {
 		for _, sub := range s.linksOf(n.Sub, n.Gen) {

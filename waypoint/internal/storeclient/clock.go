@@ -9,7 +9,8 @@ import (
 // or the machine sleeps. Every publish reads the Clock, so the call must be fast.
 type Clock func() time.Duration
 
-// monotonic returns a Clock that may stop while the machine sleeps. It is the fallback for systems without a boot clock.
+// monotonic returns a Clock that may stop while the machine sleeps. It is the fallback for systems without a boot clock, which is
+// a monotonic clock that also counts the time asleep.
 func monotonic() Clock {
 	start := time.Now()
 	return func() time.Duration { return time.Since(start) }
@@ -22,11 +23,14 @@ const (
 	maxClockSkew      = 5 * time.Millisecond
 )
 
-// sleepClock returns a Clock that is as accurate as the boot function and almost as cheap as the fast function. The boot clock
-// includes sleep, but costs a system call of up to a microsecond. sleepClock therefore caches the boot clock's offset from the
-// monotonic clock. It rereads the offset after maxBootReadingAge, and whenever the wall clock diverges from the monotonic clock,
-// as happens during sleep. For example, a sleep of 10 s advances only the wall clock. The divergence exceeds maxClockSkew (5 ms),
-// so the next call rereads the offset, and the result includes the 10 s.
+// sleepClock returns a Clock that is as accurate as the boot clock and almost as cheap as the monotonic clock. The parameter boot
+// reads the boot clock, which includes sleep, but costs a system call of up to a microsecond. The parameter fast reads the
+// monotonic clock and the wall clock.
+//
+// sleepClock caches the boot clock's offset from the monotonic clock. It rereads the offset after maxBootReadingAge, and whenever
+// the wall clock diverges from the monotonic clock, as happens during sleep. For example, a sleep of 10 s advances the wall clock
+// but not the monotonic clock. The divergence exceeds maxClockSkew (5 ms), so the next call rereads the offset, and the result
+// includes the 10 s.
 //
 // A sleep goes unnoticed only if the wall clock is set back by the same amount within the same few milliseconds.
 func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duration) Clock {
@@ -42,8 +46,8 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 			mono, wall := fast()
 			r := &reading{mono: mono, wallOffset: wall - mono, bootOffset: boot() - mono}
 			if before != nil {
-				// Preemption between the two readings inflates the offset. Never lower the offset afterward, or the clock would
-				// run backward.
+				// Never lower the offset, or the clock would run backward. An earlier offset can be too high, if the goroutine
+				// was preempted between reading the monotonic clock and reading the boot clock.
 				r.bootOffset = max(r.bootOffset, before.bootOffset)
 			}
 			if last.CompareAndSwap(before, r) {

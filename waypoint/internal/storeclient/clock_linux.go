@@ -20,7 +20,7 @@ func BootClock() Clock {
 	boot := func() time.Duration {
 		var ts unix.Timespec
 		if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
-			return 0 // sleepClock keeps the previous offset
+			return 0 // sleepClock never lowers its offset, so after a reading of 0 it keeps the previous offset.
 		}
 		return time.Duration(ts.Nano())
 	}

@@ -19,9 +19,9 @@ const (
 	publishTimeout = 30 * time.Second
 	// detachTimeout bounds how long a detach waits for earlier outcomes to be committed.
 	detachTimeout = 5 * time.Second
-	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace is the
-	// corresponding wait after the process was suspended. resumeGrace is shorter, because the address table is more recent in
-	// that case.
+	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace is how
+	// long they wait for a new lease after the process was suspended, for example by system sleep. resumeGrace is shorter,
+	// because a resumed router has a more recent list of durable addresses than a router that has just started.
 	startupGrace = 10 * time.Second
 	resumeGrace  = time.Second
 )
@@ -32,28 +32,29 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil turns metrics off
 
-	// Router is the router's name; the default is the hub's node. Incarnation must increase with every start of the
-	// process; the default is the time in nanoseconds.
+	// Router is the router's name; the default is Hub.Node(). Incarnation must increase with every start of the process; the
+	// default is the time in nanoseconds.
 	Router      string
 	Incarnation uint64
 	// Dir is an existing directory, in which the router persists the state that it needs after a restart without a quorum. If Dir
 	// is empty, nothing is persisted.
 	Dir string
-	// Shards is the number of shards to assume until meta sends the shard map.
+	// Shards is the number of shards to assume until meta sends the shard map, which assigns addresses to shards.
 	Shards uint32
 	// Policy applies until meta sends the cluster's policy.
 	Policy model.Policy
-	// Guard receives the users, roles and grants, from meta or from the persisted table. The default is a private Guard that
-	// nothing reads.
+	// Guard receives the users, roles and grants, from meta or from the state that was persisted in Dir. The default is a private
+	// Guard that nothing reads.
 	Guard *auth.Guard
 	// Clock measures the lease. The default is BootClock.
 	Clock Clock
 
-	// StreamMessages and StreamBytes bound each publish stream. At either bound, Admit makes publishers wait until a quarter of
-	// the stream is free again. The defaults are 8192 and 16 MiB.
+	// StreamMessages and StreamBytes bound each publish stream, which holds the unanswered publishes to one shard. At either
+	// bound, Admit makes publishers wait until a quarter of the stream is free again. The defaults are 8192 and 16 MiB.
 	StreamMessages int
 	StreamBytes    int64
-	// UploadBytes bounds the buffered tails of large publishes, over all shards. The default is 8 MiB.
+	// UploadBytes bounds the memory, over all shards, for uploading the tails of large publishes. A tail is the bytes after a
+	// message's start, which are sent separately. The default is 8 MiB.
 	UploadBytes int64
 	// LeaderTimeout is how long a publish waits for a leader of the shard, or of meta, before the publish is rejected. The
 	// default is 5 s.
@@ -65,15 +66,18 @@ type Config struct {
 
 	// DeliveryWindow bounds the delivery bytes in transit from one shard. The default is 8 MiB.
 	DeliveryWindow int64
-	// PayloadCacheBytes bounds the cache of recent packets from one shard, which lets the leader send a payload once for all
-	// subscriptions. The default is rpc.MaxPayloadCacheBytes.
+	// PayloadCacheBytes bounds the cache of the packets that were recently received from one shard. The leader can refer to a
+	// cached payload, and so sends a message only once for all subscriptions on this router. The default is
+	// rpc.MaxPayloadCacheBytes.
 	PayloadCacheBytes int64
-	// LinkDeliveryBytes and DeliveryBytes bound the unreleased payloads of one link and of all links; see deliveryMemory.
-	// DeliveryBytes defaults to 64 MiB. LinkDeliveryBytes defaults to an eighth of DeliveryBytes, but at most 4 MiB.
+	// LinkDeliveryBytes bounds the memory for the payloads that one link has received from the leader and that its consumer has
+	// not freed yet. DeliveryBytes bounds the same memory over all links; see deliveryMemory. DeliveryBytes defaults to 64 MiB.
+	// LinkDeliveryBytes defaults to an eighth of DeliveryBytes, but at most 4 MiB.
 	LinkDeliveryBytes, DeliveryBytes int64
 	// OpenTimeout bounds the opening, lookup or deletion of a subscription. The default is 30 s.
 	OpenTimeout time.Duration
-	// MaxLossAddresses bounds the addresses that are counted separately during a partition. The default is 1024.
+	// MaxLossAddresses bounds the number of addresses for which a partitioned router separately counts the publishes that it
+	// could not store. Further addresses share one count. The default is 1024.
 	MaxLossAddresses int
 	// TimeScale divides the default of LeaderTimeout, for tests. Zero means 1.
 	TimeScale int

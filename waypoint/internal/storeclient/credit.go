@@ -2,17 +2,18 @@ package storeclient
 
 import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 
-// A link counts credit twice. The consumer's credit (consumerCredit) counts from the start of the link, and survives leader
-// changes. The leader's credit (leaderSession) restarts with each session. send derives the leader's credit from the consumer's,
-// capped by the link's memory, so that the leader cannot send more than the router has room for.
+// A link keeps two counts of credit. The credit that the consumer gives to the link (consumerCredit) counts from the start of the
+// link, and survives leader changes. The credit that the link gives to the shard's leader (leaderSession) restarts with each
+// session with a leader. subscription.send derives the leader's credit from the consumer's, capped by the link's free memory, so
+// that the leader cannot send more than the router has room for. The rest of the consumer's credit is deferred.
 //
 // For example, a consumer grants 1,000 credits, the link has 4 MiB free, and messages average 64 KiB. The leader gets 64 credits,
-// and 936 are deferred. If the consumer releases the payloads promptly, refill tops the credit up after 32 deliveries.
+// and 936 are deferred. If the consumer frees the payloads promptly, subscription.refill tops the credit up after 32 deliveries.
 
 // consumerCredit is the consumer's credit, in deliveries since the link began. It is guarded by subscription.mu.
 type consumerCredit struct {
 	limit     uint64 // the leader may send (limit - received) more deliveries
-	requested uint64 // the limit that the consumer gave; a drain lowers only limit
+	requested uint64 // the limit as the consumer gave it; a drain lowers limit, but not requested
 	received  uint64 // deliveries received from the leader
 	delivered uint64 // deliveries given to the consumer
 	deferred  uint64 // credit withheld from the leader for lack of memory
@@ -43,18 +44,20 @@ func (s *subscription) refill() {
 	}
 }
 
-// capacity returns how many more deliveries fit in the link's memory. The result is at least 1 if the link has no payloads and no
-// unsettled deliveries, unless the user's deliveries are withheld or the ack-timeout has paused the link.
+// capacity returns how many more deliveries fit in the link's memory. A link that holds no payloads and no unsettled deliveries
+// has a capacity of at least 1, with two exceptions: the link's user has run out of delivery memory, or the ack-timeout has
+// paused the link.
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
 	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isThrottled():
 		return 0
 	case s.creditThrottle.shortOfRecords, s.ackTimeout.probation:
-		// The link is not throttled, so it has no unsettled delivery and may receive one.
+		// In both states, the link may have one delivery at a time. It has none now, or isThrottled would have been true above.
 		return 1
 	case !s.memory.scarce():
-		// Credit counts messages, so estimate how many fit. Allow at least one message, or large messages would stall the link.
+		// Credit counts messages rather than bytes, so estimate from the average size how many messages fit. Allow at least one,
+		// or messages larger than the free memory would stall the link.
 		return uint64(max((cfg.LinkDeliveryBytes-s.usage.bytes)/max(s.usage.avgSize, minAvgSize), 1))
 	case s.usage.bytes > 0:
 		// Memory is scarce, so the link gets the next message only after the previous message has been released.
@@ -63,12 +66,17 @@ func (s *subscription) capacity() uint64 {
 	return 1
 }
 
-// isThrottled reports whether the link must receive no deliveries, because of the ack-timeout, or because of the memory and
-// records that the link or the link's user holds.
+// isThrottled reports whether the link must receive no deliveries for now. That is so in these cases:
+//   - The link is on probation after an ack-timeout (see ack_timeout.go), and already has its one delivery.
+//   - The ack-timeout has paused the link.
+//   - Credit is withheld from the link's user, who has run out of delivery memory.
+//   - There are too many records (the state kept for each delivery until its outcome is committed), and the link already has a
+//     record.
 func (s *subscription) isThrottled() bool {
 	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies) {
-		// On probation, the link has one delivery at a time. A delivery stays in unacked until its outcome is committed, and
-		// waiting for that commit also lets the deliveries that were in transit arrive first.
+		// The held copies do not count as the one delivery, because the consumer does not get them. A settled delivery does
+		// count, because it stays in unacked until its outcome is committed. That wait is useful: deliveries that were already in
+		// transit arrive before the commit, and so before the leader gets new credit.
 		return true
 	}
 	return s.ackTimeout.isPaused() || s.creditThrottle.withheld || (s.creditThrottle.shortOfRecords && s.usage.records > 0)
@@ -81,7 +89,7 @@ func (s *subscription) creditForLeader() uint64 {
 		return 0
 	}
 	n, capacity := s.credit.limit-s.credit.received, s.capacity()
-	// refill grants the deferred credit later, when memory allows.
+	// subscription.refill grants the deferred credit later, when memory allows.
 	s.credit.deferred = n - min(n, capacity)
 	return min(n, capacity)
 }
@@ -97,7 +105,7 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 	s.credit.set(limit, drain)
 	s.pending.drained = false
 	if drain && s.credit.isUsedUp() {
-		// The received deliveries already use up the credit.
+		// The received deliveries already use up the credit, so the drain is complete without asking the leader.
 		s.credit.drain = false
 		s.pending.drained = true
 	}
@@ -105,7 +113,8 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 		s.shard.markReady(s)
 		s.shard.markDirty(s)
 	} else if drain && s.req.Lookup && s.phase == attached {
-		s.client.spawn(func() { s.consumer.Drained(limit) }) // a lookup has no shard and never delivers
+		// The link is a lookup, which only finds a subscription and never gets deliveries, so the drain is complete at once.
+		s.client.spawn(func() { s.consumer.Drained(limit) })
 	}
 }
 
@@ -123,15 +132,16 @@ func (s *subscription) abandonDrainLocked() {
 	}
 }
 
-// handleDrained processes the leader's report that there is nothing more to send. The report consumes the leader's credit up to
-// limit.
+// handleDrained processes the leader's answer to a drain. The answer means that the leader has used or discarded all of its
+// credit up to the parameter limit.
 func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.leader.session != session || s.phase >= deleting {
 		return
 	}
-	// A leader that has used all of its credit may still have messages to send.
+	// Only a leader that had credit left over has run out of messages. A leader that used all of its credit may still have more
+	// to send.
 	idle := s.leader.used < limit
 	s.leader.used = max(s.leader.used, limit)
 	answersCurrentDrain := s.credit.drain && s.leader.draining && limit == s.leader.allowed
@@ -140,17 +150,19 @@ func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 		s.endDrain()
 		return
 	}
-	// The report is for an earlier limit, or for only part of the consumer's credit.
+	// The consumer's drain is not complete: the answer is to an earlier request, or the leader has used all of its credit, which
+	// may be only part of the consumer's. Recompute the leader's credit.
 	s.shard.markDirty(s)
 }
 
-// endDrain schedules Consumer.Drained.
+// endDrain ends the drain, and schedules the call to Consumer.Drained.
 func (s *subscription) endDrain() {
 	s.credit.drain = false
 	s.leader.draining = false
 	s.pending.drained = true
 	s.shard.markReady(s)
 	if s.leader.announced > 0 {
-		s.shard.markDirty(s) // the drain has used up the deferred credit too
+		// The leader was told how much credit is deferred. The drain has discarded that credit too, so update the leader.
+		s.shard.markDirty(s)
 	}
 }

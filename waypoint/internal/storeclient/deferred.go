@@ -9,13 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Deferred publishes (G15).
+// Deferring publishes keeps one publisher from slowing down the others (G15).
 //
-// All users of a router share one publish stream per shard, and only the leader knows what a message costs. When a publisher has
-// used up its share of the leader's work, the leader refuses the publisher's items with model.ReasonDeferred
-// (leader/work/work.go). The client then moves all of that publisher's entries to a deferralBuffer, from which the entries
-// reenter the stream a few at a time. The publisher sees only a delay. A broker rule waits for room in a full backlog in the same
-// way (leader/ingest/broker.go).
+// All users of a router share one publish stream per shard. The stream is a queue of entries (publishes), each of which gets a
+// number when first sent. Only the leader knows how much work an entry causes. When a publisher has used up its share of the
+// leader's work, the leader refuses the publisher's entries with model.ReasonDeferred (leader/work/work.go). The client then
+// moves all of that publisher's entries to a deferralBuffer, from which the entries reenter the stream a few at a time, under new
+// numbers. The publisher sees only a delay. The leader also defers a broker rule, to make the rule wait for room in a full
+// backlog (leader/ingest/broker.go).
 //
 // For example, of 500 deferred entries, at first only 32 may be in the stream at a time. This window grows by 1 for every 8
 // results, and is halved if the publisher is deferred again. With the default bounds, Admit blocks the publisher while more than
@@ -23,28 +24,30 @@ import (
 //
 // Invariants:
 //
-//   - No moved entry is stored under its old number. A session that has deferred an entry also defers the publisher's later
-//     entries, up to the next entry with Resumes. A later session learns of the deferral before sending anything, and sends the
-//     old numbers as canceled.
+//   - A moved entry is never also stored under its old number, which would duplicate the message. Once a leader has deferred an
+//     entry, it also defers the publisher's later entries in that session, until an entry has the flag rpc.PublishItem.Resumes.
+//     In a later session, the client learns of the deferral before sending anything, and sends the old numbers as canceled.
 //   - While a publisher has a deferral buffer, all of the publisher's entries pass through the buffer, in order (G3).
 //   - A deferral buffer does not count toward the bounds of the stream. A full buffer blocks only its own publisher.
 
 // deferralBuffer holds the entries of a publisher that the leader has deferred.
 type deferralBuffer struct {
-	waiting       []entry
-	waitingBytes  int64
-	active        int // number of entries that have reentered the stream
-	activeBytes   int64
-	window        float64   // bounds active; grows with each result, and is halved by each deferral
-	mustResume    bool      // the next entry must have Resumes, which ends the leader's deferral
-	cooldownUntil time.Time // until then the leader would defer that entry too; zero if no cooldown
+	waiting      []entry
+	waitingBytes int64
+	active       int // number of entries that have reentered the stream
+	activeBytes  int64
+	window       float64 // the maximum for active; grows with each result, and is halved by each deferral
+	mustResume   bool    // the next entry must have Resumes, which ends the leader's deferral
+	// No entry reenters the stream before cooldownUntil, because the leader would defer it again. The time is zero if the leader
+	// has set no cooldown.
+	cooldownUntil time.Time
 }
 
 const (
 	initialDeferralWindow = 32
 	deferralWindowGrowth  = 0.125
-	// A deferral buffer's waiting entries, and likewise its active entries, are limited to the bounds of the stream divided by
-	// deferralBoundsDivisor.
+	// A deferral buffer's waiting entries may take up the stream's bounds divided by deferralBoundsDivisor. The same limit
+	// applies separately to the buffer's active entries.
 	deferralBoundsDivisor = 4
 )
 
@@ -93,13 +96,16 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.D
 			continue
 		}
 		ps.bytes -= e.bytes()
-		// An entry without a receipt has been completed as unknown, and is not sent again.
+		// Move only the entries that still have a receipt (the callback for the result). An entry without a receipt has timed
+		// out, and its publisher was told that the result is unknown, so the entry is not sent again.
 		if e.receipt != nil {
 			buf.push(e)
 		} else if e.upload != 0 {
-			ps.uploadsChanged = true // the entry has timed out, so nothing refers to its upload
+			ps.uploadsChanged = true // The discarded entry is a large message, whose upload is no longer needed and must be cleaned up.
 		}
-		if i < ps.numbered { // the sequence must have no hole
+		// The entry already has a number. Leave a placeholder for that number, because the leader accepts only consecutive
+		// numbers.
+		if i < ps.numbered {
 			placeholder := entry{since: e.since, moved: true}
 			remaining = append(remaining, placeholder)
 			ps.bytes += placeholder.bytes()
@@ -120,8 +126,8 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.D
 	ps.deferralBuffers[publisher] = buf
 }
 
-// requeueDeferred moves deferred entries back into the stream, whose bounds are messages and bytes. It removes the deferral
-// buffers that are no longer needed.
+// requeueDeferred moves deferred entries back into the stream. The parameters messages and bytes are the stream's bounds. It also
+// removes the deferral buffers that are no longer needed.
 func (ps *publishStream) requeueDeferred(messages int, bytes int64, now time.Time) {
 	for publisher, buf := range ps.deferralBuffers {
 		if now.Before(buf.cooldownUntil) {
@@ -153,8 +159,8 @@ func (ps *publishStream) untilCooldownEnds(now time.Time, limit time.Duration) t
 	return limit
 }
 
-// requeueAllDeferred returns the entries of all deferral buffers to the stream, where the timeouts for unsent entries apply. The
-// session that deferred the entries must have ended or be about to end.
+// requeueAllDeferred moves the entries of all deferral buffers back into the stream, so that they can time out like other unsent
+// entries. The session that deferred the entries must have ended or be about to end, because no entry is marked with Resumes.
 func (ps *publishStream) requeueAllDeferred() {
 	for _, buf := range ps.deferralBuffers {
 		buf.mustResume = false
@@ -195,7 +201,8 @@ func (s *shard) updateBlockedPublishers() {
 			full[publisher] = true
 		}
 	}
-	// Only a blocked publisher needs to be woken, and no publisher was blocked if before is nil.
+	// If the set has changed, make the waiting publishers call Admit again. That is unnecessary if the previous set was nil,
+	// because then no publisher was blocked.
 	if before != nil && !maps.Equal(*before, full) {
 		s.admissionChanged = true
 	}

@@ -13,37 +13,41 @@ import (
 type delivery struct {
 	sub *subscription
 	seq uint64
-	gap *carriedGap  // may be nil
+	gap *carriedGap  // the gap report that the delivery carries; may be nil
 	msg *rpc.Deliver // nil once the message is delivered, or will never be delivered
-	// arrivedAt is store.Delivery.ArrivedAt.
+	// arrivedAt is when the delivery reached this router. It becomes store.Delivery.ArrivedAt.
 	arrivedAt time.Time
-	size      atomic.Int64  // payload bytes; 0 once released
-	tail      *deliveryTail // nil unless the message is large
+	size      atomic.Int64  // payload bytes; 0 once the payload's memory is released
+	tail      *deliveryTail // the rest of a large message, which is fetched separately; otherwise nil
 
 	// Guarded by sub.mu.
-	attempts    uint32 // rpc.Deliver.Attempts
-	bucket      uint16 // rpc.Deliver.Bucket
-	delivered   bool   // the consumer has received the message
-	ordinal     uint64 // number of earlier deliveries to the consumer
-	overdue     bool   // the ack-timeout is taking the delivery back
-	probation   bool   // if overdue: the timeout started or continued a probation
-	uncounted   bool   // if overdue: the timeout counts no failure
+	attempts  uint32 // number of earlier attempts; with seq, it identifies the delivery
+	bucket    uint16 // hash of the message's group-id on a shared subscription or queue; otherwise 0
+	delivered bool   // the consumer has received the message
+	ordinal   uint64 // number of earlier deliveries to the consumer
+	overdue   bool   // the ack-timeout is taking the delivery back
+	// If overdue is set, probation means that the timeout has put or kept the consumer on probation (one delivery at a time; see
+	// ack_timeout.go).
+	probation   bool
+	uncounted   bool // if overdue: the timeout does not count as a failure of the message
 	outcome     *rpc.OutcomeItem
-	outcomeSize int32           // bytes charged for the details of outcome
-	outcomeBuf  rpc.OutcomeItem // storage for outcome
+	outcomeSize int32           // memory charged for the outcome's details, such as an error or annotations
+	outcomeBuf  rpc.OutcomeItem // what outcome points to, which saves an allocation
 }
 
 // linkDeliveries holds a link's deliveries, and the state of earlier deliveries that a new leader needs. It is guarded by
 // subscription.mu.
 type linkDeliveries struct {
-	unacked    map[uint64]*delivery      // by seq
-	waiting    []*delivery               // received, and not yet given to the consumer
-	tails      []*deliveryTail           // tails that are not fully fetched
-	superseded map[store.Handle]struct{} // deliveries that the consumer has not settled; see subscription.supersede
+	unacked map[uint64]*delivery // the deliveries whose outcome is not committed, by seq
+	waiting []*delivery          // received, and not yet given to the consumer
+	tails   []*deliveryTail      // the tails of large messages that are not fully fetched
+	// superseded holds the deliveries that the consumer has not settled, but whose message the leader has since sent again, as
+	// after a seek. See subscription.supersede.
+	superseded map[store.Handle]struct{}
 	parked     parkedSet
 
-	// buckets maps each rpc.Deliver.Bucket to the seq of the bucket's latest delivery, so that a new leader keeps the message
-	// groups on this link.
+	// buckets maps each delivery.bucket to the seq of the bucket's latest delivery. The link reports this map to a new leader, so
+	// that the leader keeps sending these message groups to this link.
 	buckets map[uint16]uint64
 }
 
@@ -93,7 +97,8 @@ func (l *linkDeliveries) bucketClaims() (claims []*pb.BucketClaim) {
 	return claims
 }
 
-// clear forgets all deliveries and parked positions. The caller must already have released the memory.
+// clear forgets all deliveries, and the parked messages (those that the consumer has declared undeliverable-here). The caller
+// must already have released the deliveries' memory.
 func (l *linkDeliveries) clear() {
 	clear(l.unacked)
 	l.waiting = nil

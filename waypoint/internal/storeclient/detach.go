@@ -10,19 +10,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A link is ended by the consumer (Detach), by the router or meta (terminate), or by the leader (handleEnded).
+// A link is ended in one of three ways: by the consumer (Detach), by the router or meta (terminate), or by the shard's leader
+// (handleEnded). The consumer's detach may also delete the subscription. The completion function that the consumer passes to
+// Detach is called when the outcomes are committed, or when meta has answered the deletion.
 //
 // Invariants:
 //
 //   - Before a link sends the detach to the leader, every delivery has an outcome (settleAll). The link then stays registered
 //     with the shard until a leader confirms the detach or ends the link, so that the outcomes survive a leader change.
-//   - The completion function is called at most once, and never under s.mu.
+//   - The completion function is called at most once, and never under subscription.mu.
 
 // detachState tracks the consumer's detach of a link. It is guarded by subscription.mu.
 type detachState struct {
 	detached    bool // the consumer must not be called again
 	info        store.DetachInfo
-	keepOnClose bool              // see subscription.unsubscribes
+	keepOnClose bool              // meta says that, by default, closing the link keeps the subscription
 	done        func(*amqp.Error) // the completion function; nil after takeDone
 }
 
@@ -33,8 +35,8 @@ func (e *detachState) takeDone() func(*amqp.Error) {
 	return done
 }
 
-// Detach implements store.Subscription. The method unsubscribes decides whether the detach also deletes the subscription. done
-// may be nil, and may be called before Detach returns.
+// Detach implements store.Subscription. The detach also deletes the subscription if subscription.unsubscribes says so. The
+// completion function done may be nil, and may be called before Detach returns.
 func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	if done == nil {
 		done = func(*amqp.Error) {}
@@ -56,8 +58,9 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	deletes := s.deletesOnDetach()
 	switch {
 	case s.attach.withdrawOpen != nil && s.attach.withdrawOpen():
-		// The open request was still queued behind this user's other requests, and has been withdrawn. If such requests stayed in
-		// the queue, a client could pile up requests without holding any links.
+		// The open request, which asks meta to find or create the link's subscription, was still queued behind this user's other
+		// requests. The case condition has withdrawn it. If such requests stayed in the queue, a client could pile up requests
+		// without holding any links.
 		s.phase = finished
 		s.mu.Unlock()
 		var err *amqp.Error
@@ -67,22 +70,25 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		}
 		s.finish(err)
 	case s.phase == opening:
-		// The subscription is deleted, or the detach is reported, after meta has answered the open request. The peer waits for
-		// that answer only in the case of a deletion.
+		// Meta has not answered the open request yet. Only after that answer can the subscription be deleted, or the detach be
+		// reported to meta (see detachUnjoined). A deletion makes the consumer wait until then. Any other detach completes at
+		// once.
 		if !deletes && s.attach.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
-			s.attach.cancelOpen() // The request would occupy one of the user's workers for the whole timeout.
+			// Meta is unreachable, so cancel the request. Each user has a limited number of goroutines for such requests
+			// (Client.linkWorkers), and this request would occupy one until Config.OpenTimeout.
+			s.attach.cancelOpen()
 		}
 		s.mu.Unlock()
 		if !deletes {
 			s.finish(nil)
 		}
 		return
-	case s.shard == nil: // a lookup
+	case s.shard == nil: // The link is a lookup, which only finds a subscription and never registers with a shard.
 		s.mu.Unlock()
 		s.detachUnjoined()
 		return
 	case deletes:
-		// The outcomes are still sent, because the deletion may fail.
+		// Send the outcomes although the subscription is about to be deleted, because the deletion may fail.
 		s.settleAll(deleting)
 		s.mu.Unlock()
 		if _, started := s.client.linkWorkers.add(s.req.Owner, s.delete); !started {
@@ -90,7 +96,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		}
 	default:
 		// The subscription stays, unless thenRemoveShared removes it afterward. Wait for the outcomes to be committed, so that
-		// the client's next link does not get settled messages again.
+		// the consumer's next link does not get settled messages again.
 		s.settleAll(detaching)
 		s.mu.Unlock()
 		s.reportDetach(e.Event)
@@ -98,7 +104,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	}
 }
 
-// ParentEnded implements store.Subscription. The event may start the terminus's expiry timeout.
+// ParentEnded implements store.Subscription. It tells meta that the AMQP session or connection of a detached link has ended.
+// Depending on the expiry policy of the link's source, that event starts the timeout after which the subscription expires.
 func (s *subscription) ParentEnded(e store.EndEvent) {
 	s.mu.Lock()
 	gone := s.ending.detached && s.shard != nil && s.expires
@@ -121,21 +128,22 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	case requested != "":
 		return requested == "remove"
 	case s.req.Volatile:
-		return true // a volatile subscription ends with its link
+		return true // a volatile subscription exists only while it has a link
 	case s.req.Properties[PropertySubscription] != nil:
-		// Many clients close their links at every shutdown. Removing the subscription would lose the backlog and the limits at
-		// each restart.
+		// The link names its subscription in a link property. Keep such a subscription, because many clients close their links at
+		// every shutdown, and would lose the backlog and the limits at each restart.
 		return false
 	case s.req.Lookup:
-		return true // JMS attaches with a null source only to unsubscribe
+		return true // a lookup has a null source, which JMS sends only to unsubscribe
 	case s.ending.keepOnClose:
 		return false
 	}
-	return true // the rule of JMS, and of AMQP 2.6.6
+	return true // by default, a closing detach unsubscribes, as in JMS and AMQP 2.6.6
 }
 
-// settleAll returns all deliveries without an outcome to the subscription, and moves the link to the phase next. It does not
-// apply the source's default outcome, which could acknowledge or reject a message only because the server ended the link.
+// settleAll puts the messages of all deliveries without an outcome back into the backlog, and moves the link to the given phase.
+// It does not apply the default outcome of the link's source, which could acknowledge or reject a message only because the server
+// ended the link.
 func (s *subscription) settleAll(next phase) {
 	// The consumer has not received the waiting deliveries, so release them without raising the delivery-count.
 	for _, d := range s.deliveries.waiting {
@@ -145,7 +153,8 @@ func (s *subscription) settleAll(next phase) {
 	}
 	s.deliveries.waiting = nil
 	s.returnHeldCopies()
-	// The phase changes first, so that settle also frees the payloads that the consumer holds.
+	// Change the phase before settling the remaining deliveries. In an ending phase, subscription.settle also frees the payloads
+	// that the consumer still holds.
 	s.phase = next
 	for _, d := range s.deliveries.unacked {
 		if d.outcome == nil {
@@ -163,7 +172,7 @@ func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 	if done := s.ending.done; done != nil && deleteErr != nil {
 		s.ending.done = func(*amqp.Error) { done(deleteErr) }
 	}
-	if !s.attach.sent { // no leader knows this link
+	if !s.attach.sent { // The attach was never sent to a leader, so the link can end at once.
 		s.endLocked()
 	}
 	if s.phase == finished {
@@ -213,9 +222,11 @@ func (s *subscription) handleEnded(condition, text string) {
 		return
 	}
 	c := amqp.Symbol(condition)
-	// The leader refuses a link with ErrCondDetachForced if the link's generation is fenced (shard.SubscriptionStatus.Fence).
-	// That can happen to any link, because a link that has not joined yet does not know whether an operator has made the
-	// subscription shared.
+	// Two refusals can be cured by asking meta to open the subscription again:
+	//   - ErrCondDetachForced: the subscription was about to be removed as unused, so the leader refuses the links that were
+	//     opened before then (shard.SubscriptionStatus.Fence). Any link may get this refusal, even a link that did not ask for a
+	//     shared subscription, because an operator may have made the subscription shared.
+	//   - ErrCondResourceDeleted, for a queue or shared subscription: it was deleted before the link reached the shard.
 	mayReopen := c == amqp.ErrCondDetachForced || (c == amqp.ErrCondResourceDeleted && s.req.Competes())
 	if mayReopen && s.reopenLocked() {
 		// The attach is not answered yet, so the link starts over without the consumer noticing.
@@ -225,7 +236,7 @@ func (s *subscription) handleEnded(condition, text string) {
 		s.client.linkWorkers.add(s.req.Owner, func() { s.open(deadline) })
 		return
 	}
-	completes := s.phase != deleting // a deletion completes with meta's response instead
+	completes := s.phase != deleting // during a deletion, subscription.delete completes the detach when meta responds
 	s.endLocked()
 	s.pending.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
 	s.mu.Unlock()
@@ -240,7 +251,7 @@ func (s *subscription) handleEnded(condition, text string) {
 func (s *subscription) endLocked() {
 	s.phase = finished
 	for _, d := range s.deliveries.unacked {
-		// The swap prevents a later delivery.Release from releasing the bytes again.
+		// Set the size to 0 atomically, so that the bytes are not released again when the consumer later calls delivery.Release.
 		if n := d.size.Swap(0); n != 0 {
 			s.memory.release(n)
 		}
@@ -261,7 +272,7 @@ func (s *subscription) endLocked() {
 func (s *subscription) terminate(condition, text string) {
 	s.mu.Lock()
 	if s.phase >= deleting || s.phase == opening {
-		// The link is ending anyway, or has not joined a shard.
+		// The link is already ending, or is still waiting for meta and has not registered with a shard.
 		s.mu.Unlock()
 		return
 	}
@@ -279,8 +290,8 @@ func (s *subscription) terminate(condition, text string) {
 	s.shard.markDirty(s)
 }
 
-// delete asks meta to delete the subscription. If the request fails, the link detaches instead and reports the detach, because
-// meta never expires a subscription that appears to be attached.
+// delete asks meta to delete the subscription. If the request fails, the link falls back to an ordinary detach, and reports the
+// detach to meta. Without the report, meta would consider the subscription attached, and never let it expire.
 func (s *subscription) delete() {
 	if err := s.requestRemoval(s.link.sub, s.link.gen); err != nil {
 		s.reportDetach(s.ending.info.Event)
@@ -311,21 +322,24 @@ func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
 	return toAMQP(err)
 }
 
-// audit records the deletion of a backlog. Volatile subscriptions are not audited, because they always end with their links.
-// During a flood of audit records, the call blocks one of the user's linkWorkers, which throttles the user's further requests.
+// audit records the deletion of a backlog. Volatile subscriptions are not audited, because they always end with their links. If
+// the user causes a flood of audit records, the call blocks. It then occupies one of the goroutines that run the user's requests
+// (Client.linkWorkers), which throttles the user's further requests.
 func (s *subscription) audit(message string, attrs ...any) {
 	if s.req.Audit != nil && !s.req.Volatile {
 		s.req.Audit(s.client.ctx, message, attrs...)
 	}
 }
 
-// detachUnjoined ends a link that has not joined a shard: a lookup, or a link that detached while opening.
+// detachUnjoined ends a link that has not registered with a shard: a lookup, or a link that detached while it waited for meta to
+// open the subscription.
 func (s *subscription) detachUnjoined() {
 	s.mu.Lock()
 	s.phase = finished
 	deletes := s.deletesOnDetach()
 	s.mu.Unlock()
-	// A lookup has generation 0. Meta never counts a lookup as attached, so no detach report is needed.
+	// Below, the detach is reported to meta only if the link has a generation (the number that meta gives to each attach). A
+	// lookup has generation 0, and needs no report, because meta never counts a lookup as attached.
 	if deletes {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(s.link.sub, s.link.gen)

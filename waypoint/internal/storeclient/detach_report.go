@@ -9,11 +9,13 @@ import (
 )
 
 // detachReports queues the detaches to be reported to meta. A report is retried indefinitely, because meta would otherwise
-// consider the subscription attached forever, and the subscription would never expire. The number of workers is bounded, because
-// all clients of a node can disconnect while meta has no leader.
+// consider the subscription attached forever, and the subscription would never expire. At most maxDetachWorkers goroutines send
+// the reports. With one goroutine for each report, the goroutines would pile up if all clients of a node disconnected while meta
+// has no leader.
 type detachReports struct {
-	mu      sync.Mutex
-	waiting map[uint64]detachReport // by subscription ID, because meta considers only the latest link
+	mu sync.Mutex
+	// One report for each subscription ID is enough, because meta considers only a subscription's latest link.
+	waiting map[uint64]detachReport
 	workers int
 }
 
@@ -36,12 +38,14 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 		l.waiting = map[uint64]detachReport{}
 	}
 	if e == 0 {
-		// If the event is unknown, report ConnectionClose. As the last store.EndEvent, it starts the timeout of any terminus that
-		// expires.
+		// A subscription's expiry policy says which event starts its expiry timeout: the end of the link, of the session or of
+		// the connection. If the event is unknown, report ConnectionClose, which implies the other two, and so starts the timeout
+		// under each of these policies.
 		e = store.ConnectionClose
 	}
 	old := l.waiting[s.link.sub]
-	// Keep the newest link's report. For the same link, a later event implies the earlier events.
+	// Keep the report of the newest link, which has the highest generation. For the same link, keep the later event: the end of a
+	// connection implies the end of its sessions and links.
 	if s.link.gen > old.gen || (s.link.gen == old.gen && e > old.event) {
 		l.waiting[s.link.sub] = detachReport{s.link.gen, e}
 	}
@@ -50,7 +54,8 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 	}
 }
 
-// next removes and returns a report. If there is none, the calling worker must exit.
+// next removes and returns any one of the waiting reports. If there is none, the calling worker is no longer counted in
+// l.workers, and must exit.
 func (l *detachReports) next() (id linkID, e store.EndEvent, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -11,8 +11,9 @@ import (
 )
 
 // EdgeState is the persistent state that an edge router needs while disconnected, even after a restart: the cluster's policies
-// and users, the durable addresses that the edge's clients have used, and the count of publishes that were not stored. An edge
-// has no lease, so meta never waits for this state to be written. All methods are safe for concurrent use, and only Close blocks.
+// and users, the durable addresses that the edge's clients have used, and the count of publishes that were not stored. Meta waits
+// for a router with a lease to persist each change. An edge has no lease, so its state is written in the background and may lag.
+// All methods are safe for concurrent use, and only Close blocks.
 type EdgeState struct {
 	guard    *auth.Guard
 	file     *stateFile
@@ -45,7 +46,8 @@ func OpenEdgeState(cfg Config) *EdgeState {
 	return e
 }
 
-// OnChange sets the function that is called when CountPartitioned may succeed for more addresses. f must not block.
+// OnChange sets the function to call when a publish for which CountPartitioned returned false should be tried again. f must not
+// block.
 func (e *EdgeState) OnChange(f func()) { e.onChange.Store(&f) }
 
 // Policies returns the policy in the format of model.DecodePolicy, or nil if the edge has never received one.
@@ -101,18 +103,22 @@ func (e *EdgeState) save() {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		if e.mu.saved.Policy == nil {
-			// loadTable needs a policy, so no file is written until the first policy arrives.
+			// Write no file until the first policy arrives, because loadTable cannot load a file without a policy.
 			return nil
 		}
 		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses), Auth: encodedAuth(e.guard)}
 	}, func(err error) {
 		if err != nil {
-			_ = e.file.remove() // A missing file is safer than an outdated file. The write is retried in any case.
+			// The write has failed, so remove the outdated file, whose users and policies would otherwise apply after a restart.
+			// An error here is ignored, because the write is retried in any case.
+			_ = e.file.remove()
 		}
 	})
 }
 
-// CountPartitioned counts a publish that only the edge's own clients receive. If the result is false, the publish must wait.
+// CountPartitioned counts a publish that the edge cannot pass on because it is disconnected, so that only the edge's own clients
+// receive the message. The counts later become gap reports. The result is false if the address has yet to be recorded on disk, in
+// which case the publish is not counted and must wait.
 func (e *EdgeState) CountPartitioned(address string) bool {
 	e.loss.begin(0, 0, time.Now())
 	return e.loss.pass(address)
@@ -121,7 +127,7 @@ func (e *EdgeState) CountPartitioned(address string) bool {
 // Report sends the counts of CountPartitioned to meta, in the background.
 func (e *EdgeState) Report() { e.loss.end() }
 
-// Close finishes pending writes. Call Close before closing the hub.
+// Close finishes pending writes. Call Close before closing the Config.Hub that was passed to OpenEdgeState.
 func (e *EdgeState) Close() {
 	e.loss.close()
 	e.file.close()

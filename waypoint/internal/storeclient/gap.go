@@ -18,9 +18,10 @@ import (
 // For example, a delivery reports 10 drops and is released. After 5 more drops, the leader reports 15 with the next delivery. The
 // subscriber sees only the 5 new drops, but accepting that delivery acknowledges all 15.
 //
-// Partition loss is the part of a gap that consists of messages that partitioned routers published without knowing of the
-// subscription. These messages never reached a shard, so meta counts them. This file merges meta's count with the shard's gap, in
-// link properties and in the annotation of a delivery.
+// A gap also includes the partition loss: the messages that partitioned routers did not store, because they did not know of the
+// subscription. These messages never reached a shard, so meta counts them. Routers that have not reported their counts to meta
+// yet are called pending nodes. This file merges meta's count with the shard's gap, in link properties and in the annotation of a
+// delivery.
 
 // linkGaps decides what the deliveries of one link report. It is guarded by subscription.mu.
 type linkGaps struct {
@@ -28,33 +29,36 @@ type linkGaps struct {
 	loss, ackedLoss rpc.PartitionLoss
 
 	reported store.ReportedGaps
-	total    uint64 // the highest running total from the shard
+	total    uint64 // the highest total of all drops so far that the shard has reported
 
-	// reportedPendingNodes is the highest store.GapReport.PendingNodes that has been reported.
+	// reportedPendingNodes is the highest number of pending nodes that the link has reported to the subscriber.
 	reportedPendingNodes uint64
 
-	// carriedLoss is the partition loss that an in-flight or accepted delivery acknowledges.
+	// carriedLoss is the partition loss that is already attached to a delivery that is in flight or was accepted, so that no
+	// other delivery needs to carry it.
 	carriedLoss rpc.PartitionLoss
 }
 
 // carriedGap is the gap information that a delivery carries.
 type carriedGap struct {
 	span     store.GapSpan     // the drops that the leader attached to the delivery
-	loss     rpc.PartitionLoss // acknowledged if the delivery is accepted
-	reported *store.GapMark    // nil unless the subscriber gets a report
+	loss     rpc.PartitionLoss // the partition loss that accepting the delivery acknowledges
+	reported *store.GapMark    // what the subscriber's report covers; nil if the subscriber gets no report
 	fresh    []store.GapSpan   // the parts of span that no earlier delivery has reported
 }
 
-// report returns the report for a delivery that the consumer is about to get, or nil if there is nothing new.
-// gapAcknowledged is the running total before the shard's unacknowledged drops.
+// report returns the gap report for a delivery that the consumer is about to get, or nil if there is nothing new. sub is the
+// subscription's ID. gapAcknowledged is the number of the shard's drops that the subscriber has already acknowledged.
 func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapReport {
-	// One delivery at a time carries the partition loss, unless the loss has grown since.
+	// Attach the partition loss only if it exceeds both what the subscriber has acknowledged and what an earlier delivery already
+	// carries.
 	carriesLoss := g.loss.Exceeds(g.ackedLoss.Max(g.carriedLoss))
 	if d.msg.Gap == nil && !carriesLoss {
 		return nil
 	}
 	if g.reported.Subscription != sub {
-		// The earlier reports, which an edge's client may bring along, belong to a subscription that is gone.
+		// g.reported is new, or describes an earlier subscription that is gone, so start afresh. The latter can happen because an
+		// edge router passes on the record of earlier reports when it attaches its client's link again.
 		g.reported = store.ReportedGaps{Subscription: sub}
 	}
 	if d.gap == nil {
@@ -67,7 +71,8 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 		g.total = max(g.total, r.Total)
 	}
 	if r.Messages == 0 {
-		// The shard has no new drops, but the report must still carry the running total.
+		// The shard has no new drops. A report may still be sent for the partition loss, and must then include the total of the
+		// shard's drops so far.
 		r.Total = max(g.total, gapAcknowledged)
 	}
 	if carriesLoss {
@@ -83,7 +88,6 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 	}
 	d.gap.fresh = g.reported.UnreportedParts(d.gap.span)
 	g.reported.Add(r.Mark)
-	// r.PendingNodes is the number of partitioned routers that have not reported their loss yet.
 	g.reportedPendingNodes = max(g.reportedPendingNodes, r.PendingNodes)
 	d.gap.reported = &r.Mark
 	return r
@@ -98,8 +102,8 @@ func (g *linkGaps) addLoss(r *store.GapReport) {
 		r.Causes[model.CausePartitioned] += g.loss.UpperBound - known
 		r.Mark.Partitioned = g.loss.UpperBound
 	}
-	// A report of a new count always includes the number of pending nodes. Without a new count, report that number only if it has
-	// increased.
+	// A report of new partition loss always includes the number of pending nodes. Without new loss, report that number only if it
+	// has increased.
 	if grown || g.loss.PendingNodes > g.reportedPendingNodes {
 		r.PendingNodes = g.loss.PendingNodes
 	}
@@ -116,12 +120,13 @@ func (g *linkGaps) unseen(d *delivery) {
 	for _, span := range d.gap.fresh {
 		g.reported.Remove(span)
 	}
-	// The value from before the report is unknown. Resetting to 0 may repeat a report, but never omits a report.
+	// The value that reportedPendingNodes had before this delivery's report was not kept. Resetting it to 0 may repeat a report,
+	// but never omits one.
 	g.reportedPendingNodes = 0
 	d.gap.reported = nil
 }
 
-// returned records that d was not accepted, so that the next delivery carries the partition loss of d.
+// returned records that d was not accepted. If d carried partition loss, the next delivery must carry that loss again.
 func (g *linkGaps) returned(d *delivery) {
 	if d.carriesLoss() {
 		g.carriedLoss = rpc.PartitionLoss{}
@@ -139,11 +144,13 @@ func (s *subscription) Unseen(h store.Handle) {
 	}
 }
 
-// maxEarlyLoss bounds Client.earlyLoss. Dropping an update is safe, because the next attach response repeats the update.
+// maxEarlyLoss bounds Client.earlyLoss, which is emptied when it is full. Losing an update is safe, because meta sends the
+// current partition loss again when a link next attaches.
 const maxEarlyLoss = 1024
 
-// updateLoss handles meta's update of a subscription's partition loss. The update can overtake the attach response, which takes
-// another path, so the update is recorded in Client.earlyLoss before the links are looked up.
+// updateLoss handles meta's update of a subscription's partition loss. The update can overtake meta's response to a link's
+// attach, which travels separately, so the link may not be registered yet. The update is therefore first recorded in
+// Client.earlyLoss, where such a link finds it later, and then applied to the registered links.
 func (c *Client) updateLoss(n *pb.PartitionLossUpdate) {
 	c.mu.Lock()
 	if c.earlyLoss == nil || len(c.earlyLoss) >= maxEarlyLoss {
@@ -216,7 +223,7 @@ func (s *subscription) ackLoss(d *delivery) {
 	s.client.spawn(func() {
 		ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 		defer cancel()
-		// If this fails, the next link gets the report again.
+		// An error is ignored, because it only means that the subscription's next link reports the same loss again.
 		_ = s.client.callMeta(ctx, &pb.AckLossRequest{Sub: s.link.sub, Loss: reported.Proto()})
 	})
 }

@@ -14,18 +14,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// mode is the state of the lease, which determines how far the router can trust the address table.
+// mode is the state of the lease. The lease is meta's promise, for a limited time, that the router's address table (its list of
+// durable addresses) is complete. The mode therefore determines how far the router can trust the table.
 type mode int32
 
 const (
 	// starting means that there has been no lease yet, and startupGrace has not passed.
 	starting mode = iota
-	// leased means that the lease was valid at the last tick. Each publish still checks the clock.
+	// leased means that the lease was valid at the last periodic check (lease.tick). Each publish still compares the clock with
+	// the lease's expiry.
 	leased
 	// waking means that the lease expired while the process was suspended, and resumeGrace has not passed.
 	waking
-	// partitioned means that there is no lease, and startupGrace or resumeGrace no longer applies. Publishes may still
-	// wait until lease.graceEnd.
+	// partitioned means that there is no lease, and that the router is no longer within startupGrace or resumeGrace. Publishes
+	// may still wait for one more grace period, until lease.graceEnd, in case meta is only electing a leader.
 	partitioned
 )
 
@@ -41,8 +43,9 @@ const (
 )
 
 // lease is the client's session with meta. It maintains the address table and the time until which the table is known to be
-// complete. Meta activates a new subscription only after each router has acknowledged the subscription, or the router's lease has
-// expired. A router with a valid lease can therefore skip storing a publish to an address that is not in the table.
+// complete. Meta activates a new subscription only after each router has acknowledged the epoch (the table's version) that lists
+// the subscription's address, or the router's lease has expired. A router with a valid lease can therefore skip storing a publish
+// to an address that is not in the table.
 //
 // For example, the default lease of 2 s is renewed after a third of that time. If a renewal is sent at 10.0 s and granted at 10.3
 // s, the lease lasts until 12.0 s. Without a further grant, the router then becomes partitioned, and the grace period
@@ -55,7 +58,7 @@ type lease struct {
 	dialer      *rpc.Dialer
 	file        *stateFile // the persisted table
 	loss        *lossTracker
-	errIsolated *amqp.Error // the error for model.IsolatedRefuse
+	errIsolated *amqp.Error // rejects a publish during a partition, under the policy model.IsolatedRefuse
 	started     time.Duration
 
 	progress progress // tracks whether meta answers renewals
@@ -64,21 +67,21 @@ type lease struct {
 	table    atomic.Pointer[addressTable]
 	expiry   atomic.Int64 // 0 before the first lease
 	mode     atomic.Int32
-	graceEnd atomic.Int64 // when a partitioned router starts to reject publishes instead of delaying them
+	graceEnd atomic.Int64 // when a partitioned router stops delaying publishes
 
 	mu        sync.Mutex
 	session   *rpc.Session
-	update    tableUpdate // the parts of an update received so far, while updating is set
+	update    tableUpdate // A table update may span several messages. While updating is set, update holds the parts received so far.
 	updating  bool
-	wantFull  bool // an update did not apply, so request the whole table
+	wantFull  bool // an update could not be applied, so request the whole table
 	lastID    uint64
 	renewals  map[uint64]time.Duration // when each unanswered renewal was sent, by ID
 	renewed   time.Duration            // when the last renewal was sent
 	interval  time.Duration            // between renewals
-	persisted uint64                   // the newest epoch that may be acknowledged; see persist
+	persisted uint64                   // the newest epoch that lease.persist has handled, and that may be acknowledged
 	periods   uint64                   // number of periods without a lease so far
 
-	// Owned by run.
+	// Only the goroutine lease.run uses these fields.
 	lastTick time.Duration // the time of the last tick
 	awake    time.Duration // running time since the start or the last suspension
 }
@@ -119,7 +122,8 @@ func (l *lease) run() {
 // canSkipTick reports whether the next tick would have nothing to do.
 func (l *lease) canSkipTick() bool {
 	if l.currentMode() != leased || l.awake < resumeGrace {
-		// Grace periods are counted in ticks.
+		// startupGrace and resumeGrace are measured by l.awake, which grows by at most tickInterval with each tick. Skipping
+		// ticks would stretch these periods.
 		return false
 	}
 	l.mu.Lock()
@@ -165,7 +169,7 @@ func (l *lease) checkExpiry(now time.Duration) {
 	if now < time.Duration(l.expiry.Load()) {
 		return
 	}
-	// A case that does not return makes the router partitioned.
+	// Each case returns if the router is not to become partitioned now. Otherwise the code after the switch changes the mode.
 	switch l.currentMode() {
 	case starting:
 		if l.awake < startupGrace {
@@ -177,31 +181,35 @@ func (l *lease) checkExpiry(now time.Duration) {
 		ago := now - time.Duration(l.expiry.Load())
 		l.lapseLocked(ago)
 		if l.awake < resumeGrace {
-			// The process could not renew, so the expiry does not show that meta is unreachable.
+			// The process was suspended and could not renew the lease, so the expiry does not show that meta is unreachable.
+			// Allow resumeGrace for a renewal.
 			l.log.Warn("the lease expired while the process was suspended", "ago", ago)
 			l.mode.Store(int32(waking))
 			return
 		}
 	case waking:
-		// The period without a lease began when the mode became waking.
+		// There is no call to lapseLocked here, because it was already called when the mode became waking.
 		if l.awake < resumeGrace {
 			return
 		}
 	case partitioned:
 		return
 	}
-	l.graceEnd.Store(int64(now + l.client.cfg.LeaderTimeout)) // The grace period hides a mere change of meta's leader from publishers.
+	// Let publishes wait for LeaderTimeout, so that they only see a delay if meta is merely electing a new leader.
+	l.graceEnd.Store(int64(now + l.client.cfg.LeaderTimeout))
 	l.mode.Store(int32(partitioned))
 	l.log.Warn("partitioned: no lease from meta; publishes to addresses not known to be durable follow their isolated policy")
 }
 
-// lapseLocked starts a period without a lease, backdated by ago.
+// lapseLocked starts a period without a lease, for which l.loss counts the publishes that are not stored. The parameter ago is
+// how long ago the period began.
 func (l *lease) lapseLocked(ago time.Duration) {
 	l.periods++
 	l.loss.begin(l.periods, l.table.Load().epoch, time.Now().Add(-ago))
 }
 
-// renewLocked requests a renewal and acknowledges the persisted table. If granted, the lease runs from now.
+// renewLocked requests a renewal, and acknowledges the epoch of the persisted table. If meta grants the request, the lease runs
+// from the time of sending (the parameter now), not from the time of the response.
 func (l *lease) renewLocked(now time.Duration) {
 	l.lastID++
 	delete(l.renewals, l.lastID-maxRenewals)
@@ -230,7 +238,8 @@ func (l *lease) Opened(s *rpc.Session, w *pb.Welcome) {
 	// Discard the part of an update that the previous session left unfinished.
 	l.update = tableUpdate{}
 	l.updating = false
-	// Meta sends the changes since the acknowledged epoch, which would not apply to a newer table.
+	// In a new session, meta sends the changes since the acknowledged epoch. If the table in memory is already newer than that
+	// epoch, these changes would not apply to it, so request the whole table.
 	l.wantFull = l.wantFull || l.persisted != l.table.Load().epoch
 	clear(l.renewals)
 	l.renewLocked(l.client.cfg.Clock())
@@ -254,7 +263,8 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 			l.client.cfg.Hub.Shards().SetPlaced(m.Placed)
 			before := l.table.Load()
 			changed, err := l.handleUpdate(s, m)
-			// A new policy or the first table from meta may affect any address. Other updates name the new queues.
+			// Tell the router what has changed. A new policy, or the first table from meta, may affect any address. For any other
+			// new table, it is enough to report the queues that the update has added.
 			if now := l.table.Load(); now.policy != before.policy || now.origin != before.origin {
 				l.client.onPolicy.call()
 			} else if now != before {
@@ -270,7 +280,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 				l.client.tableChanged()
 				l.client.onAdmission.call()
 			}
-		case *pb.AuthUpdate: // the LeaseUpdate that follows persists it
+		case *pb.AuthUpdate: // The users, roles and grants are persisted with the table, when the LeaseUpdate that follows arrives.
 			if err := l.client.cfg.Guard.Update(m.State, false); err != nil {
 				l.log.Error("closing the session with meta", "node", s.Node(), "error", err)
 				s.Close(err.Error())
@@ -287,8 +297,8 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 	}
 }
 
-// handleUpdate applies the table update in m, if any, and passes the new table to persist, which acknowledges the epoch later.
-// handleUpdate then extends the lease if m grants a lease. changed reports whether Admit may answer differently.
+// handleUpdate applies the table update in m, if any, and passes the new table to lease.persist, which acknowledges the epoch
+// later. handleUpdate then extends the lease if m grants a lease. changed reports whether Admit may answer differently.
 func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -297,7 +307,8 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 		return false, nil
 	}
 	old := l.table.Load()
-	// Do not acknowledge an empty response to a renewal, or a leader that cannot grant leases would be asked in a loop.
+	// An acknowledgment is sent as a renewal. So acknowledge a message only if meta sent it unasked (m.Id is 0). If each response
+	// to a renewal caused another renewal, a leader that cannot grant leases would be asked in a loop.
 	ack := m.Id == 0
 	carriesUpdate := m.Full || m.Epoch != old.epoch || l.updating
 	if carriesUpdate {
@@ -305,7 +316,8 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 		if err == nil && complete {
 			var next *addressTable
 			if next, err = l.update.apply(old, l.client.shardOf); err == nil {
-				// The table takes effect before the epoch is acknowledged, and before the lease is extended.
+				// Install the table before acknowledging its epoch or extending the lease. After the acknowledgment, meta relies
+				// on the router using the new table, and the extended lease may vouch only for the new table.
 				l.table.Store(next)
 				l.persist(next)
 				changed = true
@@ -321,7 +333,7 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 			l.wantFull = true
 			return false, err
 		}
-		// persist acknowledges the update once the update is complete and on disk.
+		// Do not acknowledge here. lease.persist does so once the update is complete and on disk.
 		ack = false
 	}
 	if l.grant(m) {
@@ -351,8 +363,8 @@ func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	}
 	before := l.expiry.Swap(int64(until))
 	if l.currentMode() == leased {
-		// Read the clock after the swap, so that this reading is later than any reading with which Admit found the old lease
-		// expired.
+		// Report whether the old lease had already expired, in which case Admit may have told publishes to wait. Read the clock
+		// only after the swap. If any call to Admit found the old lease expired, this later reading then does too.
 		return int64(l.client.cfg.Clock()) >= before
 	}
 	if l.currentMode() == partitioned {

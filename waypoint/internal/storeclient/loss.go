@@ -15,17 +15,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lossTracker counts the publishes that a partitioned router delivers to live subscribers without storing, and reports the counts
-// to meta after the partition. Meta turns the counts into gaps of the subscriptions on those addresses.
+// lossTracker counts the publishes that a partitioned router delivers to connected subscribers without storing them. Such a
+// publish may have bypassed a durable subscription that the router did not know of. After the partition, the tracker reports the
+// counts to meta, which turns them into gaps of the subscriptions on those addresses.
 //
-// The counts must survive a crash, but a write for each message would put the disk on the path of ephemeral traffic. The tracker
-// therefore writes the file only once for each address, before the first message to that address is delivered: 10,000 messages to
-// 3 addresses cause at most 3 writes during the partition. After a crash, the next process finds the file and reports the counts
-// as incomplete, which subscribers see as a gap of unknown size. The file is removed when meta has committed every report.
+// The loss must be reported even after a crash, so the tracker keeps a file. But a write for each message would make direct
+// messages wait for the disk. The tracker therefore writes the file only once for each address, before the first message to that
+// address is delivered: 10,000 messages to 3 addresses cause at most 3 writes during the partition. After a crash, the next
+// process finds the file and reports the counts as incomplete, which subscribers see as a gap of unknown size. The file is
+// removed when meta has committed every report.
 type lossTracker struct {
 	cfg    *Config
 	file   *stateFile
-	onSave func() // called when pass may succeed for more addresses
+	onSave func() // called after each write of the file, so that waiting publishes are tried again
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
@@ -35,15 +37,16 @@ type lossTracker struct {
 		period    *lossPeriod             // nil unless the router is partitioned
 		reports   []*pb.ReportLossRequest // not committed yet, oldest first
 		reporting bool                    // a goroutine is sending reports
-		requested uint64                  // version of the newest file update
-		written   uint64                  // version of the newest update whose write was attempted
-		total     uint64                  // publishes counted by this process
+		// requested numbers the updates of the file. It is the version of the newest update that was scheduled.
+		requested uint64
+		written   uint64 // version of the newest update whose write was attempted
+		total     uint64 // publishes counted by this process
 	}
 }
 
 // lossPeriod holds the counts for a single partition.
 type lossPeriod struct {
-	report *pb.ReportLossRequest // without counts
+	report *pb.ReportLossRequest // the report's fixed fields; lossPeriod.snapshot adds the counts
 	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.MaxLossAddresses
 }
 
@@ -56,7 +59,7 @@ type lossCount struct {
 const (
 	// lossFile is the name of the tracker's file in the data directory.
 	lossFile = "partition-loss"
-	// lossFileTimeout is the longest that a publish waits for the file to be written, because ephemeral traffic must flow even if
+	// lossFileTimeout is the longest that a publish waits for the file to be written, because direct messages must flow even if
 	// the disk hangs.
 	lossFileTimeout = time.Second
 	// maxReports bounds the reports that wait for meta. Further reports are merged into the last report.
@@ -76,7 +79,9 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range found {
-		r.Period = 0 // meta may have forgotten the earlier incarnation, or never have known it
+		// Meta accepts a numbered period only from a router incarnation that it knows, and it may not know the process that wrote
+		// the file. A report with period 0 is exempt from that check.
+		r.Period = 0
 		t.enqueueLocked(r)
 	}
 	return t
@@ -133,8 +138,8 @@ func (t *lossTracker) end() {
 	}
 }
 
-// snapshot returns the period's report. In an incomplete report, every address has a count of at least 1, for the message that is
-// waiting for the file to be written.
+// snapshot returns the period's report. An incomplete report is the form that is written to the file during the period. In that
+// form, every address has a count of at least 1, because the address's first message is counted only after the write.
 func (p *lossPeriod) snapshot(incomplete bool) *pb.ReportLossRequest {
 	r := proto.CloneOf(p.report)
 	r.Until = time.Now().UnixMilli()
@@ -264,7 +269,8 @@ func (t *lossTracker) total() uint64 {
 	return t.mu.total
 }
 
-// close stops reporting and persists exact counts for the next process.
+// close stops reporting. It ends the current period, if any, and persists the period's exact counts, which the next process
+// reports.
 func (t *lossTracker) close() {
 	t.mu.Lock()
 	t.cancel()

@@ -13,7 +13,7 @@ import (
 )
 
 // deliveryMemory bounds the memory of deliveries, so that consumers that stop reading cannot exhaust it. It counts the payloads
-// that the router has received and not yet released, and the details of uncommitted outcomes.
+// that the router has received and not yet released, and the errors and annotations in outcomes that are not yet committed.
 //
 // The total is Config.DeliveryBytes, and each user has an allowance of an eighth of the total. For example, a total of 64 MiB
 // gives an allowance of 8 MiB. A user who holds 20 MiB must then borrow 12 MiB from the router's message memory, and only the
@@ -22,20 +22,20 @@ import (
 //   - When memory is scarce for a user, each of the user's links gets one message at a time, and only while the link holds no
 //     payload. Consumers that read are thus still served alongside consumers that do not.
 //   - A user who exceeds the allowance and cannot borrow is withheld: the credit of all the user's links is withdrawn. The
-//     withdrawal is sent before the next extension of a shard's deliveryWindow. So the user gets at most one more window from
-//     each shard, regardless of the number of links, and the rest of the total has room for those windows. This level requires
-//     logins.
+//     withdrawal is sent before the next extension of a shard's deliveryWindow (the bytes that the shard's leader may send over
+//     all links). So the user gets at most one more window from each shard, regardless of the number of links, and the rest of
+//     the total has room for those windows. This level requires logins.
 //   - When the total is reached, no delivery window is extended.
 //
-// The records of unsettled deliveries have a separate bound; see recordAccount. A link that reads nothing while other links wait
-// for memory is ended; see endStuckLinks.
+// The records (the state that is kept for each delivery until its outcome is committed) have a separate bound; see recordAccount.
+// A link that reads nothing while other links wait for memory is ended; see endStuckLinks.
 type deliveryMemory struct {
-	bytes    atomic.Int64 // includes the borrowed bytes
+	bytes    atomic.Int64 // all bytes that the users hold, including the borrowed bytes
 	borrowed atomic.Int64
 	total    int64
 	users    account.Registry[store.Memory, deliveryAccount]
 	changes  atomic.Uint64 // counts the changes of any user's creditThrottle
-	onChange func()        // is called after such a change, and when awaited memory is available; must not block
+	onChange func()        // onChange is called when changes grows, and when memory is released while wanted is set. It must not block.
 	wanted   atomic.Bool   // a shard waits for memory
 }
 
@@ -43,19 +43,20 @@ func (h *deliveryMemory) own() int64   { return h.bytes.Load() - h.borrowed.Load
 func (h *deliveryMemory) scarce() bool { return h.own() >= h.total/2 }
 func (h *deliveryMemory) full() bool   { return h.own() >= h.total }
 
-// mustWait returns the result of full. If that is true, onChange is called when memory has been released.
+// mustWait calls the function full and returns the result. If the result is true, mustWait also arranges for onChange to be
+// called when memory has been released.
 func (h *deliveryMemory) mustWait(full func() bool) bool {
 	if !full() {
 		return false
 	}
 	h.wanted.Store(true)
-	return full() // memory may have been released before wanted was set
+	return full() // Check again, because a release just before wanted was set would not have called onChange.
 }
 
 // deliveryAccount is one user's part of the deliveryMemory.
 type deliveryAccount struct {
 	node   *deliveryMemory
-	lender store.Memory // may be nil
+	lender store.Memory // the router's message memory, from which the user borrows; may be nil
 	isUser bool
 
 	bytes   atomic.Int64
@@ -86,7 +87,7 @@ type linkUsage struct {
 	bytes      int64  // unreleased payload bytes
 	avgSize    int64  // moving average of the payload size
 	records    int    // delivery records charged to the user; see subscription.countRecords
-	freed      uint64 // number of releases, which shows progress
+	freed      uint64 // number of releases so far, which stuckRounds takes as a sign of progress
 	lastSample memorySample
 }
 
@@ -104,8 +105,10 @@ func (u *linkUsage) free(size int64) {
 // creditThrottle holds the reasons to reduce a link's credit that stem from the combined usage of many links, such as all links
 // of a user.
 type creditThrottle struct {
-	withheld       bool // see deliveryMemory
-	shortOfRecords bool // see recordAccount and store.UnsettledBound
+	withheld bool // The user exceeds the allowance and cannot borrow, so the link gets no credit.
+	// The link gets one delivery at a time, because too many deliveries are unsettled: either the user's (recordAccount) or those
+	// of the links that share a store.UnsettledBound.
+	shortOfRecords bool
 }
 
 func (s *subscription) currentCreditThrottle() creditThrottle {
@@ -126,7 +129,8 @@ func (a *deliveryAccount) scarce() bool {
 	return held >= a.node.total/2 || a.withheld.Load() || (a.node.scarce() && held >= a.allowance()/2)
 }
 
-// full reports whether the user gets no more memory, not even to fetch the tails of messages that it has begun to receive.
+// full reports whether the user gets no more memory, not even to fetch the tail (the remaining bytes) of a large message that the
+// user has begun to receive.
 func (a *deliveryAccount) full() bool {
 	// A single user must not take the last quarter of the total, which is reserved for the other users (G15).
 	return a.node.full() || (a.isUser && a.bytes.Load()-a.borrowed.Load() >= a.node.total/4*3)
@@ -148,7 +152,7 @@ func (a *deliveryAccount) add(n int64) {
 	}
 }
 
-// balance borrows the bytes that the user holds beyond the allowance, or returns borrowed bytes that are no longer needed. If
+// balance borrows the bytes that the user holds beyond the allowance, or gives back borrowed bytes that are no longer needed. If
 // borrowing fails, the user is withheld.
 func (a *deliveryAccount) balance() {
 	a.mu.Lock()
@@ -162,7 +166,8 @@ func (a *deliveryAccount) balance() {
 		a.borrowed.Add(missing)
 		a.node.borrowed.Add(missing)
 	}
-	// Without logins all clients share one account, so withholding that account would stop every client.
+	// Only the account of a logged-in user can be withheld. Without logins all clients share one account, so withholding that
+	// account would stop every client.
 	if withheld := a.isUser && !covered; a.withheld.Swap(withheld) != withheld {
 		a.node.creditThrottleChanged()
 	}
@@ -186,12 +191,14 @@ func (s *shard) markThrottleChanges() {
 }
 
 const (
-	// stuckTimeout is how long a link may hold memory without reading while delivery memory is full, which blocks all users.
+	// stuckTimeout is the interval between two rounds of endStuckLinks. While delivery memory is full, which blocks all users, a
+	// link that holds memory and reads nothing for this long is ended.
 	stuckTimeout = 10 * time.Second
-	// withheldRounds multiplies stuckTimeout, to 60 s, if the link blocks only its own user. A healthy consumer may be busy for
-	// that long.
+	// withheldRounds is how many rounds (60 s in total) a link may read nothing if the link blocks only its own, withheld user.
+	// The limit is generous because a healthy consumer may be busy for that long.
 	withheldRounds = 6
-	// balanceInterval is how often a failed attempt to borrow is retried. store.Memory does not signal when it has room.
+	// balanceInterval is how often a failed attempt to borrow is retried. Polling is necessary because store.Memory does not
+	// signal when it has room.
 	balanceInterval = 400 * time.Millisecond
 )
 
@@ -245,7 +252,7 @@ func (c *Client) endStuckLinks(round uint64) {
 	}
 }
 
-// stuckRounds samples the link, and returns memorySample.stuck.
+// stuckRounds samples the link, and returns for how many consecutive rounds the link has held memory without making progress.
 func (s *subscription) stuckRounds(round uint64) int {
 	sample := memorySample{round: round}
 	if s.req.Progress != nil {
@@ -259,9 +266,10 @@ func (s *subscription) stuckRounds(round uint64) int {
 	if s.usage.bytes == 0 || slices.ContainsFunc(s.deliveries.tails, (*deliveryTail).starved) {
 		return 0
 	}
-	// Both counters only grow, so the sum is unchanged only if neither has moved.
+	// Progress is the sum of two counters, req.Progress and usage.freed. Both only grow, so the sum is unchanged only if neither
+	// counter has moved.
 	sample.progress += s.usage.freed
-	// Rounds are skipped while no user waits. A sample from before skipped rounds is too old to compare with.
+	// watchMemory skips rounds while no user waits for memory. A sample from before skipped rounds is too old to compare with.
 	consecutive := before.round != 0 && before.round == round-1
 	if consecutive && before.progress == sample.progress {
 		sample.stuck = before.stuck + 1

@@ -14,7 +14,8 @@ import (
 // counters holds the client's cumulative metrics.
 type counters struct {
 	rejected [maxReasons]atomic.Uint64 // indexed by model.Reason
-	// How often a publish stream became full, indexed by the reason for its reduced bounds (0 for normal bounds).
+	// stalled counts how often a publish stream became full. If the stream's bounds were reduced at the time, the index is the
+	// model.Reason for the reduction (low disk space or memory). Otherwise the index is 0.
 	stalled [maxReasons]atomic.Uint64
 }
 
@@ -23,7 +24,7 @@ const maxReasons = 32
 
 func (c *counters) record(a *completion) {
 	if _, isPart := a.receipt.(partReceipt); isPart {
-		return // the shard leaders count transactions
+		return // A part of a transaction is not counted here, because the shard leaders count transactions.
 	}
 	if a.result.Kind == store.Rejected {
 		c.rejected[min(int(a.reason), len(c.rejected)-1)].Add(1)

@@ -23,7 +23,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		return false
 	case o.attached:
-		// The attach response precedes everything else, even the end of the link.
+		// The consumer gets the attach response before any other callback, even if the link has already ended.
 		o.attached = false
 		s.attach.answered = true
 		s.stopTimerLocked()
@@ -31,7 +31,8 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Attached(info)
 	case o.ended != nil:
-		// The remaining callbacks are dropped. A link whose attach is unanswered is refused instead of ended.
+		// The link has ended, so any other pending callbacks are dropped. If the consumer has not had an attach response yet, the
+		// consumer gets Refused instead of Ended.
 		err := o.ended
 		s.ending.detached = true // this is the last callback
 		answered := s.attach.answered
@@ -56,7 +57,8 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)
 	case len(o.readable) > 0:
-		// The tail of a large delivery has more bytes, or has ended.
+		// The tail of a large delivery (the bytes that are fetched after the delivery arrives) has more bytes to read, or has
+		// ended.
 		more := o.readable[0]
 		o.readable = o.readable[1:]
 		s.mu.Unlock()
@@ -87,7 +89,8 @@ func (s *subscription) notifyNext() bool {
 			Backlog: state.Messages, Address: state.Address, StoredAddresses: state.StoredAddresses, Properties: state.flowProperties(),
 		})
 	case o.drained:
-		// Drained comes last, because the waiting deliveries must use their credit before the drain consumes the rest.
+		// Drained has the lowest priority of all callbacks, because the waiting deliveries must use their credit before the drain
+		// consumes the remaining credit.
 		o.drained = false
 		limit := s.credit.requested
 		s.mu.Unlock()
@@ -110,7 +113,8 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	}
 	if st.Stamp = m.Stamp; st.Stamp != nil {
 		s.addPartitionLoss(st.Stamp)
-		// The link belongs to a forwarding rule, so no application has seen the earlier attempts.
+		// Only deliveries to a forwarding rule have a stamp. No application has seen the earlier attempts on such a link, so
+		// those attempts do not count.
 		st.DeliveryCount = 0
 	}
 	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)

@@ -18,19 +18,26 @@ import (
 )
 
 // attachState is the progress of a link's attach. It is guarded by subscription.mu.
+//
+// A link attaches in these stages:
+//  1. Subscribe queues a job that runs subscription.open on another goroutine.
+//  2. The job asks meta to find or create the subscription, and learns the subscription's shard.
+//  3. subscription.join registers the link with that shard, whose goroutine sends the attach to the shard's leader.
+//  4. The leader responds, and the consumer gets Consumer.Attached.
 type attachState struct {
-	withdrawOpen func() bool // removes the open job if still queued; set by Subscribe; see userWorkers.add
-	cancelOpen   func()      // cancels the request to meta; nil until the request begins
-	reopens      uint8       // see subscription.reopenLocked
+	// withdrawOpen removes the job that runs subscription.open, if the job is still queued. It is nil if the job started at once.
+	withdrawOpen func() bool
+	cancelOpen   func() // cancels the request to meta; nil until the request begins
+	reopens      uint8  // how often the attach has started over; see subscription.reopenLocked
 
 	sent     bool   // an attach has been sent to some leader
-	recovery uint64 // the ID of the shard's last recovery when the link first attached
+	recovery uint64 // the ID of the shard's last recovery (or restore) when the link first attached
 	answered bool   // Consumer.Attached has been called
 }
 
 // checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A link that first attached
-// before that recovery must end instead. The shard may have reused the seq of one of the link's deliveries, so the delivery's
-// outcome could settle the wrong message.
+// before that recovery must end instead. A recovery can take the shard back to an earlier state, so the sequence number of one of
+// the link's deliveries may since have been reused, and the delivery's outcome could settle the wrong message.
 func (a *attachState) checkRecovery(id uint64) bool {
 	if !a.sent {
 		a.recovery = id
@@ -40,7 +47,8 @@ func (a *attachState) checkRecovery(id uint64) bool {
 
 // Subscribe implements store.Store.
 func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
-	var source amqp.Source // a copy; stays empty for a lookup
+	// A copy of the source. It stays empty for a lookup, which is an attach with a null source, as JMS sends to unsubscribe.
+	var source amqp.Source
 	if req.Source != nil {
 		source = *req.Source
 	}
@@ -95,10 +103,12 @@ func (s *subscription) open(deadline time.Time) {
 	}
 }
 
-// maxStartRetries is how many further OpenTimeouts a link may wait for a new subscription to reach the requested start position.
+// maxStartRetries is how often a request to meta is repeated after a timeout, each time for up to Config.OpenTimeout, while a new
+// subscription may still be moving to the requested start position.
 const maxStartRetries = 10
 
-// mayBeBackfilling reports whether opening may have timed out only because the shard is still indexing a long history.
+// mayBeBackfilling reports whether err may be a timeout that occurred only because the shard is still indexing a long history for
+// the start position that the link has requested.
 func (s *subscription) mayBeBackfilling(err error) bool {
 	s.mu.Lock()
 	detached := s.ending.detached
@@ -123,7 +133,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 		// The shard applies no-local as a selector that excludes this client's own messages.
 		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
 	}
-	// The selector need not be repeated by a link that gives no address, or names the subscription with PropertySubscription.
+	// A link without a selector keeps the subscription's existing selector, provided that the link gives no address, or names the
+	// subscription with PropertySubscription.
 	keepSelector := !hasSelector && (src.Address == "" || s.options.name != "")
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: keepSelector,
@@ -143,8 +154,9 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
-	// s.shard is already set only for a shared subscription that is opened again by reopenLocked.
-	if s.shard != nil && s.shard.id != r.Shards[0] { // see checkSameShard
+	// A link that reopenLocked has restarted already has a shard. Such a link cannot move to another shard, because the old
+	// shard's goroutine may still have work for the link.
+	if s.shard != nil && s.shard.id != r.Shards[0] {
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Address: r.Address, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
@@ -157,15 +169,15 @@ func (s *subscription) openLink(ctx context.Context) error {
 	s.info.Properties = openProperties(&s.options, r)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
-	s.mu.Lock() // Detach may be deciding whether the link unsubscribes
+	s.mu.Lock() // Detach may be reading keepOnClose concurrently, to decide whether to remove the subscription.
 	s.ending.keepOnClose = r.KeepOnClose
 	s.mu.Unlock()
 	s.join(s.client.shardOf(r.Shards[0]))
 	return nil
 }
 
-// requestOpen sends req to meta. Meta may refuse req until the router confirms one of two conditions. If the condition holds,
-// requestOpen repeats req with the confirmation.
+// requestOpen sends req to meta. In two cases, meta refuses req until the router confirms a condition that only the router can
+// check. If the condition holds, requestOpen repeats req with the confirmation.
 //   - If the link would read or replace the backlog of an address that req does not name, the user must be allowed to receive
 //     from that address (G13).
 //   - If the link would take the subscription over from another link, the new link's client must still be connected; see
@@ -230,25 +242,28 @@ func (s *subscription) join(sh *shard) {
 	}
 	s.mu.Unlock()
 	if detached {
-		// Detach did not know the subscription yet, so this goroutine must delete the subscription or report the detach to meta.
+		// Detach was called before meta had identified the subscription, and so could not finish its work. This goroutine must
+		// therefore delete the subscription or report the detach to meta.
 		s.detachUnjoined()
 		return
 	}
-	s.client.applyEarlyLoss(s) // so that the attach response includes the partition loss
+	// Meta may have reported partition loss (messages that bypassed the subscription during a partition) while the link was
+	// opening. Apply that loss first, so that the attach response includes it.
+	s.client.applyEarlyLoss(s)
 	sh.addLink(s)
 	s.mu.Lock()
 	ended := s.phase == finished
 	s.mu.Unlock()
-	s.client.applyEarlyLoss(s) // an update may have arrived before the link was registered
+	s.client.applyEarlyLoss(s) // Apply the loss again, because another report may have arrived just before addLink.
 	if ended {
-		sh.removeLink(s) // the link ended before addLink, so nothing else removes it
+		sh.removeLink(s) // If the link finished before addLink, its own removal came too early, so remove the link here.
 	} else if sh.stopped.Load() {
 		s.attachTimedOut()
 	}
 }
 
-// attachTimedOut refuses a link whose attach the shard has not answered. This can follow a successful open, because meta's
-// response does not prove that the shard has a leader, and the response for a queue may be cached.
+// attachTimedOut refuses a link whose attach the shard has not answered. The shard can be silent although open has succeeded,
+// because meta's response does not prove that the shard has a leader, and the response for a queue may come from a cache.
 func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
 	live := s.phase == joining || s.phase == attached
@@ -257,7 +272,8 @@ func (s *subscription) attachTimedOut() {
 		s.mu.Unlock()
 		return
 	}
-	// The attach may still reach a leader, and meta counts the link as attached, so the link must detach in the usual way.
+	// Although the consumer is refused, the link must go through a normal detach, because the attach may still reach a leader,
+	// and meta counts the link as attached.
 	s.settleAll(detaching)
 	s.pending.ended = unavailable()
 	if s.shard.stopped.Load() {
@@ -317,7 +333,8 @@ func (s *subscription) refuse(err error) {
 		s.consumer.Refused(e)
 	}
 	if done != nil {
-		// A Detach that was to delete the subscription has been waiting for meta's response.
+		// The link was detached while opening, with a request to delete the subscription. That Detach call is still waiting for
+		// its result, and gets meta's error.
 		done(e)
 	}
 }
@@ -382,9 +399,9 @@ func effectiveSource(requested *amqp.Source, address, expression string, t *pb.T
 	return src
 }
 
-// editedFilters returns the filters in force for a link that requests a selector which an operator has since changed to
-// expression. If the operator removed the selector, the result has the selector TRUE, because some clients fail if the attach
-// response omits their filter.
+// editedFilters returns the filters for the attach response when an operator has changed the subscription's selector, so that the
+// link requests an outdated selector. The parameter expression is the current selector. If the operator removed the selector, the
+// result has the selector TRUE, because some clients fail if the attach response omits their filter.
 func editedFilters(requested amqp.FilterSet, expression string) amqp.FilterSet {
 	filters := slices.Clone(requested)
 	_, text := selector.CutExcluded(expression)
@@ -395,7 +412,7 @@ func editedFilters(requested amqp.FilterSet, expression string) amqp.FilterSet {
 		}
 	}
 	if found && text == "" {
-		expression += " TRUE" // expression may have a no-local prefix
+		expression += " TRUE" // Append instead of assigning, because expression may still hold the prefix that implements no-local.
 	}
 	return selector.ResponseFilters(filters, expression)
 }

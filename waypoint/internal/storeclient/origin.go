@@ -10,7 +10,8 @@ import (
 )
 
 // maxNoticesPerUser bounds a user's notices that await a result. A notice is a publish without a message, with which a forwarding
-// rule reports the state of its subscription. A rule sends one notice at a time, and retries a refused notice.
+// rule reports the state of its subscription. Each rule sends one notice at a time, and retries a refused notice, so the bound
+// only delays notices.
 const maxNoticesPerUser = 64
 
 // noticeSlots counts the notices that await a result. A notice has no address, so Admit cannot throttle it. Without this bound,
@@ -47,7 +48,8 @@ func (n *noticeSlots) release(user string) {
 func (c *Client) publishNotice(p store.Publish) {
 	t := c.lease.table.Load()
 	if t.origin != fromMeta {
-		// The shard map is only a guess until meta has sent a table.
+		// The client cannot tell which shards need the notice, because the shard map is only a guess until meta has sent an
+		// address table.
 		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: errNoQuorum})
 		return
 	}
@@ -98,8 +100,9 @@ func (j *jointReceipt) Done(result store.Result) {
 	}
 }
 
-// addPartitionLoss adds the subscription's partition loss to a stamp from the shard. Meta counts that loss, so the shard does not
-// know it.
+// addPartitionLoss adds the subscription's partition loss (the messages that bypassed the subscription during partitions) to the
+// drop counts in stamp, the metadata that the shard attaches to a delivery for a forwarding rule. The shard cannot include that
+// loss itself, because only meta counts the loss.
 func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Own += s.gaps.loss.UpperBound
 	stamp.Drops.Unknown += s.gaps.loss.PendingNodes
@@ -112,7 +115,7 @@ func (c *Client) WatchPattern(pattern string, except []string) func() bool {
 		ignored = append(ignored, interest(rpc.SoleSubscriber(name)))
 	}
 	var found string    // an address that overlaps pattern; empty if the last search found none
-	var searched uint64 // the table's epoch at the last search
+	var searched uint64 // the address table's epoch at the last search
 	return func() bool {
 		t := c.lease.table.Load()
 		if slices.Contains(ignored, t.interest(found)) && t.epoch != searched {
@@ -123,7 +126,8 @@ func (c *Client) WatchPattern(pattern string, except []string) func() bool {
 	}
 }
 
-// findOverlap returns an address or pattern that overlaps pattern and whose interest is not ignored, or "".
+// findOverlap returns an address or pattern of the table that overlaps pattern, or "" if there is none. It skips each address
+// whose interest (the reason why the table lists the address) is in the list ignored.
 func (t *addressTable) findOverlap(pattern string, ignored []interest) string {
 	for _, addresses := range [...]map[string]interest{t.changes, t.base} {
 		for address := range addresses {

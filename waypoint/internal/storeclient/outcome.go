@@ -23,7 +23,8 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	defer s.mu.Unlock()
 	d := s.deliveries.unsettled(h)
 	if d == nil {
-		// The leader no longer needs the outcome of a superseded delivery, but the consumer still waits for an answer.
+		// The delivery may be superseded, which means that the leader has already resent the message. The leader then no longer
+		// needs the outcome, but the consumer still waits for an answer, and gets Unconfirmed.
 		if _, ok := s.deliveries.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.deliveries.superseded, h)
 			s.ackTimeout.noteLateOutcome()
@@ -35,7 +36,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if state != nil && !amqp.IsOutcome(state) {
 		return
 	}
-	s.ackTimeout.noteOutcome(d) // must precede settle, which may start timing the next delivery
+	s.ackTimeout.noteOutcome(d) // must precede s.settle, which may start the ack-timeout of the next delivery
 	if state == nil {
 		// The consumer has settled without an outcome, so the source's default applies.
 		s.settleUncounted(d, s.defaultOutcome())
@@ -64,7 +65,9 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
-		s.returnHeldCopies() // d may be a held copy
+		// The delivery d may be one of the redeliveries that the link holds back after an ack-timeout (ackTimeout.heldCopies), so
+		// release those to the leader first.
+		s.returnHeldCopies()
 		// The consumer never sees d, so the credit that d used is available for the new delivery.
 		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
 			s.deliveries.waiting = slices.Delete(s.deliveries.waiting, i, i+1)
@@ -72,7 +75,8 @@ func (s *subscription) supersede(d *delivery) {
 			s.shard.markDirty(s)
 		}
 	case d.outcome != nil:
-		// The consumer has settled d, but the leader's acknowledgment would no longer match any delivery.
+		// The consumer has settled d and waits for confirmation. That confirmation will not come, because the new delivery
+		// replaces d, so the leader's acknowledgment of d's outcome would match no delivery.
 		s.reportUnconfirmed(s.handle(d))
 	default:
 		// The consumer has not settled d yet. When it does, Outcome reports d as unconfirmed.
@@ -124,11 +128,13 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 		o.Flags |= rpc.FlagUncounted
 	}
 	if o.State != rpc.Accepted {
-		// Only an accepted delivery acknowledges partition loss, so a later delivery must carry the loss instead.
+		// The delivery may have carried a gap report about messages lost in a partition. Only an accepted delivery acknowledges
+		// that loss, so a later delivery must report the loss again.
 		s.gaps.returned(d)
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
-		// The client chooses the size of the details, which stay in memory until the commit, so charge the client's user (G7).
+		// The details (the outcome's error or annotations) stay in memory until the commit. The client chooses their size, so
+		// charge the client's user for them (G7).
 		d.outcomeSize = int32(len(o.Encoded))
 		s.memory.acquire(int64(d.outcomeSize))
 	}
@@ -159,7 +165,7 @@ func setModified(o *rpc.OutcomeItem, m amqp.Modified, limit int) {
 	if store.IsAbandoned(m) {
 		o.Flags |= rpc.FlagAbandoned
 	}
-	o.Delay, _ = m.RetryDelay(time.Now().UnixMilli()) // Outcome has already refused an invalid delay from a consumer
+	o.Delay, _ = m.RetryDelay(time.Now().UnixMilli()) // ignore the error: Outcome has already refused a consumer's invalid delay
 	if o.Delay != 0 {
 		o.Flags |= rpc.FlagDelayed
 	}
@@ -181,7 +187,8 @@ func (d *delivery) releaseOutcome() {
 	}
 }
 
-// releaseUndelivered settles a delivery that the consumer has not seen as released, which returns the message to the shard.
+// releaseUndelivered gives the outcome released to a delivery that the consumer has not seen, so that the shard takes the message
+// back.
 func (s *subscription) releaseUndelivered(d *delivery) {
 	d.msg = nil
 	s.settle(d, amqp.Released{})
@@ -197,7 +204,9 @@ func (s *subscription) outcomeLimit() int {
 
 // encodeOutcome returns the AMQP encoding of an outcome, shortened to about limit bytes.
 func encodeOutcome(state amqp.DeliveryState, limit int) []byte {
-	state = amqp.WithoutReserved(state) // a default outcome comes straight from the attach frame
+	// Strip the annotations that Posthouse reserves for itself, because state may be the link's default outcome, which comes
+	// unfiltered from the client's attach frame.
+	state = amqp.WithoutReserved(state)
 	if b := amqp.AppendState(nil, state); len(b) <= limit {
 		return b
 	}

@@ -8,9 +8,10 @@ import (
 )
 
 const (
-	// maxParked bounds the positions in a parkedSet.
+	// maxParked bounds the number of positions (sequence numbers of messages) in a parkedSet.
 	maxParked = 128 << 10
-	// parkedPerRecord is how many positions are charged as one delivery record, because together they take about recordBytes.
+	// parkedPerRecord converts positions into records, the unit in which a user is charged for the state of unsettled deliveries
+	// (recordAccount). 16 positions take about as much memory as one record (recordBytes).
 	parkedPerRecord = 16
 )
 
@@ -20,7 +21,7 @@ const (
 //
 // When the set is full, the older half is evicted, and a new leader offers the evicted messages to the link once more.
 type parkedSet struct {
-	recent, earlier map[uint64]struct{} // each has at most half of maxParked
+	recent, earlier map[uint64]struct{} // the newer and the older half; each has at most maxParked/2 positions
 	charged         int                 // the current charge to the user, in records
 }
 
@@ -55,8 +56,9 @@ func (p *parkedSet) charge(account *recordAccount) {
 	}
 }
 
-// undeliverable reports whether d's outcome is undeliverable-here. Oversized messages are excluded, so that a new leader offers
-// each of them once more and thereby learns why the message is waiting.
+// undeliverable reports whether d's outcome is undeliverable-here. A message that was too large for the link has that outcome
+// too, but does not count. A new leader therefore offers such a message once more, and learns from the outcome that the message
+// is waiting because of its size.
 func undeliverable(d *delivery) bool {
 	return d.outcome != nil && d.outcome.State == rpc.Modified &&
 		d.outcome.Flags&(rpc.FlagUndeliverable|rpc.FlagOversized) == rpc.FlagUndeliverable

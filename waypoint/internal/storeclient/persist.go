@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A router persists its address table before it acknowledges the table's epoch. Meta activates a subscription once every router
-// with a lease has acknowledged the epoch that added the subscription. So a router that restarts without a quorum still knows
-// every address that meta relies on it to know.
+// A router persists its address table (the addresses whose messages must be stored, and the policy) before it acknowledges the
+// table's version, the epoch, to meta. Meta activates a subscription once every router with a lease has acknowledged the epoch
+// that added the subscription. So a router that restarts without a quorum still knows every address that meta relies on it to
+// know.
 //
 // The file is a cache of meta's state. A missing or corrupt file is safe, because a router without a table rejects every topic
 // publish. An outdated file is unsafe, because it may lack a durable address. So if the router cannot write the file, the router
@@ -42,12 +43,12 @@ const (
 
 // savedTable is the content of tableFile.
 type savedTable struct {
-	Policy    []byte              `json:"policy"` // see model.Policy.Encode
+	Policy    []byte              `json:"policy"` // the policy, as encoded by model.Policy.Encode
 	Addresses map[string]interest `json:"addresses"`
-	Auth      json.RawMessage     `json:"auth,omitempty"` // see auth.State.Encode
+	Auth      json.RawMessage     `json:"auth,omitempty"` // users, roles and grants, as encoded by auth.State.Encode
 }
 
-// encodedAuth returns the guard's state for savedTable.Auth.
+// encodedAuth returns the auth.State of g, encoded for savedTable.Auth, or nil if g has no state.
 func encodedAuth(g *auth.Guard) []byte {
 	if s := g.State(); s != nil {
 		return s.Encode()
@@ -93,7 +94,8 @@ func (l *lease) persist(t *addressTable) {
 		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses(), Auth: encodedAuth(l.client.cfg.Guard)}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
-			// An outdated file remains, so the epoch must not be acknowledged. stateFile retries the write.
+			// The file could be neither written nor deleted, so an outdated file remains, and the epoch must not be acknowledged.
+			// stateFile retries the write.
 			return
 		}
 		l.mu.Lock()

@@ -62,7 +62,8 @@ func (c *Client) EachBrokerRule(visit func(rule *model.BrokerRule, shard uint32)
 	}
 }
 
-// ReverseBacklogs is model.Policy.ReverseBacklogs for the policy that this router has received.
+// ReverseBacklogs returns the backlogs of the broker rules that move messages in the opposite direction to the named rule,
+// according to the policy that this router has received.
 func (c *Client) ReverseBacklogs(rule string) []string { return c.policyView().ReverseBacklogs(rule) }
 
 // Deduplication implements store.Store. The window is capped at Config.MaxDedupMessages, the most that a shard can remember.
@@ -72,7 +73,8 @@ func (c *Client) Deduplication(address string) store.Deduplication {
 	return d
 }
 
-// DeadLetterAddress is model.Policy.DeadLetterAddressFor for the policy that this router has received.
+// DeadLetterAddress returns the dead-letter address for the messages of address, according to the policy that this router has
+// received. See model.Policy.DeadLetterAddressFor.
 func (c *Client) DeadLetterAddress(address string, expired bool) string {
 	return c.policyView().DeadLetterAddressFor(address, expired)
 }

@@ -12,19 +12,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// pressureDivisor divides the bounds of a publish stream while its shard is at rpc.LevelLow or above. For example, bounds of 8192
-// messages and 16 MiB become 128 messages and 256 KiB.
+// A shard's leader reports two reasons to hold publishers back, and this file applies both at the router:
+//   - Pressure is a shortage of disk space or memory in the whole shard. At rpc.LevelWarn publishers are warned, at rpc.LevelLow
+//     the publish stream shrinks, and at rpc.LevelFull every publish is refused.
+//   - A subscription that is at its limit can refuse the messages that match its address and selector.
+//
+// pressureDivisor divides the bounds of the publish stream while the pressure is rpc.LevelLow or worse. For example, bounds of
+// 8192 messages and 16 MiB become 128 messages and 256 KiB.
 const pressureDivisor = 64
 
 // refusals describes which publishes a shard currently refuses, so that Admit can reject such publishes locally.
 type refusals struct {
 	mu        sync.RWMutex
 	all       *amqp.Error  // if set, the error for every publish
-	addresses refusalIndex // the refused views without a selector
-	selected  refusalIndex // the refused views with a selector
+	addresses refusalIndex // the refusing subscriptions that have no selector
+	selected  refusalIndex // the refusing subscriptions that have a selector
 }
 
-// refusedView is the address and the selector of a full subscription.
+// refusedView is the view (the address and the optional selector) of a subscription that is at its limit, and so refuses
+// publishes.
 type refusedView struct {
 	address  string // may also be a pattern or a list of addresses
 	text     string // the text of the selector
@@ -32,7 +38,7 @@ type refusedView struct {
 	err      *amqp.Error
 }
 
-// refusedViews is immutable, because a store.Admission uses the slice without a lock.
+// refusedViews is a list of views. The slice must not be modified, because a store.Admission reads the slice without a lock.
 type refusedViews []*refusedView
 
 // check implements store.Admission.Check. It returns the error of the first view whose selector matches the message.
@@ -78,7 +84,7 @@ func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Erro
 	}
 	r.selected.Each(address, func(views refusedViews) bool {
 		if selected == nil {
-			selected = slices.Clip(views) // so that append copies the shared slice
+			selected = slices.Clip(views) // Clip, so that a later append copies the shared slice instead of modifying it.
 		} else {
 			selected = append(selected, views...)
 		}
@@ -90,7 +96,8 @@ func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Erro
 // OnPressure implements store.Store.
 func (c *Client) OnPressure(f func()) { c.onPressure.Store(&f) }
 
-// tableChanged notifies the router if a new address table may have changed the pressure on some addresses.
+// tableChanged is called with each new address table. If any shard is under pressure, tableChanged notifies the router, because
+// the new table may change which addresses that shard stores, and thus which addresses are under pressure.
 func (c *Client) tableChanged() {
 	if c.pressured.Load() > 0 {
 		c.onPressure.call()
@@ -165,8 +172,8 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 // clearViews removes the refusals that are caused by the limits of subscriptions. The caller holds r.mu.
 func (r *refusals) clearViews() { r.addresses, r.selected = refusalIndex{}, refusalIndex{} }
 
-// updateRefusals sets the pressure to p and applies change to the refusals. The shard's next step notifies the router. The caller
-// holds s.mu.
+// updateRefusals sets the pressure to p and calls the function change on the refusals. The shard's goroutine notifies the router
+// in its next round (shard.step). The caller holds s.mu.
 func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 	next := s.refusals.Load()
 	if next == nil {
@@ -176,13 +183,13 @@ func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 	change(next)
 	next.all = nil
 	if p.Level >= rpc.LevelFull {
-		// Keep the refusals of single addresses, which apply again when the pressure ends.
+		// Refuse every publish. The refusals of individual addresses are kept, because they apply again when the pressure ends.
 		next.all = refusalError(s.id, p.Refusal())
 	}
 	isEmpty := next.all == nil && next.addresses.Len()+next.selected.Len() == 0
 	next.mu.Unlock()
 	if isEmpty {
-		next = nil // enables the fast path of admit
+		next = nil // nil lets admit skip the search for a refusal
 	}
 	if old := s.refusals.Swap(next); old != nil || next != nil {
 		s.admissionChanged = true

@@ -8,14 +8,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Waiting returns the Raft groups whose leader has made no progress on this client's work since the previous call. That is so if
-// the client has no session with the leader, or if requests of one kind (publishes, uploads, outcomes or lease renewals) are
-// outstanding and none was answered. A refusal counts as an answer. Work that is unsent because of backpressure is not
-// outstanding.
+// Waiting returns the Raft groups whose leader has made no progress on this client's work since the previous call. A leader has
+// made no progress in either of these cases:
+//   - The client has no session with the leader.
+//   - Requests of one kind (publishes, uploads, outcomes or lease renewals) are outstanding, and none of them was answered. A
+//     refusal counts as an answer. Work that is unsent because of backpressure is not outstanding.
 //
 // Only one goroutine may call Waiting.
 func (c *Client) Waiting() (groups []uint32) {
-	// A lease renewal always counts as outstanding, because the interval between renewals is far below the stall timeout.
+	// Treat a lease renewal as always outstanding. Renewals are so frequent that a healthy meta leader answers one long before
+	// the caller would consider the group stalled.
 	if c.lease.progress.sample(true) {
 		groups = append(groups, rpc.MetaGroup)
 	}
@@ -43,8 +45,8 @@ func (p *progress) sample(outstanding bool) (waiting bool) {
 // shardProgress tracks each kind of request separately, so that progress of one kind does not hide a stall of another.
 type shardProgress struct {
 	publishes, parts, outcomes progress
-	// outcomesSent is set when outcomes are sent, and cleared when all are committed. While it is clear, waiting need not scan
-	// the links.
+	// outcomesSent is set when outcomes are sent, and cleared when all are committed. While the flag is clear, shard.waiting need
+	// not scan the links for uncommitted outcomes.
 	outcomesSent atomic.Bool
 }
 

@@ -21,7 +21,7 @@ const (
 	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
 	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
 	PropertyForward      = amqp.Symbol("posthouse:forward")      // marks the link of a forwarding rule
-	PropertyLowerLimits  = amqp.Symbol("posthouse:lower-limits") // "allow" or "refuse"
+	PropertyLowerLimits  = amqp.Symbol("posthouse:lower-limits") // "allow" or "refuse" an attach that lowers the subscription's limits
 	// PropertyStartIgnored replaces PropertyStart in the attach response if the requested start was ignored. The value is the
 	// reason.
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
@@ -46,8 +46,9 @@ const (
 	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // of the oldest message, in milliseconds
 	PropertyGapMessages     = amqp.Symbol("posthouse:gap-messages")
 	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
-	// An upper bound on the part of gap-total that bypassed the subscription during partitions, and the number of nodes that have
-	// not reported their count yet.
+	// PropertyGapPartitioned is an upper bound on the messages in gap-total that bypassed the subscription during network
+	// partitions. PropertyGapPartitionedUnknown is the number of nodes that have not yet reported how many messages bypassed the
+	// subscription at their end.
 	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
 	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
 	// The cause of an unacknowledged gap of unknown size. The property is absent if there is no such gap.
@@ -61,11 +62,11 @@ const (
 // linkOptions is what a subscriber requests through link properties.
 type linkOptions struct {
 	name   string
-	start  string // a model.Start, or empty
+	start  string // the requested start position as the text of a model.Start, or empty
 	limits model.Limits
 
 	forwarder         uint64 // the value of PropertyForward; 0 unless the link belongs to a forwarding rule
-	refuseLowerLimits bool   // see PropertyLowerLimits
+	refuseLowerLimits bool   // PropertyLowerLimits is "refuse"
 }
 
 // parseProperties parses the link properties with the prefix "posthouse:". An error is an *amqp.Error that names the
@@ -124,8 +125,9 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 	return a, nil
 }
 
-// parseLimit stores the limit that a link property requests. The value is an integer in the limit's unit, a string with
-// digits or with a unit suffix ("64MiB", "36h"), or the limit's keyword. A switch is a boolean, "on" or "off".
+// parseLimit parses a link property that requests a limit, and sets that limit in limits. The value is an integer in the limit's
+// unit, a string with digits or with a unit suffix ("64MiB", "36h"), or a keyword ("off", "none"). For a limit that is only
+// switched on or off, the value is a boolean, "on" or "off".
 func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 	var names []string
 	for _, f := range model.LimitFields() {
@@ -136,7 +138,7 @@ func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 		switch text, _ := textOf(value); {
 		case f.Unit == model.Switch:
 			err = f.Set(limits, fmt.Sprint(value))
-		case text == "off", text == "none" && to != &limits.MaxInFlight: // max-in-flight is always bounded
+		case text == "off", text == "none" && to != &limits.MaxInFlight: // max-in-flight cannot be "none"
 			err = f.Set(limits, text)
 		case f.Unit == model.Bytes:
 			*to, err = bytesOf(value)
@@ -200,7 +202,9 @@ func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
 	switch {
 	case requested == "":
 		return nil
-	case r.Created, r.Gen == 1 && r.Start == requested: // an earlier request may have created the subscription and timed out
+	case r.Created, r.Gen == 1 && r.Start == requested:
+		// The second condition covers a retry: this is the subscription's first link (generation 1), but an earlier request,
+		// which timed out, has already created the subscription at the requested start.
 		return map[amqp.Symbol]any{PropertyStart: requested}
 	}
 	return map[amqp.Symbol]any{PropertyStartIgnored: "the subscription exists, having started at " + cmp.Or(r.Start, "latest") +
@@ -296,23 +300,24 @@ type subscriptionState struct {
 	// GapTotal counts the messages dropped since the subscription was created or, after a seek, since the last seek, including
 	// the messages that the seek skipped. currentState adds the partition loss to GapTotal and GapMessages.
 	GapTotal        uint64
-	GapAcknowledged uint64      // as in pb.SubscriptionStatus
+	GapAcknowledged uint64      // the running total of the gap reports, less the drops that are still unacknowledged
 	PartitionLoss   uint64      // the part of GapTotal that bypassed the subscription during partitions; an upper bound
 	PendingNodes    uint64      // partitioned nodes that have not reported their count yet
-	UnknownGap      model.Cause // see model.Gap.UnknownCause
+	UnknownGap      model.Cause // the cause of an unacknowledged gap of unknown size, or 0
 	Limits          model.Limits
 	Paused          bool
 	Standby         bool
 	StartAdjusted   bool
 	Shared          bool
-	Address         string       // empty unless the subscription was edited
-	StoredAddresses string       // as in pb.SubscriptionStatus
-	Notice          *model.Stamp // nil unless the link belongs to a forwarding rule
+	Address         string       // the subscription's current address if an operator has edited it; otherwise empty
+	StoredAddresses string       // after an edit, covers the addresses of older messages that may still be delivered
+	Notice          *model.Stamp // the state to report to a forwarding rule; nil for any other link
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	s = cmp.Or(s, new(pb.SubscriptionStatus))
-	limits, _ := model.DecodeLimits(s.Limits) // Unreadable limits count as unset; the shard enforces its own.
+	// Limits that cannot be decoded count as unset. That is safe, because the shard enforces the limits from its own copy.
+	limits, _ := model.DecodeLimits(s.Limits)
 	var notice *model.Stamp
 	if stamp, err := model.ParseStamp(s.Notice); err == nil { // s.Notice is empty unless the link belongs to a forwarding rule.
 		notice = &stamp

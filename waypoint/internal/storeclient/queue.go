@@ -19,16 +19,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// queueOpener asks meta to create a queue on first use, and caches the responses. A publisher ignores a successful response and
-// waits until the address table lists the queue, which gives the same guarantee as for any durable address. A receiver needs the
-// subscription's ID from the response.
+// queueOpener asks meta to open a queue, which creates the queue on first use, and caches the responses. Publishers and receivers
+// use a successful response differently:
+//   - A publisher ignores the response, and waits until the router's address table lists the queue. The publish then has the same
+//     guarantee as a publish to any other durable address.
+//   - A receiver takes the ID of the queue's subscription from the response.
 type queueOpener struct {
 	mu      sync.Mutex
 	calls   map[store.QueueRequest]*queueCall
 	pending uint64 // number of calls that have not completed
 
-	workers  *userWorkers // perform the calls
-	awaiting *userWorkers // wait for the calls on behalf of links; see createQueue
+	workers  *userWorkers // the goroutines that send the calls to meta
+	awaiting *userWorkers // the goroutines that wait for a call on behalf of a link; see createQueue
 
 	onQueue atomic.Pointer[func(address string)]
 }
@@ -79,7 +81,8 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
-	// The claim fails at maxQueueCalls, or earlier for a user who has most of the pending calls.
+	// Check that there is room for another pending call. There is none at maxQueueCalls, and a user who has most of the pending
+	// calls is refused earlier.
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
@@ -190,12 +193,14 @@ func (c *Client) AdmitQueue(request store.QueueRequest) store.Admission {
 	if c.isQueue(request.Address) {
 		switch admission := c.Admit(request.Address); {
 		case admission.MissingQueue:
-			request.AutoCreate = false // the policy declares the queue, so all of the user's links can share one call
+			// The policy declares the queue, so AutoCreate is unnecessary. Clearing the flag makes the requests of all the user's
+			// links equal, so that they share one call.
+			request.AutoCreate = false
 		case admission.Queue, admission.Kind == store.Wait, admission.Kind == store.Reject:
 			return admission
 		}
 	}
-	// Either the queue does not exist yet, or a newer table no longer lists it.
+	// Either the queue does not exist yet, or the address table changed after isQueue, and no longer lists the queue.
 	return c.admitMissingQueue(request)
 }
 
@@ -207,11 +212,12 @@ func (c *Client) ResolveQueue(request store.QueueRequest, done func(bool, *amqp.
 	return request.AutoCreate
 }
 
-// createQueue auto-creates the queue at an address, and calls done on another goroutine within Config.OpenTimeout. If done gets
-// nil, every router with a lease stores publishes to the address.
+// createQueue auto-creates the queue at an address, and calls done on another goroutine within Config.OpenTimeout. If done is
+// called with a nil error, every router with a lease stores publishes to the address.
 func (c *Client) createQueue(request store.QueueRequest, done func(*amqp.Error)) {
 	if c.queues.awaiting.count(request.User) >= maxQueueCalls {
-		// The bound on links does not cover these jobs, because a job continues after the link has detached.
+		// The waiting jobs need a bound of their own. The limit on a user's links does not bound them, because a job keeps
+		// waiting after its link has detached.
 		go done(errTooManyQueueCalls)
 		return
 	}
@@ -247,7 +253,7 @@ func (c *Client) notifyQueues(added []string) {
 }
 
 // openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such links, so
-// the router assigns their generations itself.
+// the router itself assigns each link's generation (the number that distinguishes the links of one subscription).
 func (s *subscription) openQueueLink(ctx context.Context) error {
 	if s.options.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
@@ -281,7 +287,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return err
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
-	// A cached response may have an outdated partition loss; join applies later updates.
+	// A cached response may have an outdated count of the messages that bypassed the queue during partitions. s.join applies the
+	// later updates of that count.
 	s.gaps.loss = rpc.PartitionLossFromProto(call.response.Loss)
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
@@ -289,16 +296,18 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	return nil
 }
 
-// mayReuse reports whether a new link may use a cached response. At worst, the shard then reports that the queue is gone.
+// mayReuse reports whether a new link may use a cached response. It allows that only for a plain queue, neither bound nor
+// exclusive, whose shard is unchanged. The response may still be outdated, but then the shard reports that the queue is gone.
 func (s *subscription) mayReuse(cached *pb.OpenQueueResponse) bool {
 	t := s.client.lease.table.Load()
 	address := s.req.Source.Address
-	hasMoved := cached.Shard != t.shardOf(address).id // The queue was removed, and the address's namespace has changed since.
+	// The shard differs if the cached queue was removed, and the address has since been assigned to another namespace.
+	hasMoved := cached.Shard != t.shardOf(address).id
 	isPlain := !cached.Bound && t.interest(address) != boundInterest && cached.Claim == nil
 	return isPlain && !hasMoved
 }
 
-// checkClaim refuses a link to an exclusive queue of another connection.
+// checkClaim refuses a link to an exclusive queue that another connection has claimed.
 func (s *subscription) checkClaim(queue *pb.OpenQueueResponse) error {
 	own := &pb.QueueClaim{Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, Id: s.req.Claim}
 	if queue.Claim == nil || proto.Equal(queue.Claim, own) {
@@ -307,8 +316,8 @@ func (s *subscription) checkClaim(queue *pb.OpenQueueResponse) error {
 	return s.client.amqpError(nil, rpc.ErrClaimed(queue.Name))
 }
 
-// checkSameShard refuses a reopened link that would move to another shard, because the old shard's goroutine may still have work
-// for the link.
+// checkSameShard refuses a link that has started over (see reopenLocked) and finds its queue in another shard. A link cannot
+// change shards, because the old shard's goroutine may still have work for the link.
 func (s *subscription) checkSameShard(shard uint32) error {
 	if s.shard == nil || s.shard.id == shard {
 		return nil
@@ -320,7 +329,8 @@ func (s *subscription) checkSameShard(shard uint32) error {
 // name. The user must therefore also be allowed to receive from the addresses of the bindings (G13).
 func (s *subscription) openBoundLink(ctx context.Context, name string) error {
 	if s.shard != nil {
-		// The link was reopened, and cannot move to another shard. A new link must replace it.
+		// The link has started over, and already belongs to a shard. The bound queue may be in another shard, to which the link
+		// cannot move, so a new link must replace this one.
 		return amqp.Errorf(store.CondQueueBound, "the queue %q is now bound; attach again", name)
 	}
 	r, err := s.requestOpen(ctx, &pb.OpenRequest{
@@ -344,7 +354,8 @@ const maxReopens = 3
 // reopenLocked prepares to open a queue or subscription again, because it was deleted or considered unused before the link
 // reached the shard. The result is false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
-	// Only a joining link can start over without the consumer noticing. In later phases the consumer gets its attach response.
+	// Only a link that still waits for the shard's attach response (phase joining) can start over without the consumer noticing.
+	// In any later phase, the consumer's attach is already being answered.
 	if s.phase != joining || s.attach.reopens == maxReopens || s.ending.detached {
 		return false
 	}
@@ -355,8 +366,8 @@ func (s *subscription) reopenLocked() bool {
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// Evict the cached response that named the ended subscription. A response that names another subscription is newer, and
-	// stays.
+	// Evict the cached response that named the ended subscription, so that the next attempt asks meta. A cached response that
+	// names another subscription is newer, and stays.
 	if call := r.calls[store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}]; call != nil && call.completed() &&
 		call.response.GetSub() == s.link.sub {
 		delete(r.calls, call.request)

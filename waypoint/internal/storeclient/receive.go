@@ -9,7 +9,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Hello returns the message that opens a session, naming the publish stream to resume.
+// Hello returns the message that opens a session with the shard's leader. The message names the publish stream to resume.
+//
+// The rpc.Dialer calls Hello for each new leader, Opened when the leader has answered with a Welcome, Received for the leader's
+// later messages, and Closed when the session ends.
 func (s *shard) Hello() *pb.Hello {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -31,15 +34,18 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 		s.recovery = w.Recovery
 		s.window = deliveryWindow{}
 		s.resumeUploads()
-		// The leader knows none of the links in a new session, so have the next step attach every link.
+		// The leader knows none of the links in a new session. Mark every link as dirty, so that the shard's goroutine attaches
+		// the link in its next round (shard.step).
 		s.dirty = s.linkList()
 		s.reattaching = true
 		for _, sub := range s.dirty {
 			sub.marks.isDirty = true
 		}
-		// An earlier generation of a subscription must send its outcomes before a later generation attaches.
+		// Sort the links of each subscription from oldest to newest (by generation), because an older link must send its outcomes
+		// before a newer link attaches.
 		slices.SortFunc(s.dirty, func(a, b *subscription) int { return a.link.compare(b.link) })
-		// A session starts without refusals. The leader resends the refusals that still apply.
+		// Forget which subscriptions were refusing publishes in the previous session. The leader resends the refusals that still
+		// apply.
 		s.updateRefusals(rpc.PressureFromProto(w.Pressure), (*refusals).clearViews)
 		s.leaderless.Store(false)
 		s.stopped.Store(false)
@@ -104,11 +110,12 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
-		// handleDeliver must charge the user's memory before the window counts the delivery. A step that extends the window then
-		// also sees whether the user is withheld for lack of memory; see deliveryMemory.
+		// The order matters: handleDeliver charges the user's memory first, and only then does s.window (the session's flow
+		// control) count the delivery. Otherwise shard.step could extend the window without noticing that this delivery has used
+		// up the user's memory, and without withdrawing the user's credit; see deliveryMemory.
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
-		// The leader has counted the delivery against the window, even if its link is gone.
+		// Count the delivery even if its link is gone, because the leader has counted the delivery against the window too.
 		s.mu.Lock()
 		s.window.bytes.received += uint64(size)
 		s.window.deliveries.received++

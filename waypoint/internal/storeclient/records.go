@@ -15,22 +15,22 @@ const (
 	recordsPerCharge = 64
 )
 
-// recordAccount charges a user for the records of unsettled deliveries (G7, G15). A record remains after the payload has been
-// written to the client, and max-in-flight bounds the records of only one link.
+// recordAccount charges a user for the records of unsettled deliveries (G7, G15). Records need a bound of their own, because a
+// record remains after the payload has been written to the client, and max-in-flight bounds the records of only one link.
 //
-// The user is short of memory when the records exceed the allowance and the router has no memory to spare. For example, an
+// The user is short of memory when the records exceed the user's allowance and the router has no memory to spare. For example, an
 // allowance of 8 MiB holds 16,384 records. During a shortage, each of the user's links gets a message only while the link has no
 // unsettled delivery. Consumers that do settle thus continue, one message at a time.
 //
-// Counting the records as payloads in deliveryMemory was rejected. That memory is much smaller than the router's message memory,
-// and a hundred consumers with an ordinary prefetch would exhaust it.
+// The records are charged to the router's message memory, and not to deliveryMemory like the payloads. deliveryMemory is much
+// smaller, and a hundred consumers with an ordinary prefetch would exhaust it.
 type recordAccount struct {
-	lender    store.Memory // nil if nothing is charged
-	allowance int64        // in bytes
-	onChange  func()       // called when short changes; must not block
+	lender    store.Memory // the router's message memory; nil if the records are not charged
+	allowance int64        // the bytes of records that the user may hold even if the router has no memory to spare
+	onChange  func()       // called when the field short changes; must not block
 
 	count atomic.Int64
-	short atomic.Bool // written under mu
+	short atomic.Bool // the user is short of memory; written under mu
 
 	mu      sync.Mutex
 	charged int64
@@ -40,8 +40,9 @@ type recordAccount struct {
 func (a *recordAccount) add(n int64) {
 	after := a.count.Add(n)
 	if before := after - n; before/recordsPerCharge != after/recordsPerCharge {
-		// Only watchMemory may end a shortage while the records exceed the allowance. Otherwise the shortage would flap with
-		// every few outcomes, and each change updates the credit of all the user's links.
+		// Pass false, so that only the periodic check in Client.watchMemory can end a shortage while the records exceed the
+		// allowance. Otherwise the shortage would flap with every few outcomes, and each change updates the credit of all the
+		// user's links.
 		a.balance(false)
 	}
 }
@@ -81,7 +82,8 @@ func (s *subscription) countRecords() {
 	s.deliveries.parked.charge(&s.memory.records)
 }
 
-// recordsFreed calls countRecords after records were removed, and gives the leader any credit that those records held back.
+// recordsFreed updates the user's charge after records were removed. If the link is limited to one delivery at a time, and that
+// delivery is now finished, recordsFreed also gives the leader credit for the next delivery.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
 	oneAtATime := s.creditThrottle.shortOfRecords || s.ackTimeout.probation

@@ -43,7 +43,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
 		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
 	case reason == model.ReasonLimit && r.Subscription != "" && float64(r.Used) <= 0.9*float64(r.Limit):
-		// Below the low mark (see shard.LowMark), the backlog still accepts smaller messages.
+		// The backlog is at no more than 90% of its limit (shard.LowMark), so the subscription does not count as full. Only this
+		// message or transaction is too large.
 		e.Description = fmt.Sprintf("subscription %s has no room for a message or transaction of this size (%d of %d are used); "+
 			"consume from it, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonLimit && r.Subscription != "":
@@ -76,7 +77,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnwanted && r.Subscription != "":
-		// This description and the next are for a broker rule. A forwarding rule supplies its own text.
+		// This description and the next are worded for a broker rule. A forwarding rule can get the same refusal, but supplies
+		// its own text.
 		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
 			"or add a subscription or a receiver that takes it", r.Subscription)
 	case reason == model.ReasonUnwanted:
@@ -145,7 +147,7 @@ var (
 		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}
 )
 
-// unknownError returns the error that accompanies store.Unknown.
+// unknownError returns the error for a publish with the result store.Unknown, which may or may not have been stored.
 func unknownError(shard uint32) *amqp.Error {
 	return &amqp.Error{Condition: amqp.ErrCondDetachForced, Description: "it is unknown whether the message was stored",
 		Info: map[amqp.Symbol]any{infoReason: "outcome-unknown", infoShard: shard}}

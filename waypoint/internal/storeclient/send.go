@@ -15,11 +15,11 @@ const maxOutcomeItems = 1000
 
 // leaderSession is the state that a link has exchanged with the leader in one session. It is guarded by subscription.mu.
 type leaderSession struct {
-	session *rpc.Session // the session in which the link has attached, or nil
+	session *rpc.Session // the session with the shard's leader in which the link has attached, or nil
 
 	used       uint64 // the credit that the leader has used
 	allowed    uint64 // the last credit limit sent to the leader
-	announced  uint64 // the last consumerCredit.deferred sent to the leader
+	announced  uint64 // the amount of credit withheld for lack of memory, as last reported to the leader
 	draining   bool   // the last drain flag sent to the leader
 	detachSent bool
 
@@ -47,12 +47,14 @@ func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasCha
 	return hasChanged
 }
 
-// send sends the link's pending attach, outcomes, detach, fetches and credit. recovery is the ID of the shard's last recovery,
-// from the session's Welcome. Only the shard's goroutine calls send.
+// send sends the link's pending messages to the leader: attach, outcomes, detach, fetches for the rest of large messages, and
+// credit. The parameter recovery is the ID of the shard's last recovery, as the leader reported it when the session opened. Only
+// the shard's goroutine calls send.
 func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
 	if s.phase == opening || s.phase == finished {
-		// The link has been reopened or has ended since it was marked dirty.
+		// Since this call was scheduled, the link has ended or has gone back to asking meta (reopenLocked), so there is nothing
+		// to send.
 		s.mu.Unlock()
 		return
 	}
@@ -62,7 +64,8 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	defer s.mu.Unlock()
-	// All credit decisions until the next send use this snapshot. markThrottleChanges notices when it is outdated.
+	// Take a snapshot of the memory shortages that reduce this link's credit. All credit decisions until the next send use the
+	// snapshot, and markThrottleChanges schedules another send when the snapshot is outdated.
 	s.creditThrottle = s.currentCreditThrottle()
 	if s.leader.session != session {
 		s.attachTo(session)
@@ -71,8 +74,9 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		s.returnHeldCopies()
 	}
 	if s.ackTimeout.probation && s.isThrottled() && s.leader.unusedCredit() > 0 {
-		// After an ack-timeout the link may hold only one delivery at a time, so withdraw the leader's unused credit. The
-		// withdrawal must precede the outcomes, or the leader would immediately redeliver the same messages.
+		// After an ack-timeout the link is on probation, and may hold only one delivery at a time, so withdraw the leader's
+		// unused credit. The withdrawal must precede the outcomes, or the leader would use the credit to redeliver the same
+		// messages immediately.
 		s.leader.allowed = s.leader.used
 		s.leader.draining = false
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.leader.allowed, Deferred: s.leader.announced})
@@ -88,12 +92,12 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	}
 	s.fetchTails(session)
 	if s.isThrottled() {
-		// End the drain now, because the consumer may wait for that before it reads or settles the deliveries that throttle the
-		// link.
+		// A throttled link gets no deliveries, so end any drain now. Waiting could deadlock, because the consumer may wait for
+		// the end of the drain before it reads or settles the deliveries that throttle the link.
 		s.abandonDrainLocked()
 	}
 	credit := s.creditForLeader()
-	limit := s.leader.used + credit // the leader counts deliveries since the attach in this session
+	limit := s.leader.used + credit // the limit is cumulative, counted from the attach in this session
 	drain := s.credit.drain && credit > 0
 	if s.leader.updateCredit(limit, s.credit.deferred, drain) {
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Deferred: s.credit.deferred, Drain: drain})
@@ -126,19 +130,20 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	slices.SortFunc(s.leader.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
 	// The leader must not resend the messages that the consumer declared undeliverable-here.
 	parked := s.parkedPositions()
-	// Entries that do not fit into the Attach are sent first, in AttachPrefix messages.
+	// If the two lists are too long for one Attach message, send the excess first, in AttachPrefix messages.
 	for len(unacked) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
 		h, p := min(len(unacked), rpc.MaxUnackedPerMessage), min(len(parked), rpc.MaxUnackedPerMessage)
 		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
 		unacked, parked = unacked[h:], parked[p:]
 	}
-	// A bucket is a hash of a group-id. The claims make a new leader keep sending this link's message groups to this link.
+	// Report which message groups this link has been receiving, so that a new leader keeps sending those groups to this link. A
+	// group is identified by its bucket, a hash of the group-id.
 	buckets := s.deliveries.bucketClaims()
 	var expression string
 	// For a queue, the selector belongs to the link. Otherwise the selector is part of the subscription, and the shard already
 	// knows it.
 	if s.req.Queue {
-		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated the filter
+		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // ignore the error: the router has validated the filter
 	}
 	session.Send(&pb.Attach{
 		Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.leader.draining,
@@ -164,7 +169,7 @@ func (s *subscription) sendOutcomes(session *rpc.Session) {
 	}
 	clear(s.leader.unsent)
 	s.leader.unsent = s.leader.unsent[:0]
-	for items := range slices.Chunk(s.leader.unsentLate, 1) { // late outcomes are rare, and a rejection can be large
+	for items := range slices.Chunk(s.leader.unsentLate, 1) { // one per message, because late outcomes are rare and can be large
 		session.Send(&rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: items})
 	}
 	s.leader.unsentLate = nil

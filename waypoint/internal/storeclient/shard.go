@@ -16,13 +16,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// shard is the client's connection to one shard. It owns the publish stream, the uploads, and the links whose cursors are in that
-// shard.
+// shard is the client's connection to one shard. It owns the publish stream, the uploads of large messages, and the subscriber
+// links whose subscriptions are in that shard.
 //
-// Callers do not queue messages or callbacks. They change state and mark the link (markDirty, markReady), and the shard's
-// goroutine turns all marked state into messages and callbacks in its next step. Work is therefore batched under load, and no
-// queue can grow. For example, if a consumer changes its credit 100 times between two steps, the leader gets a single Credit
-// message.
+// Callers do not queue messages or callbacks. They change state and mark the link (markDirty, markReady). The shard's goroutine
+// works in rounds, called steps, and each step turns all marked state into messages and callbacks. Work is therefore batched
+// under load, and no queue can grow. For example, if a consumer changes its credit 100 times between two steps, the leader gets a
+// single Credit message.
 //
 // Lock order: subscription.mu, then shard.mu.
 type shard struct {
@@ -39,31 +39,32 @@ type shard struct {
 	full              atomic.Bool
 	disconnected      atomic.Bool                       // session is nil
 	leaderless        atomic.Bool                       // disconnected for at least Config.LeaderTimeout
-	stopped           atomic.Bool                       // disconnected, and rpc.ShardWatch has found the shard stopped
+	stopped           atomic.Bool                       // disconnected, and rpc.ShardWatch reports that the shard stays without a leader
 	refusals          atomic.Pointer[refusals]          // nil if nothing is refused
-	blockedPublishers atomic.Pointer[blockedPublishers] // nil if no publisher is blocked
+	blockedPublishers atomic.Pointer[blockedPublishers] // the publishers that must wait; nil if there are none
 
 	mu               sync.Mutex
 	closed           bool
 	session          *rpc.Session // nil while disconnected
-	recovery         uint64       // the ID of the shard's last recovery, from the latest Welcome
+	recovery         uint64       // the ID of the shard's last recovery, as the leader reported it when the session opened
 	disconnectedAt   time.Time    // when the last session ended
 	stream           publishStream
-	links            map[uint64][]*subscription // by subscription ID; one link per generation
+	links            map[uint64][]*subscription // by subscription ID; the links of one subscription differ in their generation number
 	dirty            []*subscription            // links with messages for the leader
-	reattaching      bool                       // ReattachDone must follow the attaches of this session
+	reattaching      bool                       // the session is new, so the next step must send ReattachDone after the attaches
 	ready            []*subscription            // links with callbacks for their consumer
 	admissionChanged bool                       // the next step must call Client.onAdmission
 	pressureChanged  bool                       // the next step must call reportPressure
-	pressure         rpc.Pressure               // as reported by the leader
+	pressure         rpc.Pressure               // the shard's shortage of disk space or memory, as reported by the leader
 	window           deliveryWindow
 	uploads          []*upload
-	// uploadHeadBytes is the size of the heads of unfinished uploads. It is bounded separately from the stream's bytes, so that
-	// slow publishers of large messages do not block the stream.
+	// uploadHeadBytes is the total size of the heads of unfinished uploads. A head is the start of a large message, and waits
+	// here until the rest of the message, the tail, has been uploaded. The heads are bounded separately from the stream's bytes,
+	// so that slow publishers of large messages do not block the stream.
 	uploadHeadBytes int64
-	endedUploads    []*upload                  // to be released by the shard's goroutine
+	endedUploads    []*upload                  // ended uploads, whose buffers the shard's goroutine must still free
 	uploaded        []*upload                  // complete uploads that wait for their transactions to end
-	starved         map[*subscription]struct{} // links that wait for memory to fetch a tail
+	starved         map[*subscription]struct{} // links that wait for memory to fetch the tail of a large delivery
 
 	// Owned by the shard's goroutine. The slices are reused.
 	items            []rpc.PublishItem
@@ -76,8 +77,9 @@ type shard struct {
 // linkID identifies a link as one generation of a subscription.
 type linkID struct{ sub, gen uint64 }
 
-// deliveryWindow is the flow control for the deliveries of one session. A received delivery is charged to its link and no longer
-// occupies the window, so each step can extend the window unless delivery memory is full.
+// deliveryWindow is the flow control for the deliveries of one session, over all links. Once a delivery has arrived, the delivery
+// is charged to its link and no longer occupies the window. Each step can therefore extend the window, unless the client's memory
+// for deliveries (deliveryMemory) is full.
 //
 // For example, with a window of 8 MiB the leader may at first send 8 MiB in total. When 2 MiB have arrived, the client raises
 // that limit to 10 MiB.
@@ -163,12 +165,14 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		window = s.extendWindow()
 	} else {
 		s.checkLeaderless(now)
-		// Without a leader, only publishes that were never sent can be rejected. A sent publish may have been stored.
+		// Reject the publishes that have waited too long for a leader, but only those that were never sent. A sent publish may
+		// have been stored, so it must not be reported as rejected.
 		s.stream.rejectUnsent(s.errNoLeader, func(e entry) bool { return now.Sub(e.since) >= e.unsentTimeout(cfg.LeaderTimeout) })
 	}
 	s.stream.expireUnanswered(now.Add(-publishTimeout))
 
-	// Find the earliest deadline: a publish's timeout, the end of a cooldown, becoming leaderless, or an upload's timeout.
+	// Find the earliest of these deadlines: a publish times out, a publisher that the leader has deferred may resume, the shard
+	// becomes leaderless, or an upload times out.
 	wait = time.Hour
 	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
@@ -197,18 +201,20 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	s.wakeStarved()
 	s.markThrottleChanges()
 	dirty, ready := s.takeMarked()
-	// ReattachDone stays pending until a step has a session.
+	// Send ReattachDone in this step only if there is a session. Otherwise the flag stays set for a later step.
 	reattaching := s.reattaching && session != nil
 	s.reattaching = s.reattaching && session == nil
 	s.mu.Unlock()
 
-	// Without a session the dirty links are dropped, because Opened marks every link again.
+	// Without a session, the list of dirty links is discarded. Nothing is lost, because Opened marks every link as dirty again.
 	if session != nil {
 		for _, sub := range dirty {
 			sub.send(session, recovery)
 		}
 		if window != nil {
-			session.Send(window) // must follow the credit updates; see deliveryMemory
+			// The extension must follow the credit updates above. Otherwise the leader could spend the new window on links whose
+			// credit is being withdrawn; see deliveryMemory.
+			session.Send(window)
 		}
 		if reattaching {
 			// ReattachDone must follow all attaches, because the leader then gives the messages that no attach has listed to
@@ -216,7 +222,8 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
-		// No leader will answer a drain soon, and the consumer may be blocked waiting for the answer.
+		// End any drain locally, because no leader will answer the drain soon, and the consumer may be blocked waiting for the
+		// answer.
 		for _, sub := range dirty {
 			sub.abandonDrain()
 		}
@@ -265,14 +272,15 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	}
 	messages, bytes := s.bounds()
 	s.stream.requeueDeferred(messages, bytes, now)
-	// If the loop uses up maxStepBytes, unsent publishes may remain, and the result is true.
+	// Send at most maxStepBytes. If the loop runs to its end, unsent publishes may remain, so the function returns true.
 	for range maxStepBytes / rpc.BatchBytes {
 		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
 		if len(s.items) == 0 {
 			return false
 		}
 		if s.items[0].Transaction {
-			sendFragments(session, &s.items[0]) // a large item is alone in its batch
+			// Checking the first item is enough, because an item that needs fragments is alone in its batch.
+			sendFragments(session, &s.items[0])
 		}
 		session.Send(&rpc.PublishBatch{Items: s.items})
 		clear(s.items)
@@ -281,7 +289,8 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 }
 
 // The bounds on the number of deliveries in a deliveryWindow. With a smaller window, a node would often wait for the leader. With
-// a larger window, the windows of all shards together could overrun the store.UnsettledBound of a small edge.
+// a larger window, the windows of all shards together could exceed the number of unsettled deliveries that a small edge router
+// may have (store.UnsettledBound).
 const (
 	minWindowDeliveries = 1024
 	maxWindowDeliveries = 4096
@@ -302,14 +311,15 @@ func (s *shard) extendWindow() *pb.DeliveryWindow {
 	return &pb.DeliveryWindow{Bytes: w.bytes.extend(bytes), Deliveries: w.deliveries.extend(deliveries)}
 }
 
-// checkLeaderless marks the shard as leaderless after Config.LeaderTimeout without a session. While the stream is full, admit
-// then returns Reject instead of Wait. Such a stream may never drain, because the numbered entries must wait for the next leader.
+// checkLeaderless marks the shard as leaderless after Config.LeaderTimeout without a session. If the stream of a leaderless shard
+// is full, admit rejects new publishes instead of making them wait. The wait could be endless, because the publishes that were
+// already sent stay in the stream until the next leader answers them.
 func (s *shard) checkLeaderless(now time.Time) {
 	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
 		s.leaderless.Store(true)
 		s.stream.requeueAllDeferred()
 		s.admissionChanged = true
-		s.dirty = s.linkList() // some links may be waiting for the answer to a drain
+		s.dirty = s.linkList() // so that the step ends the drains that links are waiting for
 	}
 }
 
@@ -349,7 +359,8 @@ func (s *shard) publish(p *store.Publish, noLease bool) {
 	s.enqueue(p, noLease)
 }
 
-// enqueue is publish without the size limit, which a transaction's part may exceed.
+// enqueue is like shard.publish, but without the size limit. Transactions call enqueue directly, because a transaction's part
+// (all its work for this shard) may exceed that limit.
 func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	var u *upload
 	if p.Tail != nil {
@@ -357,10 +368,11 @@ func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	}
 	cfg := &s.client.cfg
 	s.mu.Lock()
-	// A caller that uses Admit waits at the bounds. A caller that skips Admit is rejected at twice the bounds.
+	// Client.Admit makes publishers wait once the stream reaches its bounds. A caller that skips Admit does not wait, so its
+	// publish is rejected here, at twice the bounds.
 	streamHasRoom := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes
 	uploadsHaveRoom := u == nil || s.uploadHeadBytes < cfg.StreamBytes
-	// Admitted bypasses both limits. It is set for a publish that has passed Admit, and for a transaction's part.
+	// p.Admitted bypasses both checks above. The flag is set for a publish that has passed Admit, and for a transaction's part.
 	fits := p.Admitted || (streamHasRoom && uploadsHaveRoom)
 	closed := s.closed
 	if fits && !closed {
@@ -372,7 +384,7 @@ func (s *shard) enqueue(p *store.Publish, noLease bool) {
 		s.checkFull()
 	}
 	s.mu.Unlock()
-	// A rejection calls the receipt, so it must wait until the lock is released.
+	// Reject only after unlocking, because reject calls the publisher's callback (the receipt), which must not run under a lock.
 	switch {
 	case closed:
 		s.reject(p, model.ReasonNoQuorum, 0)
@@ -448,7 +460,7 @@ func (s *shard) linkList() []*subscription {
 	return list
 }
 
-// close completes all remaining publishes and detaches. The shard's goroutine must have exited.
+// close completes the publishes and the detaches that are still waiting for the leader. The shard's goroutine must have exited.
 func (s *shard) close() {
 	s.mu.Lock()
 	s.closed = true

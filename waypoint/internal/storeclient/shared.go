@@ -8,20 +8,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// volatileSuffix is appended to the name of a shared non-durable subscription, because JMS gives such subscriptions a separate
-// name space. No JMS name contains "|", so the names cannot collide.
+// volatileSuffix is appended to the name of a volatile subscription: a shared non-durable subscription, which is removed when its
+// last link ends. JMS keeps the names of such subscriptions separate from the names of durable subscriptions. No JMS name
+// contains "|", so a name with the suffix cannot collide with a durable name.
 const volatileSuffix = "|volatile"
 
 // identity returns the identity of the subscription that the link requests. In the AMQP JMS mapping, a shared subscription is
 // named by the link name up to the first "|", so the links "billing" and "billing|2" share a subscription. A global subscription
-// does not belong to a container.
+// is identified without the client's container-id, so that clients with different container-ids can share the subscription.
 func (s *subscription) identity() *pb.Identity {
 	i := &pb.Identity{
 		Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.options.name,
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
 	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
-		// The subscription is named explicitly, or by the unchanged link name.
+		// The link name needs no parsing, because either a link property names the subscription, or the subscription is neither
+		// shared nor global, and so is named by the whole link name.
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -39,11 +41,11 @@ func (s *subscription) identity() *pb.Identity {
 // caller holds s.mu.
 func (s *subscription) isShared() bool { return s.req.Shared || s.state.Shared }
 
-// removesShared reports whether a link that ends as e describes removes its shared subscription, provided that no other link is
-// left.
+// removesShared reports whether the detach e should remove the link's shared subscription, provided that no other link is left.
 func (s *subscription) removesShared(e store.DetachInfo) bool {
 	if s.req.Volatile {
-		// After an abnormal detach, an edge's client may be about to attach at another router.
+		// A volatile subscription is removed, except after an abnormal detach of the link. The link may then belong to an edge
+		// router, whose client is about to attach again through another router.
 		return !e.Abnormal || e.Event != store.LinkDetach
 	}
 	return s.unsubscribes(e)
@@ -59,7 +61,9 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 			err := s.requestRemoval(sub, 0)
 			// Resource-locked means that other links still use the subscription.
 			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
-				err = nil // meta eventually removes a volatile subscription anyway
+				// Ignore the error. Meta eventually removes a volatile subscription anyway, and a subscription that is still in
+				// use is an error only if the link set posthouse:on-close.
+				err = nil
 			}
 			done(err)
 		})

@@ -141,8 +141,8 @@ func (f *stateFile) write(v any) error {
 	return f.syncDir()
 }
 
-// remove deletes the file durably, which also works on a full disk. It must run on the file's goroutine, as
-// fileUpdate.done does.
+// remove deletes the file durably. Unlike a write, a deletion also works on a full disk. remove must be called on the file's
+// goroutine, for example from a fileUpdate.done function.
 func (f *stateFile) remove() error {
 	if err := os.Remove(f.path); errors.Is(err, fs.ErrNotExist) {
 		return nil

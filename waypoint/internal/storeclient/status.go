@@ -10,7 +10,7 @@ import (
 
 // Status is a snapshot of a client's state, for health checks and metrics.
 type Status struct {
-	// Mode is starting, leased, waking or partitioned.
+	// Mode is the state of the router's lease: "starting", "leased", "waking" (after the process was suspended) or "partitioned".
 	Mode        string
 	Partitioned bool
 	Lease       time.Duration // remaining time; 0 without a lease
@@ -43,7 +43,8 @@ func (c *Client) Status() Status {
 		PartitionedPublishes: c.lease.loss.total(), DeliveryBytes: c.memory.bytes.Load(),
 	}
 	for _, s := range c.shardList() {
-		// The first shard map is a guess, and may have named shards that the cluster does not have.
+		// Report only the shards in the current shard map. Before meta answered, the client used a guessed map, which may have
+		// named shards that the cluster does not have.
 		if slices.Contains(t.shards[:], s) {
 			st.Shards = append(st.Shards, s.status())
 		}
@@ -92,7 +93,7 @@ func (s *subscription) isDetaching() bool {
 	return s.phase == deleting || s.phase == detaching
 }
 
-// linksOf returns a subscription's links up to and including generation gen.
+// linksOf returns the links of subscription id whose generation (the link's number within the subscription) is at most gen.
 func (s *shard) linksOf(id, gen uint64) []*subscription {
 	s.mu.Lock()
 	defer s.mu.Unlock()

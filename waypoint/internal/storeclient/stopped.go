@@ -9,12 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether the shard is stopped.
+// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether the shard is stopped. A shard that is
+// placed on only some members is stopped if it has stayed without a leader while another Raft group has a leader. Work for a
+// stopped shard fails at once.
 const stopCheckInterval = 250 * time.Millisecond
 
-// stop completes all publishes to a stopped shard, and makes admit reject new publishes until a session opens. Waiting publishes
-// would hold link credit, memory and upload buffers that the other shards need (G15). Links stay attached, and keep their
-// outcomes for the next leader. The caller holds s.mu.
+// stop fails all pending publishes to a stopped shard, and makes admit reject new publishes until a session opens. If the
+// publishes kept waiting, they would hold link credit, memory and upload buffers that the other shards need (G15). Subscriber
+// links stay attached, and keep their outcomes for the next leader. The caller holds s.mu.
 func (s *shard) stop(now time.Time) {
 	if !s.stopped.Swap(true) {
 		s.admissionChanged = true
@@ -34,7 +36,8 @@ func noQuorumError(prefix string, shard uint32) *amqp.Error {
 	return e
 }
 
-// checkShards refuses a transaction that involves a stopped shard, before the parts for other shards lock any message.
+// checkShards refuses a transaction that involves a stopped shard. The check runs before anything is sent, so that the healthy
+// shards do not lock messages for a transaction that cannot commit.
 func (t *transaction) checkShards() *amqp.Error {
 	for s := range t.parts {
 		if s.stopped.Load() {

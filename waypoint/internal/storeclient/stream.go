@@ -16,16 +16,17 @@ import (
 )
 
 // publishStream is the ordered sequence of durable publishes from this router to one shard. The publishes are numbered so that a
-// leader change neither loses nor duplicates a message. publishStream is a passive state machine: the shard does the locking,
-// sends the items and calls the receipts in results.
+// leader change neither loses nor duplicates a message. publishStream is a passive state machine: the type shard does the
+// locking, sends the publishes, and calls the receipts (the publishers' callbacks) that collect in the field results.
 //
-// An entry gets its number when first sent. From the front, the queue holds:
+// Each publish is an entry of a queue, and gets its number when first sent. From the front, the queue holds:
 //  1. Canceled entries, which have timed out and keep only their numbers.
 //  2. The other numbered entries. These and the canceled entries are resent to each new leader.
 //  3. Entries that were never sent, and have no number.
 //
 // Numbers follow queue order, so entry i has number first()+i. For example, suppose that entries 11 to 15 are unanswered when the
-// leader fails. If the new leader's Welcome has LastSeq 13, the stream completes 11 to 13, and resends 14 and 15.
+// leader fails. If the new leader opens the session with a Welcome whose LastSeq is 13, the stream completes 11 to 13, and
+// resends 14 and 15.
 type publishStream struct {
 	shard uint32
 	id    uint64 // assigned by the shard's leader; 0 until then
@@ -37,12 +38,15 @@ type publishStream struct {
 	sent     int // how many numbered entries have been sent to the current leader
 	bytes    int64
 
-	deferralBuffers map[rpc.Publisher]*deferralBuffer // see deferred.go
+	// deferralBuffers holds the entries of each publisher that the leader has deferred (told to wait); see deferred.go.
+	deferralBuffers map[rpc.Publisher]*deferralBuffer
 
-	lastUpload     uint64 // the highest upload ID assigned
-	uploadsChanged bool   // the shard must be sent the list of active uploads
+	lastUpload     uint64 // the highest ID assigned to an upload, which carries the tail (the rest) of a large message
+	uploadsChanged bool   // the leader must be sent the list of active uploads, so that it discards the others
 
-	ackRefusals uint64 // if not 0, the client must acknowledge the refusals up to this number
+	// If ackRefusals is not 0, the client must tell the leader that the refusals of the entries up to this number have arrived,
+	// so that the shard can discard those refusals.
+	ackRefusals uint64
 
 	results []completion // receipts to call after unlocking
 }
@@ -60,15 +64,18 @@ type entry struct {
 	client         selector.ClientHash
 	user           string
 	deferralBuffer *deferralBuffer // the buffer that the entry came from, or nil
-	resumes        bool            // see rpc.PublishItem.Resumes
-	moved          bool            // a placeholder that keeps the number of a deferred entry
-	waits          bool            // see store.Publish.Wait
-	toQueue        bool            // the address must be a queue
-	noLease        bool            // see rpc.PublishItem.NoLease
-	targetSub      uint64          // see store.Publish.TargetSub
-	cancel         <-chan struct{}
+	resumes        bool            // the publisher's first entry after a deferral
+	// The publish has moved to a deferral buffer, and this entry is only a placeholder that keeps the number.
+	moved     bool
+	waits     bool   // do not reject the publish early when an outage begins
+	toQueue   bool   // the address must be a queue
+	noLease   bool   // the router had no lease, so it may have chosen the wrong shard
+	targetSub uint64 // if not 0, only this subscription gets the message
+	cancel    <-chan struct{}
 
-	// See store.Publish.
+	// discardUnmatched and hasReceiver apply to a broker rule's message that no subscription matches. The first flag discards the
+	// message, and the second says that a non-durable receiver may get the message. deadLetterOf is the ID of the subscription
+	// that dead-lettered the message, or 0. See store.Publish.
 	discardUnmatched, hasReceiver bool
 	deadLetterOf                  uint64
 }
@@ -141,7 +148,8 @@ func (ps *publishStream) push(e entry) {
 	ps.append(e)
 }
 
-// release stops counting an entry that leaves the stream or drops its payload.
+// release stops counting the bytes of an entry. It is called when the entry leaves the stream, or when the entry's payload is
+// dropped.
 func (ps *publishStream) release(e *entry) {
 	ps.bytes -= e.bytes()
 	e.deferralBuffer.release(e)
@@ -161,19 +169,23 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 		ps.results = append(ps.results, completion{e.receipt, result, reason})
 	}
 	if e.upload != 0 && result.Kind != store.Committed {
-		// The shard may still hold the tail, and discards the tail when the list of active uploads omits the upload.
+		// The shard may still hold the uploaded tail. Resend the list of active uploads, without this upload, so that the shard
+		// discards the tail.
 		ps.uploadsChanged = true
 	}
 	ps.queue.Advance()
-	// numbered, canceled and sent each count a prefix of the queue, so each shrinks unless it is 0.
+	// The fields numbered, canceled and sent each count entries from the front of the queue, so removing the front entry
+	// decrements each field that is not 0.
 	ps.numbered--
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
 }
 
 // handleWelcome reconciles the stream with a new leader. Entries up to w.LastSeq are completed, and later entries will be resent.
-// An unmatched publish whose result was lost completes as committed, because the shard does not record which publishes were
-// unmatched. The exception is a broker rule's publish with hasReceiver.
+//
+// The shard records which publishes it refused, but not which were unmatched (wanted by no subscription). So an entry that the
+// Welcome does not list as refused completes as committed, even if the result that was lost with the old leader was Unmatched.
+// The exception is an entry with hasReceiver, which completes as unmatched.
 //
 // After an error the caller must close the session. The next session opens a new stream.
 func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
@@ -206,8 +218,9 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	for ps.numbered > 0 && ps.first() <= w.LastSeq {
 		refusal := refused[ps.first()]
 		if refusal == nil && ps.at(0).hasReceiver {
-			// The message is from an external broker, and the lost result may have been Unmatched, in which case at most a
-			// history has stored the message. So the broker must keep the message unless a non-durable receiver accepts it.
+			// The message is from an external broker, and the result that was lost with the old leader may have been Unmatched.
+			// In that case no subscription has stored the message, and reporting Committed would let the broker delete it. So
+			// report Unmatched, which makes the broker keep the message unless a non-durable receiver accepts it.
 			ps.pop(store.Result{Kind: store.Unmatched}, 0)
 			continue
 		}
@@ -226,8 +239,10 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 		return
 	}
 	if model.Reason(r.Reason) == model.ReasonDeferred {
-		// A deferral is not a result. The first deferral moves all of the publisher's entries to a deferral buffer and leaves
-		// placeholders. So pop calls no receipt, and the deferrals of the later placeholders move nothing.
+		// A deferral means that the publisher must wait and resend, so the publish has no result yet. At the first deferral,
+		// deferPublisher moves all of the publisher's entries to a deferral buffer, and leaves placeholders in the queue. The
+		// leader defers those placeholders too, but they have nothing left to move. A placeholder has no receipt, so pop reports
+		// nothing.
 		if e := ps.at(0); !e.moved {
 			ps.deferPublisher(e.publisher(), time.Duration(r.RetryAfterMs)*time.Millisecond)
 		}
@@ -252,7 +267,7 @@ func (ps *publishStream) handleAck(m *rpc.PublishAck) error {
 		x := &m.Exceptions[i]
 		except[x.StreamSeq] = x
 		if !x.Unmatched() {
-			// The shard keeps each refusal, for the next Welcome, until the client acknowledges it.
+			// Acknowledge the refusal. Until then the shard keeps the refusal, in order to repeat it in the next Welcome.
 			ps.ackRefusals = m.Through
 		}
 	}
@@ -296,7 +311,8 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 			break
 		}
 		if ps.sent == ps.numbered {
-			// The entry is sent for the first time. From now on it may be stored, and publishTimeout applies.
+			// The entry is sent for the first time, so give it a number. From now on the shard may store the entry, and
+			// publishTimeout runs.
 			ps.last++
 			ps.numbered++
 			e.since = now
@@ -333,8 +349,8 @@ func (ps *publishStream) reject(e *entry, err *amqp.Error, reason model.Reason) 
 // retryAfter is the delay suggested to publishers when there is no better estimate.
 const retryAfter = time.Second
 
-// expireUnanswered completes the entries that were sent up to the given time as unknown. Each entry drops its payload but keeps
-// its number, so that the sequence has no hole.
+// expireUnanswered times out the entries that were first sent no later than the parameter before, and gives them the result
+// store.Unknown. Each entry drops its payload but keeps its number, so that the sequence has no hole.
 func (ps *publishStream) expireUnanswered(before time.Time) {
 	for ps.canceled < ps.numbered && !ps.at(ps.canceled).since.After(before) {
 		e := ps.at(ps.canceled)
@@ -343,7 +359,8 @@ func (ps *publishStream) expireUnanswered(before time.Time) {
 		if !e.moved {
 			ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
 		}
-		// Keep user and client, because the leader may still defer this entry, and with it the publisher's later entries.
+		// Keep the fields user and client, which identify the publisher. The leader may still answer this entry with a deferral,
+		// which applies to the publisher's later entries too.
 		*e = entry{since: e.since, upload: e.upload, user: e.user, client: e.client, moved: e.moved}
 		ps.bytes += e.bytes()
 		ps.canceled++

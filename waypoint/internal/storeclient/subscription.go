@@ -24,7 +24,7 @@ import (
 //
 // The link reports all of unacked to each new leader, which makes a leader change invisible to the consumer.
 type subscription struct {
-	// These fields never change.
+	// This group of fields never changes.
 	client   *Client
 	req      store.SubscribeRequest
 	consumer store.Consumer
@@ -35,11 +35,11 @@ type subscription struct {
 	shard   *shard
 	link    linkID
 	info    store.SubscriptionInfo
-	expires bool // the terminus can expire, so meta must also learn when the session and connection end
+	expires bool // The subscription can expire, so meta must also learn when the link's AMQP session and connection end.
 
 	marks shardMarks // guarded by shard.mu
 
-	// mu guards all fields below. Their types do no locking, and do not refer to each other.
+	// mu guards all fields below. The types of these fields have no locks of their own, and do not refer to each other.
 	mu     sync.Mutex
 	phase  phase
 	attach attachState
@@ -49,8 +49,8 @@ type subscription struct {
 	credit consumerCredit
 	leader leaderSession
 	usage  linkUsage
-	// creditThrottle is the value at the last send. The shard's goroutine is the only writer, and so may read the field without
-	// mu.
+	// creditThrottle holds the memory shortages that reduced the link's credit at the last call of send. The shard's goroutine is
+	// the only writer, and so may read the field without mu.
 	creditThrottle creditThrottle
 
 	deliveries linkDeliveries
@@ -80,10 +80,12 @@ type notifications struct {
 	unconfirmed []store.Handle
 	overdue     []store.Handle
 	state       bool
-	rebound     bool // Set with state if the address has changed. The consumer must authorize the new address before the next delivery.
-	drained     bool
-	readable    []func() // OnReadable callbacks of tails
-	ended       *amqp.Error
+	// rebound is set, together with state, if the subscription's address has changed. Deliveries then wait for the State
+	// callback, because the consumer must authorize the new address first.
+	rebound  bool
+	drained  bool
+	readable []func() // OnReadable callbacks of large deliveries that have more bytes to read
+	ended    *amqp.Error
 }
 
 // handleDeliver queues a delivery from the leader for the consumer.
@@ -91,12 +93,13 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.leader.session != session || s.phase == finished {
-		// The link has ended, or has attached in a newer session without listing this delivery.
+		// Ignore the delivery if the link has ended, or if the delivery comes from an old session. In the second case the link
+		// has already attached again without listing this delivery, so the leader does not expect an outcome.
 		return
 	}
 	s.leader.used++
-	// If the link already holds this message, the attempt count distinguishes a duplicate from a new delivery that replaces the
-	// old delivery.
+	// The link may already hold a delivery of this message. If m has a higher attempt count, m is a new delivery that supersedes
+	// the old one. Otherwise m is a duplicate, and is ignored.
 	if d := s.deliveries.unacked[m.Seq]; d != nil && d.attempts >= m.Attempts {
 		s.shard.markDirty(s) // The duplicate used the leader's credit but not the consumer's, so replenish the leader's credit.
 		return
@@ -111,8 +114,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.deliveries.add(d)
 	s.countRecords()
 	s.deliveries.parked.remove(m.Seq)
-	// During probation, which follows an ack-timeout, the link may hold only one delivery. Any further delivery was already in
-	// transit when the credit was withdrawn.
+	// During probation, which follows an ack-timeout, the link may hold only one delivery, not counting ackTimeout.heldCopies
+	// (see below). A further delivery can still arrive if it was in transit when the leader's credit was withdrawn.
 	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
@@ -121,8 +124,9 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	}
 	if s.ackTimeout.isProbing() && slices.Contains(s.ackTimeout.ignoredSeqs, d.seq) {
-		// The consumer has ignored this message before, so hold the copy here. If the link released the copy, the leader would
-		// resend the same message instead of the next.
+		// The link is probing: after an ack-timeout, it tests whether the consumer settles a different message. The consumer has
+		// already let this message time out, so hold the copy here without delivering it. If the link released the copy, the
+		// leader would resend the same message instead of the next.
 		d.msg = nil
 		s.ackTimeout.heldCopies = append(s.ackTimeout.heldCopies, d)
 		s.shard.markDirty(s)
@@ -140,11 +144,12 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.deliveries.waiting = append(s.deliveries.waiting, d)
 	s.shard.markReady(s)
 	if s.credit.drain && s.credit.isUsedUp() {
-		// The deliveries have used up the credit, so the leader has no reason to send Drained.
+		// The deliveries have used up the credit, which completes the drain. The leader has no reason to send Drained, so end the
+		// drain here.
 		s.endDrain()
 	}
 	if s.capacity() == 0 {
-		s.shard.markDirty(s) // withdraw the leader's remaining credit
+		s.shard.markDirty(s) // the link has no room left, so have send withdraw the leader's remaining credit
 	}
 	s.refill()
 }
@@ -181,7 +186,8 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 		maps.Copy(properties, s.info.Properties)
 		adjustStart(properties, s.state)
 		s.info.Properties = properties
-		// The shard learns of an edit before meta finishes the edit, so the shard's address is newer.
+		// Prefer the address that the shard reports to the address from meta. When an operator edits the subscription, the shard
+		// learns of the edit before meta finishes it, so the shard's address is newer.
 		s.info.Address = cmp.Or(s.state.Address, s.info.Address)
 		s.info.StoredAddresses = s.state.StoredAddresses
 		s.pending.attached = true
@@ -210,7 +216,7 @@ func (s *subscription) setState(st *pb.SubscriptionStatus) {
 	s.state = stateOf(st)
 	s.pending.state = true
 	if s.ackTimeout.probation {
-		s.shard.markDirty(s) // removing the ack-timeout ends the probation
+		s.shard.markDirty(s) // The update may have removed the ack-timeout, which ends the probation, so recompute the leader's credit.
 	}
 	s.ackTimeout.setLimit(s.state.Limits.AckTimeout(), s.deliveries.unacked)
 }
@@ -221,7 +227,8 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 	defer s.mu.Unlock()
 	report := &s.pending.settled
 	if ack.Ignored {
-		// The leader no longer had these deliveries for this link, so the messages may be delivered again.
+		// The leader ignored these outcomes, because the deliveries were no longer assigned to this link. The messages may be
+		// delivered again, so report the outcomes as unconfirmed.
 		report = &s.pending.unconfirmed
 	}
 	*report = slices.Grow(*report, len(ack.Items))
@@ -234,10 +241,12 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 		delete(s.deliveries.unacked, i.Seq)
 		d.releaseOutcome()
 		if undeliverable(d) && s.phase < deleting {
-			// The delivery's record is gone, but a new leader must still learn not to send the message to this link.
+			// The consumer has declared the message undeliverable-here. Remember that beyond the delivery, because a new leader
+			// must also learn not to send the message to this link.
 			s.deliveries.parked.add(d.seq)
 		}
-		// If d carried partition loss and was accepted, acknowledge the loss to meta.
+		// If d reported messages that were lost in a partition, and the consumer accepted d, tell meta that the consumer has seen
+		// the report.
 		s.ackLoss(d)
 		// Report only the deliveries that the consumer has received.
 		if s.phase == attached && d.delivered {

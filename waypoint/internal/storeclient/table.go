@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// addressTable is an immutable snapshot of the durable addresses, the policy and the shard map at one epoch of meta.
+// addressTable is an immutable snapshot of the durable addresses, the policy and the shard map. Meta numbers the versions of this
+// state, and each version is called an epoch.
 //
 // Every update creates a new table. To avoid copying all addresses each time, the addresses are split into a base map, which
 // successive tables share, and a small map of changes, which is copied. When the changes grow too large, they are merged into a
@@ -21,7 +22,8 @@ type addressTable struct {
 	epoch   uint64
 	base    map[string]interest
 	changes map[string]interest
-	// basePatterns and addedPatterns index the keys of base and changes that are patterns. Either may be nil.
+	// basePatterns indexes the wildcard patterns among the keys of base, and addedPatterns those among the keys of changes.
+	// Either may be nil.
 	basePatterns, addedPatterns *model.PatternMap[string]
 	count                       int
 	queues                      []string // the queues added by the update to this epoch; nil after a full update
@@ -30,8 +32,12 @@ type addressTable struct {
 	shards                      *[rpc.Slots]*shard
 }
 
-// interest is the reason why publishes to an address are not simply direct. The values are persisted. A value above boundInterest
-// means the same as subscriptionInterest, and also holds the rpc.Subscribers of the address.
+// interest is the reason why the table lists an address, for example because the address has a queue. The values are persisted,
+// and so must not change.
+//
+// Any value above boundInterest is an rpc.Subscribers value. It means the same as subscriptionInterest, and in addition tells
+// whether the address has exactly one durable subscription, and which, or has none that counts (a history, for example, does not
+// count).
 type interest uint32
 
 const (
@@ -64,12 +70,14 @@ func (t *addressTable) matchesPattern(address string) (found bool) {
 	for _, patterns := range [...]*model.PatternMap[string]{t.basePatterns, t.addedPatterns} {
 		if patterns != nil && !found {
 			patterns.Each(address, func(pattern string) bool {
-				found = t.interest(pattern) != noInterest // t.changes may have removed the pattern
+				// A pattern stays in basePatterns after t.changes has removed it, so check that the pattern is still listed.
+				found = t.interest(pattern) != noInterest
 				return !found
 			})
 		}
 	}
-	// Temporary and anycast addresses are never stored, even if a subscription's pattern matches them.
+	// Temporary addresses and anycast (balanced or closest) addresses are never stored, even if a subscription's pattern matches
+	// them.
 	return found && !strings.HasPrefix(address, model.TemporaryPrefix) && !t.policy.For(address).Distribution.Anycast()
 }
 
@@ -163,8 +171,7 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 		case in == noInterest:
 			n.count--
 		}
-		// changes holds only differences from the base. A removal is stored as noInterest, which hides the base's
-		// entry.
+		// n.changes holds only differences from the base. A removal is stored as noInterest, which hides the base's entry.
 		if n.base[address] == in {
 			delete(n.changes, address)
 		} else {
@@ -265,7 +272,7 @@ func (c *tableUpdate) apply(t *addressTable, shardOf func(uint32) *shard) (*addr
 	var n *addressTable
 	switch {
 	case c.epoch < t.epoch:
-		// An older table could lack addresses that meta relies on this router to know.
+		// Never go back to an older table, which could lack addresses that meta relies on this router to know.
 		return nil, fmt.Errorf("received epoch %d after epoch %d", c.epoch, t.epoch)
 	case c.full:
 		n = t.withSnapshot(c)

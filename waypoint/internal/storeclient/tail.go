@@ -22,7 +22,8 @@ type deliveryTail struct {
 	onReadable    func()
 }
 
-// starved reports whether the consumer has read everything and waits for memory that other links hold.
+// starved reports whether the consumer has read every byte that has arrived and waits for more, while no fetch is outstanding. In
+// that state the tail waits for memory that other links hold.
 func (f *deliveryTail) starved() bool {
 	return !f.closed && f.readerWaiting && f.requested == f.received && f.read == f.received && f.received < f.size
 }
@@ -50,7 +51,7 @@ func (f *deliveryTail) Read(b []byte) (n int, err error) {
 	if f.read == f.size {
 		return n, io.EOF
 	}
-	// After a short read, the consumer waits for onReadable.
+	// If Read could not fill b, the consumer waits for the onReadable callback before reading again.
 	f.readerWaiting = n < len(b)
 	if f.nextFetchSize() > 0 {
 		s.shard.markDirty(s)
@@ -115,8 +116,9 @@ func (f *deliveryTail) cancelFetch() {
 	}
 }
 
-// nextFetchSize returns the number of bytes to request now. Only one fetch is outstanding at a time, and the next fetch starts
-// when the buffer is half empty. For example, with the usual limit of 1 MiB and 400 KiB unread, the result is at most 624 KiB.
+// nextFetchSize returns the number of bytes to request now, or 0. The tail buffers up to rpc.MaxFetchBytes (1 MiB), or minFetch
+// while memory is scarce. Only one fetch is outstanding at a time, and the next fetch starts when the buffer is half empty. For
+// example, with 400 KiB of the 1 MiB unread, the result is at most 624 KiB.
 func (f *deliveryTail) nextFetchSize() uint64 {
 	ahead := f.received - f.read
 	limit := uint64(rpc.MaxFetchBytes)
@@ -141,7 +143,7 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 		switch {
 		case n == 0 || (!f.readerWaiting && f.read == 0): // nothing to fetch, or the consumer has not started reading
 		case s.client.memory.mustWait(s.memory.full):
-			// The node or this user is out of delivery memory. wakeStarved marks the link again when memory is available.
+			// The node or this user is out of delivery memory. wakeStarved schedules another attempt when memory is available.
 			s.shard.awaitMemory(s)
 		default:
 			f.requested = f.received + n
@@ -165,7 +167,7 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.leader.session != session {
-		// The new session repeats the fetch; see cancelFetches.
+		// Ignore a chunk from an old session. The link repeats the fetch in the new session; see cancelFetches.
 		return
 	}
 	for _, f := range s.deliveries.tails {

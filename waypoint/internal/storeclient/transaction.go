@@ -19,14 +19,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A transaction has one part for each shard that it involves. A part is an entry of that shard's publish stream, so the part
-// follows the router's earlier publishes, survives leader changes, and takes effect at most once. The tails of large messages are
-// uploaded first, and the parts refer to the uploads.
+// A transaction has one part for each shard that it involves. The part holds the transaction's publishes and outcomes for that
+// shard. A part is an entry of the shard's publish stream, so the part follows the router's earlier publishes, survives leader
+// changes, and takes effect at most once. The tail of a large message (all but its start) is uploaded first, and the part refers
+// to the upload.
 //
-// A single part commits by itself. Several parts need a two-phase commit, in which one shard is the decider (see
-// ../leader/DESIGN.md). For example, with 10 KiB for shard 1 and 2 KiB each for shards 2 and 3:
+// A single part commits by itself. Several parts need a two-phase commit, in which one shard, the decider, records whether the
+// transaction commits (see ../leader/DESIGN.md). For example, with 10 KiB for shard 1 and 2 KiB each for shards 2 and 3:
 //  1. The client has shards 2 and 3 prepare their parts.
-//  2. The client sends the largest part to its shard, 1. The commit of that part is the decision.
+//  2. The client sends the largest part to its shard, 1, which is the decider. The commit of that part is the decision.
 //  3. The client tells shards 2 and 3 to commit or abort.
 //
 // If the client abandons the transaction at any step, the shards finish it by themselves.
@@ -35,12 +36,13 @@ const (
 	// maxRejectionBytes bounds the total size of the errors in a transaction's rejected outcomes. Each error is shortened to an
 	// equal share.
 	maxRejectionBytes = 256 << 10
-	// minRejectionShare is the smallest share, which still holds a condition and a line of text. After about 1,400 long errors,
-	// maxRejectionBytes is used up and further errors are omitted.
+	// minRejectionShare is the smallest share, which still holds an error condition and a line of text. A transaction with very
+	// many rejections uses up maxRejectionBytes even with this share, after about 1,400 long errors. Further errors are omitted.
 	minRejectionShare = 256
 )
 
-// transactionCounters numbers a client's transactions, and counts those in progress for Drain.
+// transactionCounters numbers a client's transactions, and counts the transactions in progress, so that Client.Drain can wait for
+// them.
 type transactionCounters struct {
 	last   atomic.Uint64
 	active atomic.Int64
@@ -65,7 +67,7 @@ type transactionPart struct {
 	outcomes  []*pb.TransactionOutcome
 
 	uploads      []*upload // the uploads of the publishes' tails
-	uploadStream uint64    // see pb.TransactionPart
+	uploadStream uint64    // the ID of the publish stream in which the uploads were numbered; 0 without uploads
 }
 
 // largePublish is a transaction's publish with a tail.
@@ -86,8 +88,8 @@ func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
 	c.transactions.active.Add(1)
 	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes(), t.checkShards())
-	// A case that returns has handed the transaction to sendParts or uploadAndSendParts, which completes it. The other cases
-	// reject the transaction before anything is sent.
+	// The two cases that return hand the transaction to sendParts or uploadAndSendParts, which completes it. In the remaining
+	// cases, the code after the switch rejects the transaction before anything is sent.
 	switch {
 	case err != nil:
 	case len(t.large) == 0:
@@ -139,7 +141,8 @@ func (t *transaction) uploadTails() *amqp.Error {
 	for _, p := range t.large {
 		u := p.upload // the upload has ended, so it can be read without the lock
 		if p.part.uploadStream != 0 && p.part.uploadStream != u.stream {
-			return errNoQuorum // the stream expired between two uploads, and the earlier upload is gone
+			// The publish stream expired between two uploads, and the shard discarded the earlier upload with the stream.
+			return errNoQuorum
 		}
 		p.part.uploadStream = u.stream
 		item := &p.part.publishes[p.index]
@@ -152,7 +155,8 @@ func (t *transaction) uploadTails() *amqp.Error {
 // sendParts commits the parts, and completes the transaction.
 func (t *transaction) sendParts() {
 	c := t.client
-	// The shard with the most bytes is the decider, because the other shards write their payloads twice.
+	// Sort the largest part first, to make its shard the decider. The decider writes its payloads once, whereas every other shard
+	// writes them twice.
 	parts := slices.SortedFunc(maps.Values(t.parts), func(a, b *transactionPart) int {
 		return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.shard.id, b.shard.id))
 	})
@@ -202,16 +206,17 @@ func (t *transaction) addOutcomes() *amqp.Error {
 	rejectionBytes := 0
 	for _, o := range t.outcomes {
 		var x *pb.TransactionOutcome
-		sub, ok := o.Subscription.(*subscription) // a browser owns no deliveries
+		sub, ok := o.Subscription.(*subscription) // A link that only browses has another type, and has no deliveries to settle.
 		if ok {
 			x = sub.transactionOutcome(o.Handle)
 		}
 		if x == nil {
-			// The transaction cannot settle this delivery, so the whole transaction must fail.
+			// The delivery is no longer an unsettled delivery of its link, so the transaction cannot settle it and must fail as a
+			// whole.
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)
 		}
-		// x accepts the delivery unless it is marked as rejected here.
+		// The outcome x means accepted by default, so only a rejection needs to change x.
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
 			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {
@@ -226,7 +231,8 @@ func (t *transaction) addOutcomes() *amqp.Error {
 		part.outcomes = append(part.outcomes, x)
 	}
 	for _, part := range t.parts {
-		// Sorting also makes two outcomes for one message adjacent.
+		// A part's outcomes must be sorted. Sorting also makes two outcomes for one message adjacent, so that CompactFunc detects
+		// them.
 		slices.SortFunc(part.outcomes, rpc.CompareOutcomes)
 		n := len(part.outcomes)
 		if len(slices.CompactFunc(part.outcomes, func(a, b *pb.TransactionOutcome) bool { return rpc.CompareOutcomes(a, b) == 0 })) < n {
@@ -247,8 +253,9 @@ func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome
 	return &pb.TransactionOutcome{Sub: s.link.sub, Gen: s.link.gen, Seq: d.seq, Attempts: d.attempts}
 }
 
-// complete reports the result. After a commit, complete also passes each outcome to its link. The shard has already settled those
-// deliveries, and acknowledges the outcomes like any repeated outcome, which lets the links forget the deliveries.
+// complete reports the result. After a commit, complete also passes each outcome to its link, which still holds the delivery as
+// unsettled. The link sends the outcome to the shard as usual. The shard has already applied the outcome, and so only
+// acknowledges it, which lets the link forget the delivery.
 func (t *transaction) complete(r store.Result) {
 	if r.Kind == store.Committed {
 		for _, o := range t.outcomes {
@@ -290,7 +297,8 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		return rpc.FinishTransaction(ctx, c.cfg.Hub.UnlessStopped(), id, participants, commit)
 	}
 
-	// Phase one: prepare every part but the decider's. Wait for all results, even after a failure.
+	// Phase one: prepare every part except the decider's. Wait for all results, even after a failure. For these parts, Committed
+	// means prepared.
 	for _, p := range others {
 		participants = append(participants, p.shard.id)
 		p.send(id, nil, receipt)
@@ -300,7 +308,9 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		switch r := next(); r.Kind {
 		case store.Rejected:
 			result = r
-		case store.Unknown: // the part may be prepared, but the decider's part will never be sent
+		case store.Unknown:
+			// The part may or may not be prepared. The transaction is certain to fail anyway, because the decider's part will not
+			// be sent.
 			result = store.Result{Kind: store.Rejected, Err: errNoQuorum}
 		}
 	}
@@ -310,12 +320,13 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		result = next()
 	}
 
-	// Phase two: send the decision to the prepared shards. If the result is unknown, so is the decision, and the shards must
-	// finish the transaction by themselves.
+	// Phase two: send the decision to the prepared shards. If the result of the decider's part is unknown, the client does not
+	// know the decision and sends nothing. The shards then finish the transaction by themselves.
 	switch result.Kind {
 	case store.Committed:
 		if err := finish(true, publishTimeout); err != nil {
-			// Committed would claim that every part has taken effect, which is not certain yet.
+			// Report Unknown although the decision is to commit, because Committed would promise that every part has already
+			// taken effect.
 			c.log.Warn("a transaction is committed, but a shard has not confirmed its part; the deciding shard will retry", "error", err)
 			return store.Result{Kind: store.Unknown, Err: unknownError(decider.shard.id)}
 		}
@@ -341,7 +352,7 @@ func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, rece
 		receipt(store.Result{Kind: store.Rejected, Err: refusal})
 		return
 	}
-	// The part counts as admitted, so a full stream does not reject it.
+	// Set Admitted, so that enqueue accepts the part even if the stream is full.
 	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt, User: p.user, Client: p.client, Admitted: true}, false)
 }
 

@@ -13,33 +13,38 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// upload is a large publish whose tail is being sent to the shard. The tail is sent in parts as the publisher supplies the bytes,
-// so that the client never buffers the whole message. For example, a tail of 10 MiB takes at least 40 parts of 256 KiB, of which
-// at most 8 (2 MiB) are in memory at a time.
+// upload is a large publish whose tail is being sent to the shard. A large message consists of a head, which is its start, and a
+// tail, which is the rest. The tail is sent in parts as the publisher supplies the bytes, so that the client never buffers the
+// whole message. For example, a tail of 10 MiB takes at least 40 parts of 256 KiB, of which at most 8 (2 MiB) are in memory at a
+// time.
 //
-// Once all parts are committed, the message's head enters the publish stream like any other publish. Until then the publish has
-// no sequence number, so a failure always means that the message is not stored.
+// Once all parts are committed, the head enters the publish stream like any other publish. Until then the publish has no sequence
+// number, so a failure always means that the message is not stored.
 //
-// The upload of a transaction's message has no head, and waits in shard.uploaded until the transaction ends.
+// For a message in a transaction, the head travels with the transaction instead. The finished upload waits in shard.uploaded
+// until the transaction ends.
 //
 // Invariants:
-//   - parts holds the bytes from committed to size, in order. Only the last part can be open.
+//   - The field parts holds the tail's bytes from offset committed to offset size, in order. Only the last part can be open,
+//     which means that it still takes bytes.
 //   - A part stays in memory until committed, because a new leader may need the part and a tail can be read only once.
-//   - An upload's ID is valid only in the stream that assigned the ID.
+//   - An upload's ID is valid only in the publish stream that assigned the ID.
 //
 // shard.mu guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
 type upload struct {
 	entry
-	tail         store.Tail
-	stream       uint64        // the stream that assigned the upload's ID; 0 until a part is sent
-	parts        []*uploadPart // read and not yet committed
-	sent         int           // how many of parts have been sent to the current leader
-	committed    uint64        // bytes committed, which precede parts
-	size         uint64        // bytes read
-	idle         bool          // waiting for the tail's OnReadable callback
-	eof          bool          // the tail has been read to its end
-	ended        bool
-	lastProgress time.Time // time of the last commit, or of the last send with nothing outstanding
+	tail      store.Tail
+	stream    uint64        // the stream that assigned the upload's ID; 0 until a part is sent
+	parts     []*uploadPart // the parts that have been read from the tail and are not yet committed
+	sent      int           // how many of those parts have been sent to the current leader
+	committed uint64        // bytes committed, which is the offset of parts[0]
+	size      uint64        // bytes read
+	idle      bool          // waiting for the tail's OnReadable callback
+	eof       bool          // the tail has been read to its end
+	ended     bool
+	// lastProgress is when the wait for the leader began: at the last commit of a part, or when a part was sent while no other
+	// part was outstanding.
+	lastProgress time.Time
 }
 
 // uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
@@ -76,22 +81,28 @@ func (s *shard) addUpload(u *upload) {
 	s.uploadHeadBytes += u.bytes()
 }
 
-// expireUploads rejects the uploads that have waited too long for a leader, sends the list of active uploads if the list has
-// shrunk, and returns the next deadline. A step must call expireUploads before sending anything else. The caller holds s.mu.
+// expireUploads does three things:
+//   - It rejects the uploads that have waited too long for a leader.
+//   - If an upload was abandoned, it sends the list of active uploads, so that the leader discards the uploads that are not
+//     listed.
+//   - It returns the time at which the next upload would time out.
+//
+// shard.step must call expireUploads before sending anything else. The caller holds s.mu.
 func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
 	for _, u := range slices.Clone(s.uploads) {
 		since := u.lastProgress
 		timeout := publishTimeout
 		switch {
 		case session != nil && u.sent == 0:
-			continue // waiting for its publisher or for memory, not for the leader
+			continue // No timeout applies, because the upload waits for its publisher or for memory, not for the leader.
 		case u.stream == 0:
 			// No part was ever sent, so the timeout is the same as for any unsent publish.
 			since = u.since
 			timeout = u.unsentTimeout(s.client.cfg.LeaderTimeout)
 		}
 		if session == nil && s.disconnectedAt.After(since) {
-			// The upload may have been waiting for its publisher until the session ended. That time does not count.
+			// Start the timeout no earlier than the end of the session. Before then, the upload may have been waiting for its
+			// publisher rather than for a leader.
 			since = s.disconnectedAt
 		}
 		if at := since.Add(timeout); !at.After(now) {
@@ -116,7 +127,7 @@ func (s *shard) activeUploads() (live []uint64) {
 		}
 	}
 	for _, u := range s.uploaded {
-		// Upload IDs restart with each stream, so an ID from an expired stream could name another upload.
+		// Skip an upload of an expired stream. Upload IDs restart with each stream, so its ID could name another upload.
 		if u.stream == s.stream.id {
 			live = append(live, u.upload)
 		}
@@ -143,8 +154,8 @@ func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	s.mu.Lock()
 	list := slices.Clone(s.uploads)
 	ended := s.endedUploads
-	// The upload that has waited longest gets the first claim on the budget. Otherwise a new upload would starve until the
-	// earlier uploads have ended.
+	// Serve first the upload that has gone longest without progress, because all uploads compete for part buffers (uploadBudget).
+	// In order of arrival, the earlier uploads would take every free buffer, and a new upload would starve until they had ended.
 	slices.SortStableFunc(list, func(a, b *upload) int { return a.lastProgress.Compare(b.lastProgress) })
 	s.endedUploads = nil
 	s.mu.Unlock()
@@ -174,7 +185,9 @@ func (s *shard) read(u *upload) (more bool) {
 		s.mu.Unlock()
 		return false
 	}
-	u.idle = true // set first, because OnReadable may fire during Read
+	// Set idle before Read. OnReadable may fire during Read to clear the flag, and setting the flag afterwards would lose that
+	// wakeup.
+	u.idle = true
 	s.mu.Unlock()
 	n, err := u.tail.Read(p.b[p.n:])
 	s.mu.Lock()
@@ -186,7 +199,8 @@ func (s *shard) read(u *upload) (more bool) {
 	p.n += n
 	u.size += uint64(n)
 	if p.n == len(p.b) {
-		// The read filled the part, so the tail may have more without calling OnReadable.
+		// The read filled the part, so more bytes may already be available, for which OnReadable will not fire. Read again
+		// without waiting.
 		u.idle = false
 	}
 	if p.n == 0 {
@@ -213,7 +227,7 @@ func (u *upload) openPart(budget *uploadBudget) *uploadPart {
 	if n > 0 && !u.parts[n-1].closed {
 		return u.parts[n-1]
 	}
-	// While memory is scarce each upload gets one part, so that more uploads make progress.
+	// While memory is scarce, each upload may hold only one part, so that more uploads make progress.
 	if n >= maxUploadParts || (n > 0 && budget.scarce()) || !budget.acquire() {
 		return nil
 	}
@@ -259,7 +273,8 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	u.tailSize = u.size
 	u.since = time.Now()
 	if _, inTransaction := u.receipt.(partReceipt); inTransaction {
-		// There is no head to publish. The transaction's part will refer to the upload.
+		// The message belongs to a transaction, so the head does not enter the stream. The transaction will send the head, with a
+		// reference to this upload.
 		s.uploaded = append(s.uploaded, u)
 		s.stream.results = append(s.stream.results, completion{receipt: u.receipt, result: store.Result{Kind: store.Committed}})
 	} else {
@@ -269,8 +284,8 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 }
 
 // uploadForTransaction starts to upload the tail of a transaction's message, and calls receipt once the shard has stored the
-// whole tail or refused the upload. The caller must run on a goroutine from Client.spawn, which keeps the shard from being
-// closed, and must call endTransactionUploads later.
+// whole tail or refused the upload. The caller must run on a goroutine from Client.spawn, because the shard is not closed while
+// such a goroutine runs. The caller must call endTransactionUploads later.
 func (s *shard) uploadForTransaction(p *store.Publish, receipt partReceipt) *upload {
 	u := s.newUpload(&store.Publish{Address: p.Address, User: p.User, Tail: p.Tail, Receipt: receipt}, false)
 	s.mu.Lock()
@@ -280,8 +295,8 @@ func (s *shard) uploadForTransaction(p *store.Publish, receipt partReceipt) *upl
 	return u
 }
 
-// endTransactionUploads tells the shard to discard a transaction's uploads, except for uploads that the transaction's part has
-// taken over.
+// endTransactionUploads removes the uploads of a finished transaction from the list of active uploads. The leader then discards
+// the uploads, except for those that the transaction has already taken over in that shard.
 func (s *shard) endTransactionUploads(uploads []*upload) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -9,7 +9,7 @@ import (
 // requests of a user who floods meta therefore queue at the router, which leaves meta's capacity to other users (G15).
 type userWorkers struct {
 	limit int               // goroutines per user
-	spawn func(func()) bool // Client.spawn
+	spawn func(func()) bool // starts a goroutine, or returns false if the client is closed (Client.spawn)
 
 	mu    sync.Mutex
 	users map[string]*userJobs // only the users with a running job
@@ -20,15 +20,17 @@ type userJobs struct {
 	waiting list.List // holds func() values; empty unless running is at the limit
 }
 
-// maxLinkWorkers bounds one user's concurrent attaches and removals. Meta commits that many in one command.
+// maxLinkWorkers bounds one user's concurrent requests to open or remove a subscription. Meta can commit that many requests in
+// one command.
 const maxLinkWorkers = 256
 
 func newUserWorkers(limit int, spawn func(func()) bool) *userWorkers {
 	return &userWorkers{limit: limit, spawn: spawn, users: map[string]*userJobs{}}
 }
 
-// add runs job on another goroutine. ok is false if the client is closed. If the job starts at once, withdraw is nil. Otherwise
-// withdraw removes the job if it is still waiting, and reports whether the job was removed.
+// add runs job on another goroutine. The result ok is false if the client is closed. If the job starts at once, the result
+// withdraw is nil. Otherwise the job is queued, and calling withdraw removes the job if it has not started yet, and reports
+// whether the job was removed.
 func (w *userWorkers) add(user string, job func()) (withdraw func() bool, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

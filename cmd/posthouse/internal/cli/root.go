@@ -17,7 +17,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/subscription"
 )
 
-// families lists the sources of the root's subcommands. Their order does not matter.
+// families lists the functions that each return a family (a related group) of the root's subcommands. Their order does not
+// matter.
 var families = []command.Family{
 	access.Commands,
 	backup.Commands,
@@ -45,7 +46,7 @@ var tasks = []struct {
 	{"Network", []string{"broker", "network", "router"}},
 }
 
-// New returns the root command, with serve, demo and more as additional subcommands.
+// New returns the root command. Its subcommands are those of the families, and the commands that are passed as arguments.
 func New(serve, demo *cobra.Command, more ...*cobra.Command) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "posthouse",

@@ -29,7 +29,6 @@ func versionLine() string {
 	return fmt.Sprintf("posthouse %s (%s, %s/%s)", Version, runtime.Version(), runtime.GOOS, runtime.GOARCH)
 }
 
-// versionCommands returns the version command.
 func versionCommands(env *command.Env) []*cobra.Command {
 	return []*cobra.Command{newVersion(env)}
 }

@@ -22,8 +22,8 @@ import (
 // MinMemory is the lowest valid value of Config.Memory.
 const MinMemory = 192 << 20
 
-// minScrubRate is the lowest valid value of Disk.ScrubRate. At a much lower rate, a comparison of replicas would pause for so
-// long between two reads that the store would consider the comparison abandoned.
+// minScrubRate is the lowest valid value of Disk.ScrubRate. That rate also paces the comparison of replicas. At a much lower
+// rate, a comparison would pause for so long between two reads that the store would consider the comparison abandoned.
 const minScrubRate = 1 << 20
 
 // MaxDrain is the highest valid value of AMQP.Drain.
@@ -50,11 +50,11 @@ type Config struct {
 	Metrics Metrics
 	Auth    Auth
 	Cluster Cluster
-	// Listeners are in addition to AMQP.Listen and to this node's router address in Cluster.Nodes.
+	// Listeners are the extra listeners, besides AMQP.Listen and this node's router address in Cluster.Nodes.
 	Listeners     []Listener
 	Connectors    []Connector
 	Subscriptions Subscriptions
-	Policies      []model.Rule // see InitialPolicy
+	Policies      []model.Rule // the policy rules that a new cluster starts with
 	Memory        int64
 	Disk          Disk
 	Log           Log
@@ -62,14 +62,15 @@ type Config struct {
 	// These fields report whether the operator set Memory, AMQP.MaxConnections and AMQP.MaxNodeLinks. If not, the node adapts the
 	// default to the machine.
 	MemorySet, MaxConnectionsSet, MaxNodeLinksSet bool
-	// OpenFiles is the process's limit on open files, or zero if there is no limit. It is not a setting.
+	// OpenFiles is the process's limit on open files, or zero if there is no limit. It is not a setting: `posthouse serve` reads
+	// the limit from the operating system.
 	OpenFiles int
 
 	ShutdownTimeout time.Duration
 
 	// TimeScale divides the timeouts that detect failed nodes. It is set only by TimeScaleEnv; zero means 1.
 	TimeScale int
-	// ElectionTimeout, if not zero, overrides raft.Config.HeartbeatTimeout. It is not a setting.
+	// ElectionTimeout, if not zero, overrides raft.Config.HeartbeatTimeout. It is not a setting; package posthousetest sets it.
 	ElectionTimeout time.Duration
 }
 
@@ -89,7 +90,7 @@ type AMQP struct {
 	MaxConnections  int
 	MaxNodeLinks    int
 	PlainWithoutTLS bool
-	TrustedProxies  []netip.Prefix // peers that must send a PROXY header
+	TrustedProxies  []netip.Prefix // load balancers that must send a PROXY protocol header
 	Drain           time.Duration
 	TxnTimeout      time.Duration
 	Advertise       string // host:port announced to clients; if empty, it is derived from the listeners
@@ -112,7 +113,7 @@ type ClientTLS struct {
 	SNI    []certs.Pair
 	CRL    string // file with the revocation lists of the CAs; may be empty
 
-	require string // amqp.tls.require
+	require string // the credentials that clients must present (amqp.tls.require)
 }
 
 // The values of amqp.tls.require.
@@ -142,14 +143,14 @@ type Admin struct {
 	Listen string
 	Hosts  []string // additional DNS names under which the API answers
 
-	TrustedProxies []netip.Prefix // peers that must send a PROXY header
+	TrustedProxies []netip.Prefix // load balancers that must send a PROXY protocol header
 	TLS            TLS            // CA is not used
 }
 
 // Metrics configures the optional listener that serves metrics and health checks without a login.
 type Metrics struct {
 	Listen      string
-	MaxBacklogs int // the most backlogs per shard that get their own time series
+	MaxBacklogs int // maximum number of backlogs per shard that get their own time series
 }
 
 // Cluster describes the nodes that replicate messages. If Nodes is empty, this node is a single-node cluster.
@@ -160,8 +161,8 @@ type Cluster struct {
 	Nodes  []Node
 	// Replicas is the number of members that store each shard of a new cluster. Zero means all.
 	Replicas int
-	// Members lists the names of the cluster's members. It is set only on a node that is not a member. A final * matches any
-	// suffix.
+	// Members lists the names of the cluster's members, so that a node outside the cluster knows which routers to trust. A member
+	// leaves it empty. A final * in a name matches any suffix.
 	Members []string
 	TLS     TLS // mutual TLS between nodes
 }
@@ -178,8 +179,8 @@ type Role string
 
 const (
 	RoleNormal      Role = "normal"       // clients
-	RoleInterRouter Role = "inter-router" // interior routers; a listener also accepts edges
-	RoleEdge        Role = "edge"         // a listener accepts only edges; a connector makes this node an edge
+	RoleInterRouter Role = "inter-router" // interior routers; a listener with this role also accepts edges
+	RoleEdge        Role = "edge"         // on a listener: accept only edges; on a connector: this node is an edge
 )
 
 // Listener is an additional address to listen on.
@@ -205,8 +206,8 @@ type Subscriptions struct {
 // Disk holds the free-space thresholds and the scrub schedule. A size that the operator did not set is zero, and package storage
 // then chooses a value that fits the volume.
 type Disk struct {
-	Reserve int64 // ballast, released so that acknowledgments and deletions work on a full disk
-	Warn    int64 // free bytes below which publishers and the log get a warning
+	Reserve int64 // size of a ballast file, freed so that acknowledgments and deletions work on a full disk
+	Warn    int64 // free bytes below which publishers are warned and a warning is logged
 	Low     int64 // free bytes below which publishers get less credit
 	Full    int64 // free bytes below which no more messages are stored
 
@@ -242,8 +243,9 @@ func policyOf(rules []model.Rule) (p model.Policy) {
 	return p
 }
 
-// validationError is an error found after all sources have been read. keys lists the settings involved, and the message names
-// keys[0]. If keys[0] is a list, item is the index of the offending record.
+// validationError is an error found after all sources (file, environment and flags) have been read. The field keys lists the
+// settings involved, and the error is reported under the name of the first. If that setting is a list, item is the index of the
+// offending entry.
 type validationError struct {
 	keys keys
 	item int
@@ -339,7 +341,7 @@ func (c *Config) validateNetwork() *validationError {
 	return nil
 }
 
-// validateRules reports the first pair of ambiguous patterns.
+// validateRules reports the first pair of policy rules whose patterns conflict, so that it is ambiguous which rule applies.
 func validateRules(rules []model.Rule) *validationError {
 	conflicts := new(policyOf(rules)).Conflicts(1)
 	if len(conflicts) == 0 {
@@ -482,7 +484,6 @@ func (c *Config) resolvePaths(dir string, hasData bool) {
 	}
 }
 
-// readTimeScale sets c.TimeScale if environ contains TimeScaleEnv.
 func (c *Config) readTimeScale(environ []string) (err error) {
 	for _, e := range environ {
 		if text, ok := strings.CutPrefix(e, TimeScaleEnv+"="); ok {

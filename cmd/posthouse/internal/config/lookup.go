@@ -25,7 +25,7 @@ func Lookup(path string, environ []string, key string) (string, error) {
 		}
 		var document map[string]any
 		if err := yaml.Unmarshal(text, &document); err != nil {
-			// Use FormatError, because the error's default text quotes lines of the file.
+			// Format the error without the excerpt of the file that the error's default text includes.
 			return "", fmt.Errorf("%s: %s", path, yaml.FormatError(err, false, false))
 		}
 		if text, ok := findKey(document, key); ok {

@@ -86,8 +86,8 @@ func (c *Config) addConnector(r map[string]string) error {
 	return nil
 }
 
-// setCost parses the record's optional cost into *to. If the record has a cost but role is not RoleInterRouter, setCost fails
-// with the text roleError.
+// setCost parses the optional field "cost" of the record r (one entry of listeners or connectors) into *to. Only RoleInterRouter
+// may have a cost. For any other role, a cost is an error with the text roleError.
 func setCost(to *int, r map[string]string, role Role, roleError string) error {
 	text, ok := r["cost"]
 	if !ok {
@@ -105,8 +105,8 @@ func setCost(to *int, r map[string]string, role Role, roleError string) error {
 	return nil
 }
 
-// addRule returns a function that parses a record as an address rule and appends it to *to. A record without a
-// pattern is the default.
+// addRule returns a function that parses a record as a policy rule and appends the rule to *to. A record without a pattern is the
+// default rule.
 func addRule(to *[]model.Rule) func(map[string]string) error {
 	patterns := map[string]bool{}
 	return func(r map[string]string) error {
@@ -125,7 +125,7 @@ func addRule(to *[]model.Rule) func(map[string]string) error {
 			}
 		}
 		if len(*to) == 0 {
-			clear(patterns) // a later source has replaced the list
+			clear(patterns) // A flag or variable may have reset the list, so forget the patterns of the replaced rules.
 		}
 		if !hasPattern && patterns[""] {
 			return errors.New("pattern is missing; only one entry, the default, may have none")

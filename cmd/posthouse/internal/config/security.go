@@ -57,8 +57,9 @@ func (a *Auth) AdminVerifier() (v *auth.Verifier, err error) {
 	return v, nil
 }
 
-// TrustedRouters returns the value for auth.Config.Members, which is nil without cluster.tls. On a member, the result has only
-// the node's own name, because the other names come from the cluster's member list.
+// TrustedRouters returns the names of the routers that this node trusts as cluster members (auth.Config.Members). Without
+// cluster.tls the result is nil, which means that all routers are trusted. On a member, the result has only the node's own name,
+// because the other names come from the cluster's member list.
 func (c *Config) TrustedRouters() []string {
 	switch {
 	case !c.Cluster.TLS.Enabled():
@@ -111,7 +112,7 @@ func (c *Config) exposures() []exposure {
 }
 
 // Unprotected returns the keys of the settings that reach beyond loopback without TLS or without a login. The result is empty
-// unless Insecure is set.
+// unless Insecure is set, because Load otherwise refuses such settings.
 func (c *Config) Unprotected() (settings []string) {
 	for _, e := range c.exposures() {
 		if (!e.tls || (e.clients && !c.Auth.Required)) && !slices.Contains(settings, e.key) {

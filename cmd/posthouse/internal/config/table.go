@@ -16,7 +16,7 @@ type Setting struct {
 	Default string   // as an operator would write the value
 	Usage   string   // one short line
 	Detail  string   // further sentences, for the reference
-	Fields  []string // the fields of a record, if the setting is a list
+	Fields  []string // if the setting is a list of records, the names of a record's fields
 }
 
 // Env returns the name of the setting's environment variable.
@@ -59,7 +59,8 @@ func (t *table) value(key, def, usage string, v value) *setting {
 	return t.put(&setting{Setting: Setting{Key: key, Type: v.typeName, Default: def, Usage: usage}, set: v.set})
 }
 
-// list declares a list of records. Each source that sets the list calls reset, and then add for each record.
+// list declares a setting that is a list of records. A source (the file, a variable or a flag) replaces the whole list: it calls
+// reset, and then calls add for each record.
 func (t *table) list(key string, fields []string, usage string, reset func(), add func(map[string]string) error) *setting {
 	s := &setting{Setting: Setting{Key: key, Fields: fields, Usage: usage}, reset: reset, add: add}
 	s.Type = strings.Join(fields[:min(3, len(fields))], "=,") + "="
@@ -93,8 +94,8 @@ func (t *table) setDefaults() error {
 	return nil
 }
 
-// locate prefixes a validation error with the source (file position, variable or flag) of the first setting in c.keys that the
-// user has set. Such a setting normally exists, because the defaults are valid.
+// locate prefixes a validation error with the place to fix: a file position, a variable or a flag. That place is the source of
+// the first setting in c.keys that the operator has set. Such a setting normally exists, because the defaults are valid.
 func (t *table) locate(c *validationError) error {
 	if items := t.byKey[c.keys[0]].itemSources; c.item < len(items) {
 		return fmt.Errorf("%s: %s: %s", items[c.item], c.keys[0], c.text)
@@ -200,7 +201,7 @@ func (t *table) readEnvironment(environ []string) error {
 			continue
 		}
 		if key == AdminPasswordEnv {
-			continue // see Auth.readPassword
+			continue // not a setting; Auth.readPassword reads this variable
 		}
 		s := byEnv[key]
 		if s == nil {

@@ -38,8 +38,8 @@ func timeout(to *time.Duration) value { return parsed("DURATION", to, aboveZero(
 
 func size(to *int64) value { return parsed("SIZE", to, aboveZero(model.ParseSize)) }
 
-// aboveZero wraps parse so that zero is an error. The node's components would silently replace zero with a default, which G18
-// forbids.
+// aboveZero wraps parse so that zero is an error. The node's components would silently replace zero with a default, and a value
+// that an operator has set must never be changed silently (G18).
 func aboveZero[T ~int64](parse func(string) (T, error)) func(string) (T, error) {
 	return func(s string) (T, error) {
 		v, err := parse(s)
@@ -194,7 +194,8 @@ func FormatSize(n int64) string {
 	return strconv.FormatInt(n, 10) + "B"
 }
 
-// optionalAddress is like parse(to), but also accepts empty text, which clears the address.
+// optionalAddress returns the value that parse (such as hostPort) creates, extended to accept empty text, which clears the
+// address.
 func optionalAddress(parse func(*string) value, to *string) value {
 	v := parse(to)
 	return value{v.typeName, func(s string) error {

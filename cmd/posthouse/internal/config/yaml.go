@@ -14,8 +14,8 @@ import (
 // Position is a location in a file.
 type Position struct {
 	File   string `json:"file"`
-	Line   int    `json:"line"`   // from 1
-	Column int    `json:"column"` // from 1
+	Line   int    `json:"line"`   // starts at 1
+	Column int    `json:"column"` // starts at 1
 }
 
 // String returns FILE:LINE:COLUMN.
@@ -31,7 +31,7 @@ func PositionOf(file string, n ast.Node) Position {
 		n = m.Values[0]
 	}
 	if pair, ok := n.(*ast.MappingValueNode); ok {
-		n = pair.Key // the pair's own token is the colon
+		n = pair.Key // the pair's own position is that of its colon, not of its start
 	}
 	p := n.GetToken().Position
 	return Position{file, p.Line, p.Column}

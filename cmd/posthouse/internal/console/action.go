@@ -23,9 +23,10 @@ type action struct {
 	run func(*request) (notice string, err error)
 	// next is the path of the page to redirect to after success. The default is the form's own page.
 	next string
-	// stay shows the form again with the user's input, instead of redirecting. Set stay only if the action is harmless to repeat.
+	// stay makes a successful action show the form again with the user's input, instead of redirecting. A reload then repeats the
+	// action, so set stay only if that is harmless.
 	stay bool
-	// forOwners means that the API allows the action without a role, on the user's own subscriptions.
+	// forOwners means that the API lets a user without the role operator run the action on that user's own subscriptions.
 	forOwners bool
 }
 
@@ -39,9 +40,11 @@ type confirmation struct {
 	// Fields are submitted with the confirmation, in addition to the original form, to restrict the action to what the preview
 	// showed. For example, a purge submits the last sequence number, so that later messages are kept.
 	Fields url.Values
-	// Drops is the number of messages that the action would drop. It is set only if Fields cannot bound that number.
-	Drops    uint64
-	Repeated bool // The user has confirmed an earlier preview, which showed far fewer drops.
+	// Drops is the number of messages that the action would drop. It is set only if Fields cannot restrict the action to those
+	// messages. request.act then asks again if the number has grown too much by the time the user confirms.
+	Drops uint64
+	// Repeated means that the user is asked a second time, because the preview that the user confirmed showed far fewer drops.
+	Repeated bool
 	Unneeded bool // The action is harmless this time, and runs without a confirmation.
 }
 
@@ -56,7 +59,7 @@ func (r *request) act() {
 	case !ok:
 		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
 	case !r.Monitor() && !a.forOwners:
-		// Refuse early. The API would refuse the change too, but only after a preview that can be costly.
+		// Refuse an unprivileged user here. The API would refuse the action too, but only after the preview, which can be costly.
 		r.Error = admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role operator", r.User)
 	}
 	if r.Error != nil || r.Form("confirm") == "no" {
@@ -69,8 +72,8 @@ func (r *request) act() {
 			r.show()
 			return
 		}
-		// The preview also runs for a confirmed form, because the backlog may have grown. If the action would drop far more
-		// messages than were shown, ask again.
+		// The preview runs again after the user has confirmed, because the backlog may have grown in the meantime. If the action
+		// would drop far more messages than the user was shown, ask again.
 		shown, _ := parseNumber("drops", r.Form("drops"))
 		if confirmed := r.Form("confirm") == "yes" || c.Unneeded; !confirmed || loss.ExceedsConfirmed(c.Drops, shown) {
 			c.Repeated = confirmed
@@ -109,8 +112,8 @@ const (
 	maxNotice    = 1500
 )
 
-// redirect ends a successful action with a redirect, so that a reload does not repeat the action. The notice travels in a cookie,
-// because anyone could forge a notice in the URL by sending the user a link.
+// redirect ends a successful action with a redirect, so that a reload does not repeat the action. The notice (the text that
+// reports the result) travels in a cookie. If it were in the URL, anyone could forge a notice by sending the user a link.
 func (r *request) redirect(path, notice string) {
 	notice = strings.ToValidUTF8(notice[:min(len(notice), maxNotice)], "")
 	setCookie(r.w, r.http, noticeCookie, base64.RawURLEncoding.EncodeToString([]byte(notice)), time.Minute)
@@ -121,8 +124,8 @@ func (r *request) redirect(path, notice string) {
 	http.Redirect(r.w, r.http, target, http.StatusSeeOther)
 }
 
-// takeNotice returns the notice of the previous action, and deletes the cookie. A periodic reload by console.js does not take the
-// notice, because the reload may come from another tab.
+// takeNotice returns the notice of the previous action, and deletes the cookie. For a periodic reload by console.js, takeNotice
+// returns "" and leaves the cookie, because the reload may come from a tab other than the one that ran the action.
 func (r *request) takeNotice() string {
 	c, err := r.http.Cookie(noticeCookie)
 	if err != nil || r.http.Header.Get("X-Requested-With") != "" {

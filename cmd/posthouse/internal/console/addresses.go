@@ -39,7 +39,7 @@ func loadAddress(r *request) (any, error) {
 	var err error
 	concurrently(
 		func() { p.Usage, err = r.api.Address(r.ctx, admin.AddressRef{Address: r.Query("name")}) },
-		func() { brokers, _ = r.api.Brokers(r.ctx) }, // fails unless this node is a member
+		func() { brokers, _ = r.api.Brokers(r.ctx) }, // A node that is not a member cannot list the brokers, and then shows no rules.
 	)
 	if err != nil {
 		return nil, err

@@ -11,7 +11,7 @@ type brokerList struct {
 	RulesOf map[string][]brokerRule // by the broker's name
 }
 
-// brokerRule is one direction of a rule, and one row of the template "broker-rules".
+// brokerRule is one direction of a broker rule (to or from the broker), and one row of the template "broker-rules".
 type brokerRule struct {
 	admin.BrokerRuleStatus
 	Bridge admin.Bridge
@@ -51,7 +51,7 @@ func loadBrokers(r *request) (any, error) {
 
 var brokerActions = map[string]action{"enable": {preview: previewEnable, run: enable}}
 
-// tryEnable enables the rule that the form names, or only reports the effect.
+// tryEnable enables the rule that the form names. With dryRun, it only reports the effect.
 func tryEnable(r *request, dryRun bool) (admin.BrokerRuleChange, error) {
 	rule := admin.NameRef{Name: r.Form("rule")}
 	return r.api.UpdateBrokerRule(r.ctx, admin.UpdateBrokerRuleRequest{NameRef: rule, Disabled: new(false), DryRun: dryRun})

@@ -52,8 +52,8 @@ func pastWindow(age time.Duration) time.Duration {
 	return time.Hour
 }
 
-// newChart returns a chart with axes that cover the given times, and values up to peak. Steps on the value axis are
-// multiples of a power of unit, which is 1000 or 1024.
+// newChart returns a chart whose time axis runs from -past to +future, relative to now, and whose value axis covers peak. The
+// ticks on the value axis are round numbers in terms of unit, which is 1000 for counts and 1024 for bytes.
 func newChart(label string, past, future time.Duration, peak, unit float64, format func(float64) string) *chart {
 	c := &chart{Label: label, past: past, future: future}
 	c.top = max(peak*1.1, 4)
@@ -76,7 +76,7 @@ func newChart(label string, past, future time.Duration, peak, unit float64, form
 	return c
 }
 
-// roundStep returns the smallest round number that is at least v.
+// roundStep returns the smallest round number that is at least v. A round number is 1, 2, 5, ... or 500 times a power of unit.
 func roundStep(v, unit float64) float64 {
 	for scale := 1.0; ; scale *= unit {
 		for _, n := range []float64{1, 2, 5, 10, 20, 25, 50, 100, 200, 250, 500} {
@@ -98,8 +98,8 @@ func (c *chart) format(points []point) string {
 	return b.String()
 }
 
-// add adds a line to the chart. If floor is not empty, the area between line and floor is filled. The points of floor must be in
-// reverse order.
+// add adds a line to the chart. If floor is not empty, the area between line and floor is filled. The points of floor must run
+// from right to left, so that line and floor together form the area's outline.
 func (c *chart) add(name, class string, line, floor []point) {
 	s := series{Name: name, Class: class, Line: c.format(line)}
 	if len(floor) > 0 {
@@ -111,7 +111,7 @@ func (c *chart) add(name, class string, line, floor []point) {
 // maxStacked is the number of colors in a rateChart. Further nodes share the last color.
 const maxStacked = 6
 
-// burstSamples is how many of the highest samples may exceed the scale of a chart.
+// burstSamples is the number of highest samples that rateChart may treat as a short burst, and cut off at the top of the chart.
 const burstSamples = 3
 
 // rateChart draws the rates of the nodes as stacked areas, with one color per node. A gap in a node's history therefore shows as
@@ -124,7 +124,7 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 	if length < 2 {
 		return nil
 	}
-	// sums[layer][i] is the total of the layers below, i samples ago.
+	// Each color is one layer of the stack. sums[layer][i] is the total rate of all layers below that layer, i samples ago.
 	layers := min(len(nodes), maxStacked)
 	sums := make([][]float64, layers+1)
 	for layer := range sums {
@@ -138,8 +138,8 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 			}
 		}
 	}
-	// A short burst must not flatten the rest of the chart. If the peak is more than four times the usual maximum, which ignores
-	// the burstSamples highest totals, scale the chart to the usual maximum.
+	// A short burst must not flatten the rest of the chart. The usual maximum is the highest total after leaving out the
+	// burstSamples highest. If the peak is more than four times as high, scale the chart to the usual maximum.
 	totals := slices.Sorted(slices.Values(sums[layers]))
 	peak, note := totals[length-1], ""
 	if usual := totals[max(length-1-burstSamples, 0)]; length > 2*burstSamples && usual > 0 && peak > 4*usual {
@@ -159,7 +159,7 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 			name = human.Plural(len(nodes)-layer, "other")
 		}
 		if slices.Equal(sums[layer], sums[layer+1]) && layer > 0 {
-			line, floor = nil, nil // this layer's line would hide the line below
+			line, floor = nil, nil // This layer is all zeros, so its line would only hide the line of the layer below.
 		}
 		c.add(name, fmt.Sprint("color", layer), line, floor)
 	}
@@ -181,7 +181,7 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 		valueOf, unit, format = func(a admin.Amount) float64 { return float64(a.Bytes) }, 1024, size
 	}
 	if (forecast.Limit == "" && limit > 0) || s.Overflowing != nil {
-		growth = min(growth, 0) // the subscriber keeps up, or nothing new is stored
+		growth = min(growth, 0) // Do not forecast growth if the subscriber keeps up, or if a limit keeps new messages out.
 	}
 
 	var line []point
@@ -217,8 +217,8 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	return c
 }
 
-// usesBytes reports whether max-bytes matters more to a backlog than max-messages. next is the limit that the backlog is forecast
-// to reach, or "".
+// usesBytes reports whether a backlog is closer to max-bytes than to max-messages. The parameter next names the limit that the
+// backlog is forecast to reach first, or is "".
 func usesBytes(s *admin.Subscription, next string) bool {
 	l := s.Limits
 	switch {

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// maxStalled bounds the stalled connections or links that are listed at the top of the first page.
+// maxStalled bounds the stalled connections or links that are moved to the top of a list's first page.
 const maxStalled = 100
 
 // filter returns the filters and the page that the URL selects.
@@ -25,7 +25,7 @@ func (r *request) filter() admin.ListConnectionsRequest {
 // Filtered reports whether the URL selects only some connections or links.
 func (r *request) Filtered() bool { return r.filter() != admin.ListConnectionsRequest{Limit: pageSize} }
 
-// stalledFilter returns the URL's filter, changed to select only stalled entries and to ignore the page position.
+// stalledFilter returns the URL's filter, changed to select only stalled entries, starting from the beginning of the list.
 func (r *request) stalledFilter() admin.ListConnectionsRequest {
 	f := r.filter()
 	f.Stalled = true
@@ -34,8 +34,8 @@ func (r *request) stalledFilter() admin.ListConnectionsRequest {
 	return f
 }
 
-// stalledFirst returns the rows of a page. The first page starts with the stalled rows, which are removed from their normal
-// positions on every page.
+// stalledFirst returns the rows to show for one page of a list. All stalled rows are shown at the top of the first page, so every
+// page omits them from their normal positions.
 func stalledFirst[Row any](r *request, stalled, page []Row, id func(Row) string) (rows []Row, isStalled map[string]bool) {
 	isStalled = map[string]bool{}
 	for _, row := range stalled {

@@ -33,16 +33,18 @@ type Config struct {
 	// Client returns a client that calls this node's admin API for a successful or anonymous login. remote is the
 	// browser's network address, for the audit log.
 	Client func(login *auth.Login, remote string) *admin.Client
-	// Admit applies the admin listener's limits on concurrent requests. It calls next once the request has a slot, or else
-	// responds with an error.
+	// Admit applies the admin listener's limits on concurrent requests. It waits until the request may run and then calls next,
+	// or else responds with an error.
 	Admit func(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc)
 }
 
 // page describes one URL of the console.
 type page struct {
-	path    string // below admin.PathConsole; also the name of the template, or "overview" if empty
+	path    string // path is relative to admin.PathConsole, and also names the template. The empty path is the overview.
 	section string // the entry in the navigation
-	live    bool   // The browser reloads the page periodically. Must be false if the page's reads are audited.
+	// live makes the browser reload the page periodically. It must be false if the page's API calls are audited, because each
+	// reload would add an audit record.
+	live    bool
 	load    func(*request) (any, error)
 	actions map[string]action
 }
@@ -81,8 +83,9 @@ var templates = sync.OnceValue(func() *template.Template {
 
 type console struct {
 	Config
-	sessions  *sessions
-	exchanges *account.Slots // limits concurrent calls to issuers, fairly by the browser's IP address
+	sessions *sessions
+	// exchanges limits the concurrent calls that redeem a sign-on code at an issuer. Browsers take turns by IP address.
+	exchanges *account.Slots
 }
 
 // New returns the console's handler. The caller must refuse cross-origin requests other than navigations, and requests for
@@ -110,7 +113,8 @@ func New(cfg Config) http.Handler {
 	mux.HandleFunc("GET "+auth.ConsoleCallbackPath, c.finishSignOn)
 	mux.HandleFunc("POST "+admin.PathConsole+"logout", c.withLogin(missing, c.logOut))
 	mux.HandleFunc("GET "+admin.PathConsole+"static/{file}", func(w http.ResponseWriter, r *http.Request) {
-		// Embedded files have no modification time, and a restart may bring new ones.
+		// Make the browser revalidate its cached copy, because the node may have restarted with new files. Embedded files have no
+		// modification time, so the ETag is a random string that changes with each start.
 		w.Header().Set("Cache-Control", "no-cache")
 		w.Header().Set("ETag", strconv.Quote(c.sessions.instance))
 		http.ServeFileFS(w, r, files, "static/"+url.PathEscape(r.PathValue("file")))
@@ -138,7 +142,7 @@ type request struct {
 	User         string // empty on the login page
 	Person       string // the person who signed in as User through an issuer, or empty
 	CanLogOut    bool
-	CSRF         string            // the token that each form must return
+	CSRF         string            // the token that each form must submit
 	permissions  *auth.Permissions // nil on the login page
 	level        auth.Level
 	Cluster      admin.Cluster
@@ -176,7 +180,7 @@ func (r *request) Form(name string) string {
 // parameter.
 func (r *request) With(pairs ...any) string { return link(r.page.path, r.http.URL.Query(), pairs) }
 
-// pageURL returns the URL of a page. pairs is as in request.With.
+// pageURL returns the URL of a page. pairs alternates the names and values of the URL's parameters.
 func pageURL(path string, pairs ...any) string { return link(path, url.Values{}, pairs) }
 
 func link(path string, query url.Values, pairs []any) string {
@@ -241,8 +245,8 @@ func (r *request) show() {
 		name, r.Data, status = "error.html", loadError{err, statusOf(err)}, statusOf(err)
 		live = err == errNoQuorum || (live && status == http.StatusServiceUnavailable)
 	}
-	// Do not reload after a POST, which would discard the input of a failed form, or after a denial, which would be repeated in
-	// the audit log.
+	// Turn off the periodic reload in two cases. After a POST, a reload would discard the input of a failed form. After the API
+	// has denied access to the cluster's status, each reload would add another denial to the audit log.
 	r.Live = live && r.http.Method != http.MethodPost && !errors.Is(r.ClusterError, admin.ErrForbidden)
 	r.Notice = cmp.Or(r.Notice, r.takeNotice())
 	r.render(status, name)

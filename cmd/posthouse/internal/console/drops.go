@@ -14,7 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// dropFilter reads a filter from the parameters of a URL, or the fields of a form.
+// dropFilter reads the filter that selects dropped messages by time and cause. get returns either a URL parameter or a form
+// field.
 func dropFilter(get func(name string) string) admin.DropFilter {
 	return admin.DropFilter{Since: strings.TrimSpace(get("since")), Until: strings.TrimSpace(get("until")), Cause: get("cause")}
 }

@@ -17,7 +17,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// templateFuncs are the functions that the templates may call.
 var templateFuncs = template.FuncMap{
 	"url":      pageURL,
 	"text":     human.Escape,
@@ -47,7 +46,6 @@ var templateFuncs = template.FuncMap{
 	"selectorWarning": selector.Warning,
 }
 
-// number converts a value of any numeric type to float64.
 func number(n any) float64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[float64]()).Float() }
 
 // size formats bytes, as in "1.5 KiB".
@@ -119,13 +117,15 @@ func (m meter) Level() string {
 // badge is a short status text, with the CSS class that sets the color.
 type badge struct{ Text, Level string }
 
-// statusOfSubscription returns the badge for a subscription's most important blocked reason.
+// statusOfSubscription returns the badge for s.Blocked, which is the most important reason why a subscription's messages do not
+// flow.
 func statusOfSubscription(s admin.SubscriptionSummary) badge {
 	switch {
 	case s.Error != "":
 		return badge{"unavailable", "bad"}
 	case s.Blocked == "", s.Consumers > 0 && s.Out > 0 && slices.Contains([]string{"empty", "unacknowledged", "consumer-busy"}, s.Blocked):
-		// These reasons come and go constantly while a consumer makes progress, so they do not indicate a problem.
+		// The subscription is not blocked, or only for one of the three reasons above. Those come and go constantly while a
+		// consumer makes progress, so they do not indicate a problem.
 		if s.Limit != "" && s.Out < s.In {
 			return badge{"slow", "warn"}
 		}

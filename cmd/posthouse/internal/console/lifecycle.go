@@ -33,7 +33,8 @@ func creationRequest(r *request) (admin.CreateSubscriptionRequest, error) {
 	}, cmp.Or(err, r.checkQuorum())
 }
 
-// previewCreation asks for a confirmation only if the new subscription can cause another subscription to drop messages.
+// previewCreation asks for a confirmation only if the new subscription can make a broker rule drop another subscription's
+// messages.
 func previewCreation(r *request) (*confirmation, error) {
 	req, err := creationRequest(r)
 	if err != nil {
@@ -80,8 +81,8 @@ func createQueue(r *request) (string, error) {
 	if err := cmp.Or(err, r.checkQuorum()); err != nil {
 		return "", err
 	}
-	// The API also succeeds if the queue already exists with these limits. That queue may even be full, so the notice says only
-	// that the queue exists.
+	// The notice says that the queue exists, and not that it was created, because the API also succeeds if the queue already
+	// exists with these limits. That queue may even be full.
 	s, err := r.api.CreateQueue(r.ctx, admin.CreateQueueRequest{Address: strings.TrimSpace(r.Form("address")), Limits: limits})
 	return fmt.Sprintf("The queue %s exists.", s.Name), err
 }
@@ -116,8 +117,9 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 		c.Effects = append(c.Effects, "Unless the policy or a client creates the queue again, its address rejects publishes for a while, "+
 			"and is then a topic.")
 	}
-	// Without the field "now", the API refuses to delete a queue that has messages. So if the preview showed an empty queue,
-	// messages that arrive before the confirmation are not lost.
+	// The API deletes a queue that has messages only if the field "now" is set. Set the field only if the preview has warned of a
+	// backlog. If the preview showed an empty queue and messages arrive before the user confirms, the deletion then fails instead
+	// of losing those messages.
 	if isQueue && (last.Messages > 0 || last.Error != "") {
 		c.Fields = url.Values{"now": {"true"}}
 	}
@@ -141,7 +143,7 @@ type deletedPage struct {
 func loadDeleted(r *request) (any, error) {
 	r.Title = "Recently deleted"
 	if !r.Monitor() {
-		// Sorting requires reading the whole list, which is too costly to allow for an untrusted user.
+		// This page reads the whole list in order to sort it, which is too costly to allow for an untrusted user.
 		return nil, admin.Errorf(admin.ErrForbidden, "this page requires the role monitor; use `posthouse subscription ls --deleted`")
 	}
 	if err := r.checkQuorum(); err != nil {

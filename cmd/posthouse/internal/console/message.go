@@ -27,7 +27,6 @@ type messagePage struct {
 	DecodeError error
 }
 
-// openMessage opens the message that the URL names.
 func openMessage(r *request) (*stored.Reader, error) {
 	ref, err := r.ref()
 	if err != nil {
@@ -78,7 +77,7 @@ func download(r *request) {
 	}
 	switch {
 	case err == nil:
-		file.start() // the body may be empty
+		file.start() // if the body is empty, no Write has set the headers
 	case file.started:
 		// Abort the response. Otherwise the browser would not report that the file is incomplete.
 		panic(http.ErrAbortHandler)

@@ -27,7 +27,7 @@ type messagesPage struct {
 	HasDeadLetters bool
 }
 
-// message is a peeked message, split up for display.
+// message is a message that was read from a backlog without being consumed, split into its body and fields for display.
 type message struct {
 	admin.Message
 	Body   string
@@ -83,7 +83,8 @@ func peek(r *request, req admin.PeekRequest) (found admin.Messages, err error) {
 
 var sectionOrder = []string{"properties", "application-properties", "header", "message-annotations", "delivery-annotations", "footer"}
 
-// deadLetterAnnotation is left out of the fields, because admin.Message.DeadLetter holds the same values.
+// deadLetterAnnotation is the annotation that splitMessage leaves out of message.Fields, because admin.Message.DeadLetter holds
+// the same values.
 const deadLetterAnnotation = "x-opt-posthouse-dead-letter"
 
 func splitMessage(m admin.Message) message {
@@ -157,7 +158,8 @@ func skip(r *request, s *admin.Subscription) (string, error) {
 	return fmt.Sprintf("Dropped message %d.", seq), err
 }
 
-// requeueRequest reads the form, which selects either the message "seq" or all messages up to "through".
+// requeueRequest reads the form that requeues dead letters. The form selects either one message, with the field "seq", or all
+// messages up to the sequence number in the field "through".
 func requeueRequest(r *request, s *admin.Subscription) (req admin.RequeueRequest, err error) {
 	req = admin.RequeueRequest{SubscriptionRef: refOf(s), Through: s.LastSeq, To: strings.TrimSpace(r.Form("to"))}
 	if r.Form("seq") != "" {
@@ -201,7 +203,7 @@ func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 
 var errNothingToRequeue = admin.Errorf(admin.ErrNotFound, "nothing was requeued: the messages are no longer in the queue")
 
-// requeueTime bounds how long one form keeps moving batches, so that the browser gets a response.
+// requeueTime bounds how long a requeue or a redelivery runs for one submitted form, so that the browser gets a response.
 const requeueTime = 15 * time.Second
 
 // requeue moves the selected dead letters in batches. Unless all were moved, it returns an error that includes the number moved.

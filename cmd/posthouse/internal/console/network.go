@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// topology is the data of network.html.
+// topology is the data of network.html, which draws the routers and their connections. newTopology builds the graph from the
+// API's responses, and arrange computes the positions.
 type topology struct {
 	Routers    []*vertex // interior routers by name, and then edge routers
 	Links      []*connector
@@ -42,7 +43,7 @@ type connector struct {
 }
 
 const (
-	maxEdges  = 4 // edge routers that are drawn at one interior router
+	maxEdges  = 4 // maximum boxes for edge routers that are drawn per interior router
 	maxLabels = 40
 )
 
@@ -79,7 +80,8 @@ func newTopology(network *admin.Network, rates *admin.NetworkRates, members []ad
 	}
 	for _, n := range network.Nodes {
 		for _, name := range slices.Sorted(maps.Keys(n.Neighbors)) {
-			// The neighbors of an unreachable router are those of its last announcement.
+			// Draw each connection once, and only between reachable routers. An unreachable router still lists the neighbors of
+			// its last announcement, which may be out of date.
 			if a, b := byName[n.Name], byName[name]; b != nil && a.Name < b.Name && !a.Down && !b.Down {
 				t.Links = append(t.Links, &connector{A: a, B: b, Cost: n.Neighbors[name], AToB: a.rateTo(b), BToA: b.rateTo(a)})
 			}
@@ -179,7 +181,7 @@ func (t *topology) arrange() {
 	}
 	left, top, right, bottom := math.Inf(1), math.Inf(1), math.Inf(-1), math.Inf(-1)
 	for _, v := range t.Routers {
-		v.X, v.Y = math.Round(v.X*1.2), math.Round(v.Y*.8) // boxes and screens are wide
+		v.X, v.Y = math.Round(v.X*1.2), math.Round(v.Y*.8) // Stretch the drawing horizontally, because boxes and screens are wide.
 		left, top, right, bottom = min(left, v.X), min(top, v.Y), max(right, v.X), max(bottom, v.Y)
 	}
 	t.Width = int(right - left + 2*marginX)
@@ -223,7 +225,8 @@ func (t *topology) distances() [][]float64 {
 	all := make([][]float64, len(t.Routers))
 	for from := range all {
 		d := make([]float64, len(all))
-		// Breadth-first search is exact, because the only shorter arcs lead to edge routers, which are leaves.
+		// Breadth-first search finds the path with the fewest hops. That is also the shortest path, because all arcs between
+		// interior routers are equally long, and no path leads through an edge router.
 		for queue := []int{from}; len(queue) > 0; queue = queue[1:] {
 			for _, a := range arcs[queue[0]] {
 				if a.to != from && d[a.to] == 0 {
@@ -232,7 +235,7 @@ func (t *topology) distances() [][]float64 {
 			}
 		}
 		for to := range d {
-			d[to] = cmp.Or(d[to], connectorLength*1.2) // there is no path
+			d[to] = cmp.Or(d[to], connectorLength*1.2) // A router without a path gets a fixed distance.
 		}
 		all[from] = d
 	}

@@ -26,8 +26,8 @@ type overview struct {
 	Moves     []moveRow
 }
 
-// searchWait bounds the wait for the subscription search. With very many subscriptions the first scan is slow, and must not hold
-// up the rest of the overview.
+// searchWait bounds the wait for the overview's list of subscriptions. With very many subscriptions, the node's first scan of
+// them is slow, and must not hold up the rest of the overview.
 const searchWait = 3 * time.Second
 
 func loadOverview(r *request) (any, error) {
@@ -51,7 +51,8 @@ func loadOverview(r *request) (any, error) {
 		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
 	}
 	nodes := slices.Concat(o.Rates.Nodes, o.Rates.LastKnown)
-	// Reserve a color for each unreachable node, even without a history, so that the colors of the other nodes do not shift.
+	// The charts assign colors in the order of the node names. Include each unreachable node, even if no rates are known for it,
+	// so that the colors of the other nodes do not shift.
 	for _, u := range o.Rates.Unreachable {
 		if !slices.ContainsFunc(nodes, func(n admin.NodeRates) bool { return n.Node == u.Node }) {
 			nodes = append(nodes, admin.NodeRates{Node: u.Node})
@@ -63,7 +64,6 @@ func loadOverview(r *request) (any, error) {
 	return o, nil
 }
 
-// latest returns the newest of a node's rates, or 0.
 func latest(rates []float32) float32 {
 	if len(rates) == 0 {
 		return 0

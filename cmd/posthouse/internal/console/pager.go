@@ -2,7 +2,7 @@ package console
 
 // pager describes the position of a page within a list. The URL parameter "offset" selects the page.
 type pager struct {
-	First, Last    uint64 // positions of the rows among the matches, from 1
+	First, Last    uint64 // positions of the page's first and last row in the list, starting at 1
 	Matches        int
 	Previous, Next string // URLs; empty at the ends
 }
@@ -10,7 +10,7 @@ type pager struct {
 func (r *request) pager(offset uint64, rows, matches int) pager {
 	p := pager{First: offset + 1, Last: offset + uint64(rows), Matches: matches}
 	if offset > 0 {
-		// The list may have shrunk to fewer than offset rows.
+		// The list may have shrunk to fewer than offset rows. In that case, link to the last rows that still exist.
 		p.Previous = r.With("offset", max(min(offset, uint64(matches)), pageSize)-pageSize)
 	}
 	if p.Last < uint64(matches) {

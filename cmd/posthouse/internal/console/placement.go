@@ -18,7 +18,8 @@ type placementCell struct {
 	Tone string // a CSS class
 }
 
-// moveRow is a replica move, with the copy's progress in bytes. Total is 0 unless a snapshot is being copied.
+// moveRow is a replica that is moving to another member. Copied and Total give the progress of the snapshot transfer, in bytes.
+// Total is 0 unless a snapshot is being copied.
 type moveRow struct {
 	admin.ReplicaMove
 	Copied, Total int64

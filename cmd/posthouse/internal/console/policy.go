@@ -66,8 +66,8 @@ func setPolicy(r *request, dryRun bool) (admin.PolicyChange, error) {
 	if err != nil {
 		return admin.PolicyChange{}, admin.Errorf(admin.ErrInvalid, "%v", err)
 	}
-	// A pasted policy may have no version. Use the version from the preview then, so that the policy cannot overwrite a change
-	// made after the preview.
+	// The API refuses a policy whose version is no longer in force. A pasted policy may have no version, so give it the version
+	// that was in force at the preview. The policy then cannot overwrite a change made after the preview.
 	policy.Version = cmp.Or(policy.Version, r.Form("version"))
 	return r.api.SetPolicy(r.ctx, admin.SetPolicyRequest{Policy: policy, DryRun: dryRun})
 }

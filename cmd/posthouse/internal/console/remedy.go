@@ -19,7 +19,7 @@ type remedy struct {
 	Label  string
 	URL    string
 	Action string
-	level  auth.Level // the lowest level that may use the button
+	level  auth.Level // the lowest access level, such as operator, that may use the button
 }
 
 // findings returns the blocked reasons of s, with the remedies that the user may use.
@@ -36,7 +36,8 @@ func (r *request) findings(s *admin.Subscription) (all []finding) {
 // MayPeek reports whether the user may read the messages of s. Templates call MayPeek only to hide links; the API enforces the
 // permission.
 func (r *request) MayPeek(s *admin.Subscription) bool {
-	// The API shows a user without the role monitor only that user's own subscriptions and queues.
+	// A user without the role monitor counts as the owner of s, because the API shows such a user only that user's own
+	// subscriptions and queues.
 	isOwn := s.Owner == r.User || !r.Monitor()
 	return (isOwn || r.Operator()) && r.permissions.Check(auth.Receive, s.Address) == nil
 }
@@ -81,7 +82,7 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 	return view
 }
 
-// subjectLink returns a link to the page that shows the subject of a cluster condition.
+// subjectLink returns a link to the page that shows what a cluster condition is about, such as a subscription or a node.
 func subjectLink(c admin.Condition) remedy {
 	switch {
 	case c.Subscription != "":

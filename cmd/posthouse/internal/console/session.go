@@ -24,8 +24,8 @@ const (
 	sessionLifetime    = 12 * time.Hour
 	maxSessionsPerUser = 20
 
-	// Size limits of an encoded form, in bytes. maxPolicyForm applies to administrators, because only an administrator can submit
-	// a policy.
+	// Size limits of an encoded form, in bytes. maxPolicyForm replaces maxForm for administrators, because only an administrator
+	// can submit a policy, which may be large.
 	maxLoginForm  = 4 << 10
 	maxForm       = 256 << 10
 	maxPolicyForm = 8 << 20
@@ -37,7 +37,7 @@ const (
 // router has, and any router could then forge an administrator's cookie.
 type sessions struct {
 	cookie     string // The cookie's name, which differs by node because browsers share cookies between the ports of a host.
-	instance   string // random but not secret; the ETag of the static files
+	instance   string // instance changes with each start of the node, and is the ETag of the static files. It is not secret.
 	publicCSRF string // the CSRF token of forms that are submitted without a session
 
 	mu     sync.Mutex
@@ -57,7 +57,6 @@ func newSessions(node string) *sessions {
 	}
 }
 
-// cookieName returns the name of the session cookie.
 func (s *sessions) cookieName(r *http.Request) string { return hostCookie(r, s.cookie) }
 
 // hostCookie returns the full name of a cookie. With TLS the name has the prefix __Host-, which prevents other hosts of the same
@@ -82,8 +81,8 @@ func setCookie(w http.ResponseWriter, r *http.Request, name, value string, lifet
 	http.SetCookie(w, c)
 }
 
-// start creates a session and returns the cookie's value. If the person already has maxSessionsPerUser sessions, the oldest
-// session ends.
+// start creates a session and returns the cookie's value. If the same person (see samePerson) already has maxSessionsPerUser
+// sessions, that person's oldest session ends.
 func (s *sessions) start(login *auth.Login, now time.Time) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -100,9 +99,9 @@ func (s *sessions) start(login *auth.Login, now time.Time) string {
 	maps.DeleteFunc(s.byHash, func(_ [sha256.Size]byte, x *session) bool { return x == oldest || now.After(x.expires) })
 	lifetime := sessionLifetime
 	if allowed, expires := login.Lifetime(); expires {
-		// Limit the session to the lifetime that the issuer's token allows, because only a new sign-on proves that the issuer
-		// still accepts the person. Allow at least a minute, because a token is accepted slightly past its expiry, and the
-		// session must not end before the first page loads.
+		// The login came from an issuer's token. Limit the session to the lifetime that the token allows, because only a new
+		// sign-on proves that the issuer still accepts the person. But allow at least a minute: a token is accepted slightly past
+		// its expiry, and the session of such a token would end before the first page loads.
 		lifetime = min(lifetime, max(allowed, time.Minute))
 	}
 	value := rand.Text()
@@ -126,7 +125,6 @@ func (s *sessions) find(r *http.Request, now time.Time) *session {
 	return nil
 }
 
-// end ends the request's session, if any.
 func (s *sessions) end(r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -202,7 +200,9 @@ func (r *request) readForm(limit int64) error {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrInvalid, "cannot read the form, so nothing was changed: %v", err)
 	}
-	r.http.Form = nil // Form is unused, and would keep all URL parameters in memory while a login waits to be checked.
+	// Only PostForm is used. Form also holds the parsed URL parameters, which would stay in memory while a login waits to be
+	// checked.
+	r.http.Form = nil
 	if subtle.ConstantTimeCompare([]byte(r.Form("csrf")), []byte(r.CSRF)) != 1 {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrForbidden, "the form is from an earlier session, so nothing was changed; try again")
@@ -226,8 +226,8 @@ func (c *console) renderLogin(r *request, next string, err error) {
 	view := loginView{Next: next}
 	if name, issuer := c.Guard.State().ConsoleIssuer(); issuer != nil {
 		view.Issuer = name
-		// Link to the host of the callback URL, because the browser sends the attempt's cookie only to the host that set the
-		// cookie.
+		// A sign-on sets a cookie when it begins, and reads the cookie when the issuer redirects to the callback URL. The browser
+		// sends a cookie only to the host that set it, so the sign-on must begin at the callback URL's host.
 		view.SignOn = strings.TrimSuffix(issuer.Console.CallbackURL, auth.ConsoleCallbackPath) + pageURL(signOnPath, "next", next)
 	}
 	r.Data = view
@@ -253,7 +253,8 @@ func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	c.startSession(r, login, r.Query("next"))
 }
 
-// startSession replaces the browser's session with a new session for a successful login, and redirects to the page next.
+// startSession replaces the browser's session with a new session for a successful login. It then redirects to the URL in the
+// parameter next.
 func (c *console) startSession(r *request, login *auth.Login, next string) {
 	c.sessions.end(r.http)
 	setCookie(r.w, r.http, c.sessions.cookieName(r.http), c.sessions.start(login, time.Now()), sessionLifetime)

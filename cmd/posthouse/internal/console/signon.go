@@ -4,12 +4,12 @@ package console
 //
 //  1. The login page links to signOnPath. A form would not work, because the content security policy blocks a form's redirect to
 //     another site.
-//  2. beginSignOn stores an attempt in a cookie, and redirects the browser to the issuer.
+//  2. beginSignOn stores the state of the sign-on (an attempt) in a cookie, and redirects the browser to the issuer.
 //  3. The issuer redirects the browser back with a code. finishSignOn exchanges the code for an ID token, and starts a session.
 //
-// The node stores nothing until the last step, so that anonymous visitors cannot fill the node's memory. For the same reason, a
-// person who matches several users chooses a user by starting again with that user's name. The issuer remembers the person, and
-// does not ask for the password again.
+// The node stores nothing until the last step, so that anonymous visitors cannot fill the node's memory. If the ID token matches
+// several Posthouse users, the node does not keep the token either. The person chooses a user, and the sign-on starts again with
+// that user's name. The issuer remembers the person, and does not ask for the password again.
 //
 // In step 3 the browser arrives from another site, so the cookies must be SameSite=Lax. The browser would not send Strict
 // cookies.
@@ -35,7 +35,8 @@ const (
 
 	attemptCookie   = "posthouse-sign-in"
 	attemptLifetime = 10 * time.Minute
-	maxNextBytes    = 1 << 10 // browsers drop a cookie above 4 KiB, and escaping can triple a URL
+	// maxNextBytes bounds attempt.next in the cookie. Browsers drop a cookie above 4 KiB, and escaping can triple a URL's length.
+	maxNextBytes = 1 << 10
 
 	// Anyone can make the node call an issuer to exchange a code, so the number and duration of the calls are bounded.
 	maxExchanges        = 8
@@ -43,16 +44,16 @@ const (
 	exchangeTimeout     = 10 * time.Second
 )
 
-// attempt is a sign-on in progress. The attempt's cookie needs no signature, because nobody can finish another person's attempt
-// without knowing the verifier.
+// attempt is a sign-on in progress, which the browser keeps in a cookie. The cookie needs no signature, because finishing another
+// person's attempt requires that attempt's verifier, a random secret.
 type attempt struct {
 	user     string // empty unless the person has chosen a user
 	next     string // the page to show afterwards
 	verifier string // the secret of PKCE (RFC 7636)
 }
 
-// The state and the nonce are hashes of the verifier, because both appear in URLs. The hashes tie the code and the ID token to
-// the browser that has the verifier.
+// The OpenID Connect parameters state and nonce are derived from the verifier, which ties the code and the ID token to the
+// browser that has the verifier. Both are hashes, because they appear in URLs and must not reveal the verifier.
 func (a attempt) state() string { return oauth2.S256ChallengeFromVerifier("state " + a.verifier) }
 func (a attempt) nonce() string { return oauth2.S256ChallengeFromVerifier("nonce " + a.verifier) }
 
@@ -101,8 +102,8 @@ func oauthConfig(issuer *auth.Issuer) *oauth2.Config {
 		Endpoint:     oauth2.Endpoint{AuthURL: issuer.AuthorizationEndpoint, TokenURL: issuer.TokenEndpoint},
 	}
 	if config.ClientSecret == "" {
-		// By default, the oauth2 library would first try HTTP basic authentication with an empty password, and an issuer may
-		// invalidate the code when that fails.
+		// Send the client ID as a parameter. By default, the oauth2 library would first try HTTP basic authentication with an
+		// empty password, and an issuer may invalidate the code when that fails.
 		config.Endpoint.AuthStyle = oauth2.AuthStyleInParams
 	}
 	return config
@@ -148,7 +149,8 @@ func (c *console) finishSignOn(w http.ResponseWriter, hr *http.Request) {
 }
 
 // checkToken verifies an ID token. If the signing key is unknown, checkToken retries until the cluster has fetched the key, for
-// up to exchangeTimeout. The browser could not retry, because a code works only once.
+// up to exchangeTimeout. The retry has to happen here: a reload in the browser would redeem the code again, and a code works only
+// once.
 func (a attempt) checkToken(ctx context.Context, login *auth.Login, token string) error {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
 	defer cancel()

@@ -29,7 +29,8 @@ func loadSubscriptions(r *request) (any, error) { return searchSubscriptions(r, 
 
 func loadQueues(r *request) (any, error) { return searchSubscriptions(r, "queue") }
 
-// searchSubscriptions returns a page of the list. listedType is the value of admin.SearchRequest.Type.
+// searchSubscriptions returns one page of the subscriptions and queues that match the URL's search. listedType restricts the list
+// to one type, such as "queue" (admin.SearchRequest.Type).
 func searchSubscriptions(r *request, listedType string) (subscriptionList, error) {
 	offset, err := parseNumber("offset", r.Query("offset"))
 	if err := cmp.Or(err, r.checkQuorum()); err != nil {
@@ -125,8 +126,8 @@ type limitRow struct {
 	Choices     []string // the allowed values; nil if the value is free text
 }
 
-// limitForm lists the limits of s, which is nil for a new subscription. Limits that are neither set nor in human.MainLimits go to
-// Folded, which the page collapses.
+// limitForm lists the limits of s, which is nil for a new subscription. The main limits (human.MainLimits) and the limits that
+// differ from the built-in default go to Shown. The rest go to Folded, which the page collapses.
 func (r *request) limitForm(s *admin.Subscription) (form limitForm) {
 	exists := s != nil
 	var limits model.Limits
@@ -141,7 +142,8 @@ func (r *request) limitForm(s *admin.Subscription) (form limitForm) {
 		if limit.Name == "overflow" {
 			row.Choices = model.OverflowNames()
 		}
-		// After an error the page returns with the user's input, which must be visible.
+		// Also show a limit that the user has filled in, so that the input is visible when the form is shown again after an
+		// error.
 		if limit.IsMain || (exists && limit.IsSet) || row.Input != "" {
 			form.Shown = append(form.Shown, row)
 		} else {
@@ -192,7 +194,6 @@ func loadSubscription(r *request) (any, error) {
 	return p, nil
 }
 
-// consumers returns the links that are attached to s.
 func consumers(r *request, s *admin.Subscription) (admin.Links, error) {
 	req := admin.ListLinksRequest{Subscription: s.Name}
 	req.Limit = maxListed
@@ -262,8 +263,8 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 			"Leaves a backlog of " + amount(result.Backlog.Messages, result.Backlog.Bytes) + ".",
 		},
 	}
-	// Submit the position as a sequence number. "latest" and a relative time would advance while the user reads the preview, and
-	// the seek would drop more messages than were shown.
+	// Make the confirmation submit the previewed position as a sequence number. "latest" or a relative time would advance while
+	// the user reads the preview, and the seek would then drop more messages than were shown.
 	switch {
 	case err != nil:
 	case result.Backlog.Messages == 0 && result.Skipped.Messages == 0:
@@ -274,8 +275,8 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 	return c, err
 }
 
-// seekTarget returns the position that the preview has fixed, if the form is a confirmation, or else the position that the user
-// entered.
+// seekTarget returns the position to seek to. For a confirmed form, that is the sequence number that previewSeek has put in the
+// field "position", if any. Otherwise it is the text that the user entered.
 func seekTarget(r *request) string {
 	if r.Form("confirm") == "yes" && r.Form("position") != "" {
 		return r.Form("position")
@@ -342,7 +343,6 @@ func (r *request) formLimits() (limits model.Limits, err error) {
 	return limits, nil
 }
 
-// limitsRequest reads the form that changes limits.
 func limitsRequest(r *request, s *admin.Subscription) (req admin.SetLimitsRequest, err error) {
 	req = admin.SetLimitsRequest{SubscriptionRef: refOf(s), Reset: r.Form("reset") != ""}
 	if req.Limits, err = r.formLimits(); err != nil {

@@ -33,7 +33,7 @@ func loadUsage(r *request) (any, error) {
 // accountPage is the data of account.html.
 type accountPage struct {
 	admin.Account
-	ByNode map[string][]admin.ResourceUsage // the key "" holds the resources of the whole cluster
+	ByNode map[string][]admin.ResourceUsage // usage by node name; the key "" holds the cluster-wide resources
 }
 
 func loadAccount(r *request) (any, error) {

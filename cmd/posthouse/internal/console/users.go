@@ -18,14 +18,16 @@ type usersPage struct {
 	Roles     []admin.Role
 	Tokens    []admin.Token
 
-	// The contents of the two forms: the entry that the URL selects for editing, or the input of a failed attempt.
+	// User and Role fill the page's two forms. Each holds either the entry that the URL selects for editing, or the input of a
+	// submission that has failed.
 	User admin.User
 	Role admin.Role
-	// The fingerprints of User and Role as loaded into the forms. See checkUnchanged.
+	// UserBefore and RoleBefore are hashes (fingerprints) of the stored user and role. A form submits its hash in the field
+	// "before", so that checkUnchanged can detect someone else's edit.
 	UserBefore, RoleBefore string
 }
 
-// Has reports whether the user in the form has a role.
+// Has reports whether the user in the form has the given role.
 func (p *usersPage) Has(role string) bool { return slices.Contains(p.User.Roles, role) }
 
 func loadUsers(r *request) (_ any, err error) {
@@ -49,7 +51,7 @@ func loadUsers(r *request) (_ any, err error) {
 		p.Role, p.RoleBefore = p.Roles[i], roleFingerprint(p.Roles[i])
 	}
 	switch action := r.Form("action"); {
-	case r.Error == errStaleForm: // show the current values
+	case r.Error == errStaleForm: // keep the stored values, and discard the stale input
 	case action == "add-user", action == "update-user":
 		p.User = admin.User{Name: r.Form("name"), Roles: r.http.PostForm["roles"]}
 	case action == "add-role", action == "update-role":
@@ -76,7 +78,8 @@ func roleFingerprint(x admin.Role) string {
 	return fingerprint(x.Name, x.Send, x.Receive, x.Create, x.CreateQueue, x.Forward)
 }
 
-// checkUnchanged returns errStaleForm unless list returns an entry whose fingerprint equals the form's field "before".
+// checkUnchanged returns errStaleForm if the user or role that the form edits has changed since the page was loaded. The function
+// list returns the current entries, and the fingerprint of one of them must equal the form's field "before".
 func checkUnchanged[T any](r *request, list func(context.Context) ([]T, error), fingerprintOf func(T) string) error {
 	all, err := list(r.ctx)
 	if err == nil && !slices.ContainsFunc(all, func(x T) bool { return fingerprintOf(x) == r.Form("before") }) {

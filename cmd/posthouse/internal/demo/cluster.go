@@ -47,7 +47,6 @@ func newCluster(keep bool) (*cluster, error) {
 	return c, nil
 }
 
-// chooseAddresses picks free ports for every node.
 func (c *cluster) chooseAddresses() (err error) {
 	used := map[string]bool{}
 	for _, n := range c.nodes {
@@ -60,8 +59,8 @@ func (c *cluster) chooseAddresses() (err error) {
 	return nil
 }
 
-// freeAddress finds a free port on 127.0.0.1. The port is below the kernel's ephemeral range, and is therefore very likely to be
-// still free when the node starts.
+// freeAddress finds a free port on 127.0.0.1. The port is below the ephemeral range, from which the kernel assigns ports to other
+// sockets, and so is very likely to be still free when the node starts.
 func freeAddress(used map[string]bool) (string, error) {
 	for range 1000 {
 		address := fmt.Sprintf("127.0.0.1:%d", 10_000+rand.IntN(22_000))
@@ -79,7 +78,6 @@ func freeAddress(used map[string]bool) (string, error) {
 	return "", errors.New("no free port on 127.0.0.1")
 }
 
-// configFile returns the YAML configuration of a node.
 func (c *cluster) configFile(n *child) string {
 	b := &strings.Builder{}
 	fmt.Fprintf(b, "node: %s\ndata: %s\namqp: {listen: %q}\nadmin: {listen: %q}\ndisk: {reserve: 8MiB, low: 64MiB, full: 32MiB}\n"+
@@ -135,8 +133,8 @@ func (c *cluster) tryStart(ctx context.Context) error {
 	return c.waitReady(ctx)
 }
 
-// findBinary sets c.binary to this executable. `go run` deletes the executable on exit, so a cluster that keeps running gets a
-// copy.
+// findBinary sets c.binary to this executable. `go run` deletes the executable on exit, so under `go run` a cluster that must
+// keep running (--keep) uses a copy.
 func (c *cluster) findBinary() (err error) {
 	if c.binary, err = os.Executable(); err != nil {
 		return err
@@ -171,8 +169,8 @@ func (n *child) start(self string, keep bool) error {
 	started := make(chan error)
 	n.done = make(chan struct{})
 	go func() {
-		// Linux sends Pdeathsig when the thread that started the child exits, so keep that thread until the child has
-		// exited.
+		// Keep this thread alive until the child has exited. Linux kills the child (with Pdeathsig; see processAttributes) as
+		// soon as the thread that started the child exits, even if this process continues.
 		runtime.LockOSThread()
 		err := n.cmd.Start()
 		started <- err
@@ -187,7 +185,6 @@ func (n *child) start(self string, keep bool) error {
 	return nil
 }
 
-// waitReady waits until all nodes are ready. It fails if a node exits.
 func (c *cluster) waitReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
@@ -210,7 +207,6 @@ func (c *cluster) waitReady(ctx context.Context) error {
 	}
 }
 
-// exited reports whether the node was started and has exited.
 func (n *child) exited() bool {
 	select {
 	case <-n.done:
@@ -222,7 +218,6 @@ func (n *child) exited() bool {
 
 func (n *child) client() *admin.Client { return &admin.Client{URL: "http://" + n.admin} }
 
-// alive returns the nodes that are running.
 func (c *cluster) alive() []*child { return slices.DeleteFunc(slices.Clone(c.nodes), (*child).exited) }
 
 func (c *cluster) status(ctx context.Context) (admin.Cluster, error) {
@@ -248,7 +243,6 @@ func (c *cluster) leaders(ctx context.Context) (string, error) {
 	return strings.Join(parts, ", "), nil
 }
 
-// leader returns the node that leads a shard.
 func (c *cluster) leader(ctx context.Context, shard uint32) (*child, error) {
 	s, err := c.status(ctx)
 	if err != nil {
@@ -264,13 +258,11 @@ func (c *cluster) leader(ctx context.Context, shard uint32) (*child, error) {
 	return nil, fmt.Errorf("shard %d has no leader", shard)
 }
 
-// kill sends SIGKILL and waits for the process to exit.
 func (n *child) kill() {
 	_ = n.cmd.Process.Kill() // fails only if the process has exited
 	<-n.done
 }
 
-// stop kills all nodes and removes their files.
 func (c *cluster) stop() {
 	c.killAll()
 	os.RemoveAll(c.dir)
@@ -284,7 +276,6 @@ func (c *cluster) killAll() {
 	}
 }
 
-// logs returns the last lines of each node's log, for error reports.
 func (c *cluster) logs() string {
 	b := &strings.Builder{}
 	for _, n := range c.nodes {

@@ -14,7 +14,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
-// The demo's address and two subscriptions. The subscription limited keeps at most limitedMaxMessages messages.
+// The demo's address, and the names of its two subscriptions. "billing" has room for all messages, whereas "dashboard" keeps at
+// most limitedMaxMessages.
 const (
 	address            = "demo.orders"
 	subscription       = "billing"
@@ -22,7 +23,6 @@ const (
 	limitedMaxMessages = 1000
 )
 
-// demo is the state of one run.
 type demo struct {
 	out         io.Writer
 	messages    int
@@ -32,7 +32,7 @@ type demo struct {
 	ledger          *bench.Ledger
 	limitedResult   limitedResult
 	killed          *child
-	movedPublishers atomic.Int32 // publishers that failed over to another node before the last outcome
+	movedPublishers atomic.Int32 // publishers that failed over to another node while publishing
 	started         time.Time
 }
 
@@ -81,7 +81,8 @@ func (d *demo) printf(format string, args ...any) { fmt.Fprintf(d.out, format+"\
 // run runs all steps. It removes the cluster afterwards, unless the run succeeds and --keep is set.
 func (d *demo) run(ctx context.Context) (err error) {
 	d.started = time.Now()
-	// All messages are published before any is delivered, so the ledger's window must hold them all.
+	// The ledger tracks each message from publish to delivery, to detect losses and duplicates. It needs room for all messages,
+	// because all are published before any is delivered.
 	d.ledger = bench.NewLedger(d.messages)
 	if d.cluster, err = newCluster(d.keepRunning); err != nil {
 		return err

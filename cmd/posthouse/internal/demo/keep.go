@@ -43,7 +43,6 @@ func (d *demo) keep(ctx context.Context) error {
 	return nil
 }
 
-// waitHealthy waits until the cluster reports no problem.
 func (c *cluster) waitHealthy(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
@@ -67,6 +66,6 @@ func (d *demo) printNextSteps(trafficPID int) {
 	d.printf("\nWatch it in the web console:\n\n    http://%s/console/\n", n.admin)
 	d.printf("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n"+
 		"  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
-	// rm is retried because the nodes may still be writing.
+	// The printed command retries rm, because the killed nodes may still be writing for a moment.
 	d.printf("To end it: kill -9 %d%s; until rm -rf %s; do sleep 1; done", trafficPID, d.cluster.pids(), d.cluster.dir)
 }

@@ -73,8 +73,8 @@ func (d *demo) publish(ctx context.Context) error {
 	return nil
 }
 
-// publishShare publishes messages at the node with the given index, and records the outcomes in the ledger. If that node dies,
-// the client fails over and resends. The ledger checks that resending neither duplicates nor reorders messages.
+// publishShare sends one publisher's share of the messages to the node with the given index. If that node dies, the client fails
+// over and resends. The outcomes are recorded in d.ledger, which checks that resending neither duplicates nor reorders messages.
 func (d *demo) publishShare(ctx context.Context, index, messages int, progress func(error)) error {
 	n := d.cluster.nodes[index]
 	addresses := []string{n.amqp}
@@ -93,7 +93,7 @@ func (d *demo) publishShare(ctx context.Context, index, messages int, progress f
 	if err != nil {
 		return err
 	}
-	defer link.Abort() // after an interrupt, Close would wait for outcomes
+	defer link.Abort() // not Close, which would wait for outcomes even after Ctrl-C
 	firstNode := c.URL()
 	publisher := bench.Publisher{Link: link, Ledger: d.ledger, Index: index, Window: window, Settled: progress}
 	for _, size := range bodySizes {
@@ -114,7 +114,6 @@ func connect(ctx context.Context, name string, addresses ...string) (*client.Cli
 	return client.Connect(ctx, urls, &client.Options{Name: name, KeepURLOrder: true, Logger: slog.New(slog.DiscardHandler)})
 }
 
-// shard returns the shard that stores the subscription's messages.
 func (d *demo) shard(ctx context.Context) (uint32, error) {
 	s, err := d.cluster.alive()[0].client().Subscription(ctx, admin.SubscriptionRef{Name: subscription})
 	return s.Shard, err

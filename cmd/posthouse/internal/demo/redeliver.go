@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// redeliver recovers the messages that the limited subscription has dropped. The messages do not fit within the limit all at
-// once, so a subscriber drains the backlog while the redelivery runs.
+// redeliver recovers the messages that the subscription with the small limit has dropped. The messages do not fit within the
+// limit all at once, so a subscriber drains the backlog while the redelivery runs.
 func (d *demo) redeliver(ctx context.Context) error {
 	d.printf("Getting the dropped messages back, as `posthouse subscription redeliver %s --follow` does", limited)
 	n := d.otherNode()
@@ -33,7 +33,7 @@ func (d *demo) redeliver(ctx context.Context) error {
 		return r != nil && uint64(len(recovered)) >= r.Redelivered
 	}
 	drainErr := drain(ctx, n, limited, complete, func(m *client.Delivery) { recovered[m.Subject] = true })
-	cancel() // without a subscriber, the redelivery would wait forever for room
+	cancel() // The subscriber has stopped, so an unfinished redelivery would wait forever for room in the backlog.
 	if err := errors.Join(drainErr, <-ended); err != nil {
 		return err
 	}

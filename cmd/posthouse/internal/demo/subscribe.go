@@ -31,13 +31,14 @@ func (d *demo) subscribe(ctx context.Context) error {
 	return c.Close()
 }
 
-// otherNode returns a running node other than the first node, where the subscriptions were created.
+// otherNode returns a running node other than the first. The subscriptions were created at the first node.
 func (d *demo) otherNode() *child {
 	alive := d.cluster.alive()
 	return alive[len(alive)-1]
 }
 
-// replay attaches to the main subscription at another node, and records every delivery in the ledger.
+// replay receives the main subscription's backlog at another node, and records every delivery in d.ledger, which detects losses
+// and duplicates.
 func (d *demo) replay(ctx context.Context) error {
 	n := d.otherNode()
 	d.printf("Subscribing again as %s, at node %s, to receive the backlog in order", subscription, n.name)
@@ -60,7 +61,8 @@ func (d *demo) replay(ctx context.Context) error {
 const (
 	// idleTime is how long drain waits for another message before the backlog counts as drained.
 	idleTime = time.Second
-	// missingTimeout replaces idleTime while messages are missing, so that a slow machine is not reported as a loss.
+	// missingTimeout replaces idleTime while expected messages have not arrived, so that the demo does not report messages as
+	// lost just because the machine is slow.
 	missingTimeout = 20 * time.Second
 )
 
@@ -97,16 +99,16 @@ func drain(ctx context.Context, n *child, name string, complete func() bool, eac
 	}
 }
 
-// limitedResult counts the messages that the limited subscription received, and the drops in the subscription's gap report.
+// limitedResult holds the counts of the subscription with the small limit: the messages received, and the messages dropped
+// according to the gap report.
 type limitedResult struct {
 	received int
 	dropped  uint64
 
-	redelivered uint64 // the dropped messages that the cluster has copied
-	recovered   uint64 // the distinct copies that have arrived
+	redelivered uint64 // the dropped messages that the cluster has copied back into the backlog
+	recovered   uint64 // how many of those copies the subscriber has received, without duplicates
 }
 
-// showLimit drains the subscription with the small limit.
 func (d *demo) showLimit(ctx context.Context) error {
 	n := d.otherNode()
 	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report",

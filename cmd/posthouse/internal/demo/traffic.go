@@ -161,11 +161,11 @@ type consumer struct {
 	work        time.Duration // processing time of a message
 	rejectEvery int           // reject one in this many messages
 	noCredit    bool          // stay attached, but grant no credit
-	abandon     bool          // create the subscription and never return
+	abandon     bool          // create the subscription, disconnect, and never consume from it
 }
 
-// A slow consumer alternates between working slowly for slowTime and at full speed for catchUpTime. The backlog therefore grows
-// again and again, and has a forecast.
+// A slow consumer (one with consumer.work set) alternates between working slowly for slowTime and at full speed for catchUpTime.
+// Its backlog therefore grows again and again, so that the console has a forecast to show.
 const (
 	slowTime    = 10 * time.Minute
 	catchUpTime = 10 * time.Second
@@ -176,7 +176,7 @@ func (c consumer) run(ctx context.Context, conn *client.Client) error {
 	if c.abandon || c.noCredit {
 		_, err := conn.Subscribe(ctx, s)
 		if err == nil && c.noCredit {
-			<-ctx.Done() // the consumer is never read, so it grants no credit
+			<-ctx.Done() // nothing receives from the link, so the client grants no credit
 		}
 		return err
 	}

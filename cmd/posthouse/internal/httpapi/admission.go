@@ -15,20 +15,21 @@ import (
 const (
 	maxRequests        = 64
 	maxRequestsPerUser = 16
-	// maxCostlyPerUser bounds the requests of one user for which isCostly is true.
+	// maxCostlyPerUser bounds one user's concurrent costly requests, which are those that may produce a large response.
 	maxCostlyPerUser = 2
-	// writeTimeout is how long a caller that holds a slot may take to read one write of the response.
+	// writeTimeout is how long one write of a response may block because the caller is not reading.
 	writeTimeout = time.Minute
 )
 
 // admission bounds the API and console requests that run at once, so that one user cannot lock out the others. Each running
-// request holds a slot. Free slots go to the waiting users round-robin, and no user may hold more than half of the slots.
+// request holds a slot, and free slots go to the waiting users round-robin. A user may hold at most maxRequestsPerUser slots, and
+// never more than half of all slots.
 //
 // For example, with the maximum of 64 slots, a user may run 16 requests, of which 2 may be costly. All users together may run 32
 // costly requests. A request that gets no slot within requestTimeout (15 s) fails with admin.ErrLimitExceeded.
 //
-// When the node needs room for new connections, it may evict the connection of a waiting request, but not of a running request.
-// Eviction thus bounds the number of waiting requests.
+// Waiting requests need no limit here, because the node limits its connections. To make room for a new connection, the node may
+// evict (close) the connection of a waiting request, but not of a running request.
 type admission struct {
 	slots       account.Slots
 	costlySlots account.Slots // a costly request needs a slot here first, and then one in slots
@@ -48,13 +49,13 @@ func newAdmission(cfg Config) *admission {
 
 // isCostly reports whether a request may produce a large response, which stays in memory if the caller does not read it.
 func (a *admission) isCostly(r *http.Request, user string) bool {
-	// A user without the role monitor is not trusted, but may still search the user's own backlogs.
+	// A user without the role monitor is not trusted, yet can get large responses by searching the user's own backlogs. So all
+	// requests of such a user count as costly.
 	isUntrusted := a.levelOf(user) < auth.Monitor
 	listsSubscriptions := r.Method == http.MethodGet && r.URL.Path == admin.PathSubscriptions
 	return isUntrusted || listsSubscriptions
 }
 
-// slotsOf returns the semaphores that a user's request must acquire, in order.
 func (a *admission) slotsOf(r *http.Request, user string) []*account.Slots {
 	if a.isCostly(r, user) {
 		return []*account.Slots{&a.costlySlots, &a.slots}
@@ -64,14 +65,14 @@ func (a *admission) slotsOf(r *http.Request, user string) []*account.Slots {
 
 // serve waits for a slot, and then passes the user's request to next.
 func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc) {
-	// Read the body before taking a slot, so that a caller who never finishes the request holds no slot. Only a policy, a
-	// manifest or a form may be longer than maxBody.
+	// Read the body before taking a slot, so that a caller who never finishes sending holds no slot. Reading up to maxBody covers
+	// every body except a long policy, manifest or form, whose remainder the handler reads.
 	start, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	if err != nil {
 		writeError(w, admin.Errorf(admin.ErrInvalid, "read the request body: %v", err))
 		return
 	}
-	r = r.WithContext(r.Context()) // copy r, because net/http inspects the original request's Body
+	r = r.WithContext(r.Context()) // Copy r before replacing Body, because net/http inspects the original request's Body.
 	r.Body = io.NopCloser(io.MultiReader(bytes.NewReader(start), r.Body))
 
 	name := user
@@ -95,10 +96,11 @@ func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, n
 	defer endProtection()
 	timed := timedWriter{w}
 	next(timed, r)
-	timed.extend() // The server has yet to write the end of the response, and the deadline may have passed while a stream was idle.
+	// Renew the write deadline, which may have passed while a stream was idle. net/http still has to write the end of the
+	// response.
+	timed.extend()
 }
 
-// admit returns a handler that passes authenticated requests through the admission.
 func (a *admission) admit(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {

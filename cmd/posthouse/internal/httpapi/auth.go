@@ -27,7 +27,7 @@ type callerKey struct{}
 // callerOf returns the caller of a request that has passed authenticate.
 func callerOf(ctx context.Context) *caller { return ctx.Value(callerKey{}).(*caller) }
 
-// withCaller adapts a handler that checks the caller's permissions on addresses.
+// withCaller adapts a handler that needs the caller's permissions, by passing it the permissions from the request's context.
 func withCaller[Request, Response any](
 	f func(context.Context, *auth.Permissions, Request) (Response, error)) func(context.Context, Request) (Response, error) {
 	return func(ctx context.Context, req Request) (Response, error) {
@@ -48,7 +48,8 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 			w.Header().Set("Retry-After", "1") // this login has triggered a fetch of the issuer's keys
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%v", err))
 		case errors.Is(err, auth.ErrNoState):
-			// A node that has never joined a cluster has no users, so nobody can log in to ask why. Put the reason in this error.
+			// The node has no user data. If that is because the node has never joined a cluster, nobody can log in to ask what is
+			// wrong, so this error gives the reason why joining fails.
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(s.inspect.JoinProblem(), err.Error())))
 		case err != nil:
 			w.Header().Set("WWW-Authenticate", `Basic realm="Posthouse", charset="UTF-8"`)
@@ -63,14 +64,13 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 func (s *server) withLogin(r *http.Request, login *auth.Login) *http.Request {
 	actor := login.Actor()
 	actor.User = cmp.Or(actor.User, auth.Anonymous)
-	actor.Remote = r.RemoteAddr // a console session outlives its first connection
+	actor.Remote = r.RemoteAddr // Use this request's address, because a console login is reused on later connections.
 	return r.WithContext(context.WithValue(r.Context(), callerKey{}, &caller{
 		login: login, permissions: s.guard.User(actor.User), actor: actor,
 		request: auth.RedactToken(fmt.Sprintf("%s %.1000s", r.Method, r.URL.RequestURI())),
 	}))
 }
 
-// logIn checks the request's credentials.
 func (s *server) logIn(login *auth.Login, r *http.Request) (err error) {
 	user, password, basic := r.BasicAuth()
 	switch scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); {
@@ -89,7 +89,7 @@ func (s *server) logIn(login *auth.Login, r *http.Request) (err error) {
 	return err
 }
 
-// logInWithJWT checks an issuer's token. user may be empty.
+// logInWithJWT checks an issuer's token. user chooses among the users that the token matches, and may be empty.
 func logInWithJWT(login *auth.Login, r *http.Request, user, token string) error {
 	if r.TLS == nil {
 		return login.Finish(auth.ErrJWTNeedsTLS)
@@ -101,7 +101,7 @@ func logInWithJWT(login *auth.Login, r *http.Request, user, token string) error 
 	return err
 }
 
-// authorize returns an error, and records the denial, unless the caller has at least the given level.
+// authorize returns an error, and records the denial, unless the caller has at least the given access level, such as operator.
 func (s *server) authorize(ctx context.Context, level auth.Level) error {
 	c := callerOf(ctx)
 	if c.permissions.Level >= level {
@@ -112,7 +112,6 @@ func (s *server) authorize(ctx context.Context, level auth.Level) error {
 	return err
 }
 
-// errRequires returns the error for a user who lacks a level.
 func errRequires(user string, level auth.Level) error {
 	return admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role %s", user, level)
 }
@@ -123,8 +122,9 @@ func (s *server) stillAdministrator(ctx context.Context) bool {
 	return c.login.Revoked() == nil && s.guard.User(c.permissions.User).Level >= auth.Administrator
 }
 
-// audit records the result of an operation in the audit log. Status reads that any monitor may do are omitted unless denied,
-// because dashboards repeat such reads every second. body is the request struct, or nil.
+// audit records the result of an operation in the audit log. level is the access level that the operation requires. Operations up
+// to the level monitor are recorded only when denied, because they only read status, and dashboards repeat them every second.
+// body is the request struct, or nil.
 func (s *server) audit(ctx context.Context, level auth.Level, body any, err error) {
 	c := callerOf(ctx)
 	attrs := []any{"request", c.request}
@@ -136,9 +136,11 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 		s.guard.Denied(c.actor, err, attrs...)
 	case level <= auth.Monitor:
 	case c.permissions.Level < level && !c.permissions.MayBackUp():
-		// The caller is below the level, so the caller is an owner who has read its own messages. Such reads are not recorded,
-		// because the owner could also consume the messages, and any user could otherwise fill the log. The only write that an
-		// owner may do is recorded by redeliverOwn. A caller with the role backup is also below the level, but is recorded.
+		// Record nothing for an owner: a user who lacks the level, but whom ownerRoute serves for the user's own subscriptions.
+		// An owner's reads need no record, because the owner could also consume those messages, and recording them would let any
+		// user fill the log. An owner's only write is recorded by redeliverOwn.
+		//
+		// A caller with the role backup also lacks the level, but is recorded by the cases below.
 	case err != nil:
 		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
 	default:

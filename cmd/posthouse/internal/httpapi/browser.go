@@ -42,7 +42,7 @@ func hostOf(address string) string {
 }
 
 // checkHost returns an error unless the request's Host is an IP address or a name of the node. With TLS any name is accepted,
-// because the certificate proves the name.
+// because the browser would reject the node's certificate for an attacker's name.
 func (g browserGuard) checkHost(r *http.Request) error {
 	host := hostOf(r.Host)
 	if _, err := netip.ParseAddr(host); err == nil || r.TLS != nil || g.hosts[host] || g.hosts["*"] ||
@@ -66,9 +66,9 @@ func (g browserGuard) checkRequest(r *http.Request) error {
 	return g.checkHost(r)
 }
 
-// checkWebSocket returns an error if a web page may have sent the upgrade request through DNS rebinding. Only connections to a
-// loopback address are checked, because clients on other machines may use any name for the node. The WebSocket listener checks
-// Origin itself.
+// checkWebSocket returns an error if a web page may have sent a WebSocket upgrade request through DNS rebinding. Only connections
+// to a loopback address are checked, because clients on other machines may use any name for the node. Cross-site requests are
+// left to the WebSocket listener, which checks the Origin header.
 func (g browserGuard) checkWebSocket(r *http.Request) error {
 	if local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr); ok && local.IP.IsLoopback() {
 		return g.checkHost(r)
@@ -84,14 +84,14 @@ func (g browserGuard) checkAdmin(r *http.Request) error {
 	case admin.PathAMQP, "/":
 		return g.checkWebSocket(r)
 	}
-	// Other sites may link to the console. That is safe, because the other site cannot read the page, and a GET changes nothing.
+	// Allow a cross-site request that opens a console page, so that other sites can link to the console. That is safe, because
+	// the other site cannot read the page, and a GET changes nothing.
 	if strings.HasPrefix(r.URL.Path+"/", admin.PathConsole) && r.Method == http.MethodGet && r.Header.Get("Sec-Fetch-Dest") == "document" {
 		return g.checkHost(r)
 	}
 	return g.checkRequest(r)
 }
 
-// guarded returns a handler that passes a request to next only if check returns nil.
 func guarded(check func(*http.Request) error, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := check(r); err != nil {

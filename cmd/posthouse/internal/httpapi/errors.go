@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// apiError adapts admin.Error to huma.StatusError.
+// apiError adapts admin.Error to the error interface of huma, the library that parses and routes the API's requests.
 type apiError admin.Error
 
 func (e *apiError) Error() string  { return e.Message }
@@ -39,8 +39,8 @@ func init() {
 	original := huma.NewErrorWithContext
 	huma.NewErrorWithContext = func(ctx huma.Context, status int, message string, errs ...error) huma.StatusError {
 		if ctx == nil || ctx.Context().Value(requestKey{}) == nil {
-			// The request belongs to another huma API in this process: an application that imports posthousetest may use huma
-			// too.
+			// Leave the error unchanged, because the request is not for the admin API. The wrapper is global, and an application
+			// that imports posthousetest may have a huma API of its own.
 			return original(ctx, status, message, errs...)
 		}
 		var problems []string

@@ -32,7 +32,7 @@ import (
 )
 
 const (
-	// requestTimeout bounds the work on a request, except for a trace or a backup.
+	// requestTimeout bounds the work on a request, except for the requests that stream a connection trace or a backup.
 	requestTimeout = 15 * time.Second
 
 	maxBody         = 64 << 10
@@ -59,8 +59,8 @@ type Config struct {
 	ProtectedRequests int
 }
 
-// server holds the routes of the admin listener. Routes are added with route or handle, so that every route has a required
-// auth.Level.
+// server holds the routes of the admin listener. Add routes only with the function route or with server.handle, which both
+// enforce a required access level (auth.Level).
 type server struct {
 	huma.API
 	mux     *http.ServeMux
@@ -103,7 +103,7 @@ func New(cfg Config) http.Handler {
 	mux := http.NewServeMux()
 	requests := newAdmission(cfg)
 	mux.Handle("/", s.authenticate(requests.admit(s.mux)))
-	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket) // the client logs in with SASL
+	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket) // no HTTP login, because the client logs in with SASL
 	mux.Handle(admin.PathConsole, console.New(console.Config{
 		Node: cfg.Node.Node, Guard: cfg.Guard, Client: s.localClient, Admit: requests.serve,
 	}))
@@ -112,7 +112,7 @@ func New(cfg Config) http.Handler {
 			http.Redirect(w, r, admin.PathConsole, http.StatusFound)
 			return
 		}
-		cfg.WebSocket.ServeHTTP(w, r) // for clients that cannot set a path
+		cfg.WebSocket.ServeHTTP(w, r) // serve WebSocket at / too, for clients that cannot set a path
 	})
 	return guarded(newBrowserGuard(cfg.Node, cfg.Members).checkAdmin, mux)
 }
@@ -159,8 +159,8 @@ func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 	})
 }
 
-// NewWebSocket returns the handler of amqp.websocket.listen, which passes requests for any path to upgrade. members is like
-// Config.Members.
+// NewWebSocket returns the handler of amqp.websocket.listen, which passes requests for any path to the handler upgrade. members
+// returns the addresses of the cluster's members.
 func NewWebSocket(cfg *config.Config, members func() []string, upgrade http.Handler) http.Handler {
 	return guarded(newBrowserGuard(cfg, members).checkWebSocket, upgrade)
 }
@@ -180,10 +180,12 @@ type operation struct {
 	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
 	maxBody                  int64 // in bytes; 0 means the constant maxBody
 	openToBackup             bool  // the role backup may call the operation too
-	openToMonitors           bool  // monitors also reach the handler, which must check the request
-	openToOwners             bool  // callers below the level also reach the handler; see ownerRoute
+	openToMonitors           bool  // openToMonitors lets monitors reach the handler, which must then check what they may do.
+	// openToOwners lets any user reach the handler, which must restrict a user below the route's level to the user's own
+	// subscriptions (see ownerRoute).
+	openToOwners bool
 
-	request  map[string]*huma.MediaType // set by route
+	request  map[string]*huma.MediaType // the body's schema, which the function route fills in
 	response map[string]*huma.MediaType // overrides the schema that follows from the handler's type
 }
 
@@ -199,8 +201,9 @@ func (op operation) requiredLevel(level auth.Level, caller *auth.Permissions) au
 	return level
 }
 
-// route registers a handler for a pattern such as "GET /v1/node", for callers with the given level. Request is a request struct
-// of package admin. huma parses the path and query parameters, and route decodes the body into the fields that have JSON names.
+// route registers a handler for a pattern such as "GET /v1/node", for callers with at least the given level. Request is a request
+// struct of package admin. The library huma parses the path and query parameters, and route decodes the body into the fields that
+// have JSON names.
 //
 // huma's own body decoding is not used, because huma refuses JSON that is sent with another content type, as curl -d does.
 func route[Request, Response any](api *server, pattern string, level auth.Level, op operation,
@@ -228,7 +231,8 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 			ctx, cancel = context.WithTimeout(ctx, requestTimeout)
 			defer cancel()
 		}
-		// A DELETE has no body fields, so this rejects a body such as {"dryRun": true}.
+		// Decode the body of a DELETE too, although a DELETE has no body fields. A body such as {"dryRun": true} is then
+		// rejected, instead of being ignored while the deletion goes ahead.
 		if method != http.MethodGet {
 			err = decodeBody(ctx, req, fields, cmp.Or(op.maxBody, maxBody))
 		}
@@ -247,7 +251,6 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 	documentOperation(api, registered, level, op)
 }
 
-// withoutRequest adapts a handler that takes no parameters.
 func withoutRequest[Response any](f func(context.Context) (Response, error)) func(context.Context, struct{}) (Response, error) {
 	return func(ctx context.Context, _ struct{}) (Response, error) { return f(ctx) }
 }
@@ -277,13 +280,14 @@ func checkQuery(r *http.Request, request reflect.Type) error {
 		}
 	}
 	if query.Has("dry-run") && query.Get("dry-run") == "" {
-		query.Set("dry-run", "true") // even if the request struct has no dry-run parameter
+		// A bare dry-run means true. The last loop below rejects it for a write that does not support dry runs.
+		query.Set("dry-run", "true")
 	}
 	for _, f := range reflect.VisibleFields(request) {
 		switch name := f.Tag.Get("query"); {
 		case name == "" || !query.Has(name) || query.Get(name) != "":
 		case f.Type.Kind() == reflect.Bool:
-			query.Set(name, "true") // huma would read "erase=" as false
+			query.Set(name, "true") // A parameter without a value, as in ?erase, means true, but huma would read it as false.
 		case f.Type.Kind() == reflect.Uint64:
 			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a number or omit it", name)
 		case r.Method == http.MethodPost:
@@ -316,7 +320,6 @@ func accepted(names []string) string {
 // requestKey is the context key of the *http.Request.
 type requestKey struct{}
 
-// readBody returns the body of the request that ctx belongs to.
 func readBody(ctx context.Context, limit int64) ([]byte, error) {
 	body, err := io.ReadAll(http.MaxBytesReader(nil, ctx.Value(requestKey{}).(*http.Request).Body, limit))
 	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
@@ -365,11 +368,11 @@ func decodeBody(ctx context.Context, req any, fields []string, limit int64) erro
 	}
 }
 
-// checkLimitNames rejects a misspelled limit in a request body. Decoding a model.Limits ignores unknown keys, for the sake
-// of clients that are older than the node.
+// checkLimitNames rejects a misspelled limit in a request body. The JSON decoder does not catch that mistake: model.Limits
+// ignores unknown keys, so that a client can read the responses of a newer node.
 func checkLimitNames(body []byte) error {
 	var req struct{ Limits map[string]json.RawMessage }
-	_ = json.NewDecoder(bytes.NewReader(body)).Decode(&req) // the body has been decoded once already
+	_ = json.NewDecoder(bytes.NewReader(body)).Decode(&req) // decodeBody has already checked the JSON
 	names := []string{"overflow"}
 	for _, f := range model.LimitFields() {
 		names = append(names, f.JSONName())

@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// localClient implements console.Config.Client. The client's requests skip authentication, but are authorized and audited as
-// usual. Responses are buffered, so the client cannot stream.
+// localClient returns the client through which the web console calls the admin API in process (console.Config.Client). The
+// client's requests skip authentication, but are authorized and audited as usual. Responses are buffered, so the client cannot
+// stream.
 func (s *server) localClient(login *auth.Login, remote string) *admin.Client {
 	return &admin.Client{URL: "http://localhost", HTTPClient: &http.Client{Transport: localTransport{s, login, remote}}}
 }
@@ -32,7 +33,6 @@ func (t localTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return &http.Response{StatusCode: status, Status: http.StatusText(status), Header: w.header, Body: io.NopCloser(&w.Buffer)}, nil
 }
 
-// bufferedResponse is an http.ResponseWriter that keeps the response in memory.
 type bufferedResponse struct {
 	bytes.Buffer
 	header http.Header

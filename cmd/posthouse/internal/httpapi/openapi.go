@@ -36,7 +36,9 @@ func newDocument() *huma.OpenAPI {
 			return "Error"
 		}
 		if t == humaError {
-			return "HumaError" // An application may have given huma an error type with the same name as a Posthouse type.
+			// Use a fixed name for huma's error type. An application that embeds a node can replace that type, and the
+			// replacement's name could collide with a Posthouse type.
+			return "HumaError"
 		}
 		return huma.DefaultSchemaNamer(t, hint)
 	}
@@ -55,7 +57,8 @@ func newDocument() *huma.OpenAPI {
 	}
 }
 
-// finishDocument adds the schemas that no operation refers to, and allows responses to gain fields.
+// finishDocument adds the schemas that huma cannot derive from the operations. It also makes the response schemas allow unknown
+// fields, so that later versions can add fields.
 func finishDocument(doc *huma.OpenAPI) {
 	schemas := doc.Components.Schemas
 	schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
@@ -70,7 +73,6 @@ func finishDocument(doc *huma.OpenAPI) {
 	}
 }
 
-// limitsSchema describes the JSON form of model.Limits.
 func limitsSchema() *huma.Schema {
 	overflow := &huma.Schema{Type: huma.TypeString, Description: "What happens when the backlog reaches a limit."}
 	for _, name := range model.OverflowNames() {
@@ -124,7 +126,7 @@ func jsonContent(s *huma.Schema) map[string]*huma.MediaType {
 	return map[string]*huma.MediaType{"application/json": {Schema: s}}
 }
 
-// policySchema describes the JSON form of admin.PolicyDocument from the field tables.
+// policySchema describes the JSON form of admin.PolicyDocument, using the lists of policy fields in package model.
 func policySchema(api huma.API) *huma.Schema {
 	object := func(description string, properties map[string]*huma.Schema) *huma.Schema {
 		return &huma.Schema{Type: huma.TypeObject, Description: description, Properties: properties}

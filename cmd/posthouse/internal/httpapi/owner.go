@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ownerRoute is like route, for an operation on subscriptions that owners may also call. It takes two handlers. The first, all,
-// serves callers that have the level. The second, own, serves any other user, and sees only that user's subscriptions and queues.
+// ownerRoute is like route, but also serves owners: users who lack the required level, and who may act only on their own
+// subscriptions and queues. It takes two handlers. The parameter all serves callers that have the level. The parameter own serves
+// owners, through a view that shows only the caller's subscriptions and queues.
 func ownerRoute[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	all func(context.Context, Request) (Response, error), own func(waypoint.OwnerView, context.Context, Request) (Response, error)) {
 	op.openToOwners = true
@@ -30,9 +31,12 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 	})
 }
 
-// redeliverOwn calls OwnerView.Redeliver and writes an audit record. Such records are rate-limited, because any user can cause
-// them. A request that only found the backlog full is not recorded, so that polling for room does not use up the rate limit.
-// Other empty pages are recorded, because an internal retry may hide an earlier attempt that took effect.
+// redeliverOwn redelivers one batch (page) of an owner's dropped messages, and writes an audit record. Such records are
+// rate-limited, because any user can cause them.
+//
+// A request that redelivered nothing because the backlog was full is not recorded, so that polling for room does not use up the
+// rate limit. A request that reports no messages for another reason is recorded: the node may have retried it internally, after a
+// first attempt that did redeliver messages.
 func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req admin.RedeliverRequest) (admin.RedeliverPage, error) {
 	page, err := view.Redeliver(ctx, req)
 	foundNoRoom := page.Full != "" && page.Messages == 0
@@ -41,7 +45,7 @@ func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req 
 	case err == nil:
 		s.guard.Note(c.actor, "owner action", "request", c.request, "messages", page.Messages)
 	case errors.Is(err, admin.ErrUnavailable):
-		// The redelivery may have taken effect.
+		// Record this failure, because the redelivery may have taken effect despite the error.
 		s.guard.Note(c.actor, "owner action failed", "request", c.request, "error", err.Error())
 	}
 	return page, err

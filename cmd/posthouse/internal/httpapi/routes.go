@@ -64,7 +64,6 @@ func addNodeRoutes(api *server, in *inspect.Service) {
 	})
 }
 
-// readinessRequest holds the parameters of the readiness check.
 type readinessRequest struct {
 	Drained string `json:"-" query:"drained" enum:"ok" doc:"With ok, a drained node that is otherwise ready passes the check."`
 }
@@ -307,7 +306,7 @@ func addConnectionRoutes(api *server, in *inspect.Service) {
 	}, in.Links)
 }
 
-// streamFrames writes a trace, for as long as the caller remains an administrator.
+// streamFrames streams the traced frames of an AMQP connection as JSON lines, for as long as the caller remains an administrator.
 func (s *server) streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame]) {
 	_, w := humago.Unwrap(ctx)
 	w.Header().Set("Content-Type", "application/x-ndjson")

@@ -49,7 +49,7 @@ func (s *server) streamBackup(hctx huma.Context, b *waypoint.Backup) {
 	}))
 	if err != nil {
 		s.audit(ctx, auth.Administrator, nil, err)
-		panic(http.ErrAbortHandler) // breaks the connection, so that a client such as curl fails too
+		panic(http.ErrAbortHandler) // Break the connection, so that a client such as curl does not take the partial backup for a success.
 	}
 }
 

@@ -11,9 +11,10 @@ import (
 
 func addManifestRoutes(api *server, a *waypoint.Admin) {
 	schemas := api.OpenAPI().Components.Schemas
-	// A policy has a custom JSON form, which huma cannot derive from the Go type.
+	// Document a policy as a plain JSON object, because huma (the OpenAPI library) cannot derive the policy's custom JSON form
+	// from the Go type.
 	schemas.RegisterTypeAlias(reflect.TypeFor[admin.PolicyDocument](), reflect.TypeFor[map[string]any]())
-	// These two types have the same body, and huma would give both schemas the same name.
+	// Make these two types share one schema. They have the same JSON body, and their schema names would otherwise collide.
 	schemas.RegisterTypeAlias(reflect.TypeFor[admin.CreateSubscriptionRequest](), reflect.TypeFor[createSubscriptionRequest]())
 
 	route(api, "GET "+admin.PathManifest, auth.Administrator, operation{

@@ -9,7 +9,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// addUsageRoutes adds the operations that show who uses the addresses and the shared resources.
 func addUsageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	route(api, "GET "+admin.PathAddresses, auth.Monitor, operation{
 		id: "list-addresses", summary: "Search the addresses that are in use, or whose messages had no receiver",

@@ -15,8 +15,9 @@ import (
 )
 
 const (
-	// maxPageBytes bounds the total size of all compressed pages that scrapers are still reading. The newest two pages count
-	// toward the total but are never evicted, so the total exceeds maxPageBytes if those two alone are larger.
+	// maxPageBytes bounds the total size of the pages (compressed renderings of all metrics) that are still being sent to
+	// scrapers. The newest two pages count toward the total but are never evicted, so the total exceeds maxPageBytes if those two
+	// alone are larger.
 	maxPageBytes = 4 << 20
 	maxCooldown  = 500 * time.Millisecond
 )
@@ -35,8 +36,8 @@ const (
 type scrapes struct {
 	metrics prometheus.Gatherer
 
-	// rendering is a lock with one slot, which guards latest and cooldownUntil. A sync.Mutex would not work, because the holder
-	// may sleep, and virtual time in the simulation stands still while a goroutine waits for a mutex.
+	// rendering is a channel that serves as a lock, and guards latest and cooldownUntil. A sync.Mutex would hang the simulation
+	// tests: the holder may sleep, but their virtual time stands still while a goroutine waits for a mutex.
 	rendering     chan struct{}
 	latest        *metricsPage
 	cooldownUntil time.Time
@@ -56,7 +57,7 @@ type metricsPage struct {
 
 var metricsFormat = expfmt.NewFormat(expfmt.TypeTextPlain)
 
-// NewScrapes returns the handler of /metrics, for both listeners.
+// NewScrapes returns the handler of /metrics, which the admin listener and the metrics listener share.
 func NewScrapes(metrics prometheus.Gatherer) http.Handler {
 	return &scrapes{metrics: metrics, rendering: make(chan struct{}, 1), readers: map[*metricsPage]int{}}
 }
@@ -75,7 +76,7 @@ func (s *scrapes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	})
 	defer func() {
 		if !stop() {
-			<-interrupted // w must not be used after the handler returns
+			<-interrupted // Wait for the callback above, because it must not use w after the handler returns.
 		}
 	}()
 	w.Header().Set("Content-Type", string(metricsFormat))
@@ -94,8 +95,8 @@ func (s *scrapes) open() *metricsPage {
 	s.rendering <- struct{}{}
 	defer func() { <-s.rendering }()
 	if s.latest == nil || !s.latest.begun.After(arrived) {
-		// The cooldown lasts as long as the previous rendering took, up to maxCooldown, which leaves half of the core for other
-		// work.
+		// Pause between renderings, so that rendering leaves half of a core for other work. The pause lasts as long as the
+		// previous rendering took, up to maxCooldown.
 		time.Sleep(time.Until(s.cooldownUntil))
 		page := &metricsPage{begun: time.Now()}
 		page.gzipped, page.err = s.render()
@@ -114,7 +115,7 @@ func (s *scrapes) close(page *metricsPage) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.readers[page]--
-	if s.readers[page] <= 0 { // negative if the page was evicted
+	if s.readers[page] <= 0 { // negative if an eviction has already deleted the entry
 		delete(s.readers, page)
 	}
 }

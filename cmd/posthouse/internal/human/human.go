@@ -80,7 +80,8 @@ func Limit(unit model.Unit, n uint64) string {
 	return unit.Format(n)
 }
 
-// LimitOf is like Limit for any field of model.Limits, including the fields that can be model.Off.
+// LimitOf formats n as the value of the limit f. Unlike Limit, it also handles the limits that can have the special value
+// model.Off, which it shows as the limit's keyword.
 func LimitOf(f model.LimitField, n uint64) string {
 	if f.HasOff && model.Bound(n) <= model.Off {
 		return f.Keyword()
@@ -124,8 +125,8 @@ func EscapeLines(s string) string {
 // ControlsTerminal reports whether r is an invisible character other than a space, newline or tab.
 func ControlsTerminal(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
 
-// Namespace is like Escape for a namespace. The empty namespace, which all addresses share with namespace-depth: 0, is shown as
-// "(root)".
+// Namespace is like Escape for a namespace, but shows the empty namespace as "(root)". With the setting namespace-depth: 0, all
+// addresses are in the empty namespace.
 func Namespace(namespace string) string {
 	if namespace == "" {
 		return "(root)"

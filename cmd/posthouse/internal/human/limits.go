@@ -15,7 +15,7 @@ var MainLimits = []string{"max-messages", "max-bytes", "max-age", "overflow"}
 type NamedLimit struct {
 	Name, Usage, Value string
 	IsMain             bool // the limit is in MainLimits
-	IsSet              bool // an operator, a client or the policy has changed the built-in default
+	IsSet              bool // the value differs from the built-in default
 }
 
 // Limits lists all limits in force, starting with MainLimits.
@@ -51,7 +51,8 @@ func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
 	return changes
 }
 
-// LimitState describes the state of a backlog, given the first blocked reason. The result is "" unless the backlog is at a limit.
+// LimitState describes a backlog that has reached a limit. reason is the first of the subscription's blocked reasons (the reasons
+// why messages do not flow), such as "dropping". The result is "" if the reason does not concern a limit.
 func LimitState(reason string) string {
 	return limitStates[reason]
 }

@@ -13,8 +13,8 @@ import (
 
 // Account returns a user's resource usage in the cluster and at each node.
 func (s *Service) Account(ctx context.Context, cluster *waypoint.Admin, ref admin.NameRef) (admin.Account, error) {
-	// Every user may request their own account, and each request queries all nodes. Concurrent calls share one result, so that a
-	// user cannot multiply that work.
+	// Concurrent calls for the same user share one result. Each call queries all nodes, and any user may ask for that user's own
+	// usage, so a user could otherwise flood the network with queries.
 	result, err, _ := s.accounts.Do(ref.Name, func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*queryTimeout)
 		defer cancel()

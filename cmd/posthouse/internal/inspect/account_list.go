@@ -54,7 +54,7 @@ func (s *Service) localAccounts(context.Context, none) (boundedList[admin.Accoun
 	table := accountTable{}
 	for _, u := range s.router.Usage() {
 		if strings.HasPrefix(u.User, "$") {
-			continue // the node's own connections, such as those of broker rules
+			continue // skip the node's internal users, such as those of broker rules
 		}
 		part := admin.AccountSummary{Name: u.User, Fullest: s.usageView(u)}
 		switch u.Resource {

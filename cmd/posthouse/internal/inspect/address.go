@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Address returns the publishers, receivers, and unrouted or refused messages of an address, from all nodes.
+// Address returns an address's publishers and receivers, and the messages to the address that were refused or found no receiver
+// (unrouted), from all nodes.
 func (s *Service) Address(ctx context.Context, cluster *waypoint.Admin, ref admin.AddressRef) (out admin.Address, err error) {
 	address := router.ListedAddress(model.CanonicalQueue(ref.Address))
 	if address == "" {
@@ -52,8 +53,9 @@ func hasTruncatedLists(a *admin.Address) bool {
 	return lacksLinks || len(a.Backlogs) < a.Subscriptions || unrouted < a.Unrouted
 }
 
-// receiversOf returns a function that reports whether a receiver that subscribes to source counts as a receiver of address. If
-// address is itself a pattern, only the receivers of exactly that pattern count, because nothing is published to a pattern.
+// receiversOf returns a function that reports whether a subscriber of source (an address or pattern) counts as a receiver of
+// address. If address is itself a pattern, only the subscribers of exactly that pattern count, because nothing is published to a
+// pattern.
 func (s *Service) receiversOf(address string) func(source string) bool {
 	reachesPatterns := !model.IsPattern(address) && s.router.ReachesPatterns(address)
 	return func(source string) bool {
@@ -94,7 +96,8 @@ func (s *Service) localAddress(ctx context.Context, address string) (out admin.A
 	return out, err
 }
 
-// Refusals implements waypoint.NodeView.
+// Refusals returns all nodes' records of refused publishes to the addresses that source matches, most recent first. It implements
+// waypoint.NodeView.
 func (s *Service) Refusals(ctx context.Context, source string) (all []admin.Refusal) {
 	callAll(ctx, s, opLocalRefusals, source, func(node []admin.Refusal) { all = firstRows(append(all, node...), compareRefusals) })
 	return all
@@ -104,7 +107,8 @@ func (s *Service) Refusals(ctx context.Context, source string) (all []admin.Refu
 // source may be a pattern.
 func (s *Service) localRefusals(_ context.Context, source string) (rows []admin.Refusal, _ error) {
 	for _, entry := range s.router.Refused() {
-		// Address is empty if a message on an anonymous link had no valid address.
+		// entry.Address is empty if the refused message had no valid address, which can happen on a link without a target (an
+		// anonymous link).
 		if entry.Address != "" && s.receiversOf(entry.Address)(source) {
 			rows = append(rows, admin.Refusal{UnroutedSource: s.sourceView(entry), Address: entry.Address, Error: truncate(entry.Reason)})
 		}

@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// No node has a list of all addresses, so Addresses merges partial lists. Each node derives a list from its links and its log of
-// unrouted messages, and the cluster's subscriptions add further addresses. Each node applies the search before truncating the
-// list, so a narrower search finds addresses that a truncated list omits.
+// No node has a list of all addresses, so Service.Addresses merges partial lists. Each node derives a list from its links and
+// from its log of unrouted messages (messages that found no receiver). The cluster's subscriptions add further addresses. Each
+// node applies the search before truncating its list, so a narrower search finds addresses that a truncated list omits.
 
 // maxMergedAddresses bounds the addresses that one listing takes from the nodes. The second half of this capacity is reserved for
 // addresses with unrouted messages, so that a user with many links cannot crowd those addresses out.
@@ -117,8 +117,8 @@ func (s *Service) addPatternReceivers(rows []admin.AddressSummary, table address
 	}
 }
 
-// localAddresses returns this node's addresses that match the search, followed by the node's remaining patterns. The patterns are
-// included because they may match an address that another node has found.
+// localAddresses returns this node's addresses that match the search, followed by the node's wildcard patterns that do not. Those
+// patterns are needed because their subscribers count as receivers of matching addresses, which another node may report.
 func (s *Service) localAddresses(_ context.Context, search addressSearch) (boundedList[admin.AddressSummary], error) {
 	table := addressTable{}
 	for use := range s.router.AddressUses {
@@ -135,8 +135,8 @@ func (s *Service) localAddresses(_ context.Context, search addressSearch) (bound
 	}
 	var matches, patterns []admin.AddressSummary
 	for _, row := range slices.SortedFunc(maps.Values(table), mostUnroutedFirst) {
-		// Truncate before matching. Otherwise a caller could use repeated searches to guess the hidden part of a temporary
-		// address.
+		// Apply truncate, which hides the secret end of a temporary address, before matching. Otherwise a caller could guess the
+		// hidden part with repeated searches.
 		row.Address = truncate(row.Address)
 		if search.matches(row.Address) {
 			matches = append(matches, row)

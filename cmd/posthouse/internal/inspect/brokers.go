@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Brokers returns this member's view of the brokers and rules, with the bridges of all reachable nodes.
+// Brokers returns the external brokers and the broker rules, as this member knows them. It asks all reachable interior routers
+// for the state of their bridges. A bridge is one direction of a rule, at the node that runs the rule.
 func (s *Service) Brokers(ctx context.Context) (admin.BrokerList, error) {
 	if !s.cfg.Node.Waypoint {
 		return admin.BrokerList{}, admin.Errorf(admin.ErrInvalid, "node %s does not know the brokers; ask a cluster member", s.name)

@@ -12,8 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// The cluster has one list of conditions (G18). The CLI, the console, the support bundle and the metric only display the list,
-// and never assess the cluster themselves. A member compiles the list from:
+// The cluster has one list of conditions (problems that are reported to operators), so that all status reports agree (G18). The
+// CLI, the console, the support bundle and the metric only display the list, and never assess the cluster themselves. A member
+// compiles the list from:
 //
 //   - the member's own view of the Raft groups and disks (Waypoint.DescribeClusterWithRouters), which needs no other node;
 //   - a memberReport from each member, with the conditions that only the reporting member knows;
@@ -64,14 +65,16 @@ func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 	rules := s.ruleWarnings(ctx)
 	wg.Wait()
 	subtractUnresponsiveVoters(c)
-	if !c.Degraded { // In a degraded cluster, the readiness conditions would only repeat the cause.
+	// A degraded cluster already has a condition that names the cause, and reporting members as not ready would only repeat it.
+	if !c.Degraded {
 		c.AddConditions(readinessConditions(c.Nodes)...)
 	}
 	c.AddConditions(slices.Concat(slices.Concat(reported...), rules, memoryWarnings(c.Nodes))...)
 }
 
-// readinessConditions describes the members that do not respond or are not ready. Member.Status is current, so it reveals a
-// member that has just stopped, whereas that member's replicas seem live for another second.
+// readinessConditions describes the members that do not respond or are not ready. It detects a stopped member sooner than the
+// view of the Raft groups does: addDetails has just queried each Member.Status, whereas a stopped member's replicas seem live for
+// another second.
 func readinessConditions(members []admin.Member) (conditions []admin.Condition) {
 	for _, m := range members {
 		var c admin.Condition

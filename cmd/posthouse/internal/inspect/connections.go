@@ -19,14 +19,15 @@ import (
 )
 
 const (
-	// maxCloseReason bounds the reason of a forced close, which must fit in the smallest frame that a client can accept.
+	// maxCloseReason bounds the reason that an operator gives for closing a connection, in bytes. The reason is sent in the close
+	// frame, which must fit the smallest frame size that a client may choose.
 	maxCloseReason = 256
 	// maxClientString bounds each client-chosen string in a response, in bytes. Such a string could otherwise be as long as a
 	// frame.
 	maxClientString = 1024
 )
 
-// pageQuery is the request of opConnections and opLinks.
+// pageQuery asks one node for a page of its connections (opConnections) or links (opLinks).
 type pageQuery struct {
 	Filter     router.Filter
 	From       router.LinkPosition // opConnections uses only From.Connection
@@ -60,8 +61,9 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 	return out, err
 }
 
-// listAll queries the nodes in name order until the page is full. The returned token next names a node and a position on that
-// node, so any node can serve the next page. q holds the filters that req lacks.
+// listAll queries the nodes in name order until the page is full. The result next is the token for the following page. The token
+// names a node and a position on that node, so any node can serve that page. q holds additional filters, which apply only to
+// links.
 func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, q pageQuery) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
 	q.Filter.User, q.Filter.Address = req.User, model.CanonicalList(req.Address)
@@ -168,7 +170,6 @@ func (s *Service) localConnection(_ context.Context, number uint64) (admin.Conne
 	return s.connectionView(&info), nil
 }
 
-// closeQuery is the request of opClose.
 type closeQuery struct {
 	Number uint64
 	Reason string
@@ -193,7 +194,7 @@ func (s *Service) closeLocalConnection(_ context.Context, q closeQuery) (admin.C
 	return s.connectionView(&info), nil
 }
 
-// Subscriber implements waypoint.NodeView.
+// Subscriber returns the client that is attached to sub, or nil if the client cannot be found. It implements waypoint.NodeView.
 func (s *Service) Subscriber(ctx context.Context, sub *admin.Subscription) *admin.ClientInfo {
 	q := pageQuery{Filter: router.Filter{User: sub.Owner, Address: sub.Address, Subscription: sub.Name}, Limit: admin.MaxPageSize}
 	for {
@@ -276,7 +277,8 @@ func (s *Service) linkView(i *router.LinkInfo) admin.Link {
 	return l
 }
 
-// temporaryName matches a temporary address. The capture group ends after the sixth character of the random part.
+// temporaryName matches a temporary address, which ends in a random part. The capture group is the part that truncate keeps:
+// everything up to the sixth random character.
 var temporaryName = regexp.MustCompile(`(_temp/[^/]+/[a-z2-7]{6})[a-z2-7]+`)
 
 // truncate shortens a client's text to maxClientString bytes. It also hides the end of each temporary address in the text,

@@ -16,7 +16,8 @@ const (
 	maxNodeQueries = 16
 	// slowQuery (500 ms) is how long a query counts against maxNodeQueries. After that, the query continues but the next query
 	// may start. Otherwise a few dozen frozen edges would use up the operation's time, and the remaining nodes would be reported
-	// as unreachable. A query ends after queryTimeout (4 s), so at most 8 * 16 = 128 slow queries run at once.
+	// as unreachable. A query ends after queryTimeout (4 s), which is 8 times slowQuery, so at most 8 * 16 = 128 slow queries run
+	// at once.
 	slowQuery = queryTimeout / 8
 )
 
@@ -54,9 +55,9 @@ func queryEach(nodes []string, query func(node string)) {
 	queries.Wait()
 }
 
-// readCluster starts to read stored state in the background. The read overlaps with the caller's queries to the nodes, so a hung
-// node delays the operation only once. wait returns the rows, or the text of the error. The error does not fail the operation,
-// because the nodes' responses are useful even without a quorum.
+// readCluster calls read, which reads the cluster's stored state, in the background. The caller queries the nodes meanwhile, so
+// the timeouts of the read and of the queries do not add up if a node hangs. The function wait returns the rows, or the text of
+// the error. The error does not fail the operation, because the nodes' responses are useful even without a quorum.
 func readCluster[Row any](ctx context.Context, read func(context.Context) ([]Row, error)) (wait func() ([]Row, string)) {
 	wait = sync.OnceValues(func() ([]Row, string) {
 		ctx, cancel := context.WithTimeout(ctx, queryTimeout)
@@ -71,7 +72,8 @@ func readCluster[Row any](ctx context.Context, read func(context.Context) ([]Row
 	return wait
 }
 
-// maxListBytes bounds one list in a response between nodes. Three such lists fit into a packet of 4 MiB.
+// maxListBytes bounds one list in a response between nodes, so that a response with three such lists fits the 4 MiB limit on a
+// packet between nodes.
 const maxListBytes = 1 << 20
 
 // boundedList is a list in a response. Truncated is set if rows were omitted at the end.
@@ -85,7 +87,7 @@ type boundedList[Row any] struct {
 func boundList[Row any](rows []Row) boundedList[Row] {
 	bytes := 0
 	for i := range rows {
-		encoded, _ := json.Marshal(&rows[i]) // an error would recur when the response is encoded
+		encoded, _ := json.Marshal(&rows[i]) // Ignore an error here, because encoding the whole response would report it.
 		bytes += len(encoded)
 		if bytes > maxListBytes {
 			return boundedList[Row]{Rows: rows[:i], Truncated: true}

@@ -44,7 +44,7 @@ type Config struct {
 	Formed   <-chan struct{} // closed when the cluster has formed; nil on a node without replicas
 	Disk     *storage.Store  // nil on a node without replicas
 	Stopping *atomic.Bool
-	Mismatch func() string // returns admin.Node.ConfigMismatch
+	Mismatch func() string // describes how cluster.nodes differs from the member list, if it does
 	Logger   *slog.Logger
 
 	Certificates func() []admin.Condition // returns conditions for certificates that have expired or soon will
@@ -60,7 +60,7 @@ type Service struct {
 	traces   traceTable
 	rates    rateHistory
 	archive  rateArchive
-	accounts singleflight.Group // by user
+	accounts singleflight.Group // merges concurrent calls of Account for the same user
 
 	ctx     context.Context // for queries from other nodes and for sampling rates; canceled by Close
 	cancel  func()
@@ -112,8 +112,8 @@ func New(cfg Config) *Service {
 	sample()
 	s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, sample) })
 	if isMember := cfg.Disk != nil; isMember {
-		// Copy every router's rates in advance. An operator often opens the console only after a node has failed, when that node
-		// can no longer be queried.
+		// Each member keeps a copy of every interior router's message rates (s.archive). It copies them in advance, because an
+		// operator often opens the console only after a node has failed, when that node can no longer be queried.
 		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // cannot fail
 		s.queries.Go(func() { tick.Every(s.ctx, archiveInterval, archive) })
 		s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, s.archiveLatestRates) })
@@ -221,7 +221,7 @@ func (s *Service) serve(ctx context.Context, op string, body []byte) ([]byte, er
 	return h(ctx, body)
 }
 
-// serveRemote implements waypoint.NodeHandler.
+// serveRemote serves a query from another node, without blocking. It is the node's waypoint.NodeHandler.
 func (s *Service) serveRemote(op string, body []byte, reply func([]byte, error)) {
 	s.mu.Lock()
 	admitted := !s.closed && s.running < maxConcurrentQueries

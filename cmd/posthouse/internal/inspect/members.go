@@ -14,20 +14,20 @@ import (
 )
 
 const (
-	// detailsTimeout bounds the wait for other nodes to report status, rates or bridges.
+	// detailsTimeout bounds the wait for other nodes to report their status, their message rates or the state of broker rules.
 	detailsTimeout = 2 * time.Second
 	// electionWait is how long a request waits for a quorum before failing. The request is retried every retryInterval.
 	electionWait  = 4 * time.Second
 	retryInterval = 100 * time.Millisecond
 )
 
-// JoinProblem returns waypoint.Waypoint.JoinProblem.
+// JoinProblem describes why this node has not formed or joined a cluster. It returns "" if there is no such problem.
 func (s *Service) JoinProblem() string { return s.cfg.Waypoint.JoinProblem() }
 
-// Leaving returns waypoint.Waypoint.Leaving.
+// Leaving reports whether this node is a member that is being removed.
 func (s *Service) Leaving() bool { return s.cfg.Waypoint.Leaving() }
 
-// memberChange carries a request to the meta group's leader. DryRun is separate because the request's JSON omits that field.
+// memberChange carries a request to the meta group's leader. DryRun repeats Request.DryRun, which JSON encoding omits.
 type memberChange struct {
 	Request admin.ChangeMembersRequest
 	DryRun  bool
@@ -66,7 +66,8 @@ func (s *Service) changeMembersLocally(ctx context.Context, c memberChange) (adm
 	return s.cfg.Waypoint.ChangeMembers(ctx, c.Request)
 }
 
-// checkChange checks that a request is well formed. The leader checks the request against the member list.
+// checkChange checks only that a request is well formed. The meta group's leader later checks the request against the member
+// list.
 func checkChange(req admin.ChangeMembersRequest) error {
 	peers := slices.Concat(req.Add, req.Move)
 	namesMembers := len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) > 0

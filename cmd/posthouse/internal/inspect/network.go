@@ -12,10 +12,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// maxHops bounds the nodes that one trace pings.
+// maxHops bounds the nodes that one call of TracePaths pings.
 const maxHops = 256
 
-// atInterior calls local if this node is an interior router. An edge router sends the query op to its interior router instead.
+// atInterior runs an operation that needs the topology, which only interior routers know. On an interior router, it calls the
+// function local. On an edge router, it sends the query op to the edge's interior router.
 func atInterior[Request, Response any](ctx context.Context, s *Service, op string, req Request,
 	local func(context.Context, Request) (Response, error)) (resp Response, err error) {
 	if !s.cfg.Node.Edge() {
@@ -43,7 +44,6 @@ func (s *Service) network(context.Context, none) (admin.Network, error) {
 	return out, nil
 }
 
-// pathsQuery is the request of opPaths and opTracePaths.
 type pathsQuery struct{ Address, From string }
 
 func (s *Service) pathsQuery(req admin.PathsRequest) pathsQuery {
@@ -110,7 +110,6 @@ func (s *Service) tracePaths(ctx context.Context, q pathsQuery) (out admin.Netwo
 	return out, err
 }
 
-// measureHops pings nodes in parallel.
 func (s *Service) measureHops(ctx context.Context, nodes []string) ([]admin.NetworkHop, error) {
 	hops := make([]admin.NetworkHop, min(len(nodes), maxHops))
 	var wg sync.WaitGroup
@@ -164,7 +163,9 @@ func (s *Service) localTraffic(context.Context, none) (admin.NodeTraffic, error)
 	t, started := s.router.Traffic(admin.MaxTrafficAddresses), s.cfg.Started
 	out := admin.NodeTraffic{
 		Node: s.name, Started: started.UTC(),
-		At:          started.Add(time.Since(started)).UTC(), // monotonic, so that a clock step does not distort rates
+		// At is derived from the monotonic clock, so that a step of the wall clock does not distort the rates that callers
+		// compute.
+		At:          started.Add(time.Since(started)).UTC(),
 		Connections: t.Connections, Links: t.Links, In: admin.Flow(t.In), Out: admin.Flow(t.Out),
 		To: map[string]admin.Flow{}, Addresses: []admin.AddressTraffic{},
 	}

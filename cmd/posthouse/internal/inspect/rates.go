@@ -12,7 +12,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Rates returns the recent rates of all interior routers. An edge router counts as a client of its interior router.
+// Rates returns the recent message rates of all interior routers. An edge router counts as a client of its interior router.
+//
+// Each router samples its counters every admin.RateInterval (5 s), and keeps an hour of rates in its rateHistory, with one entry
+// per interval. That history is lost when the router stops, so each member copies all histories into its rateArchive: the latest
+// entries after every interval, and everything once a minute.
 func (s *Service) Rates(ctx context.Context) (admin.NetworkRates, error) {
 	return atInterior(ctx, s, opRates, none{}, s.networkRates)
 }
@@ -42,8 +46,8 @@ func (s *Service) latestRates(context.Context, none) (admin.NodeRates, error) {
 	return admin.NodeRates{Node: s.name, In: rates.In[first:], Out: rates.Out[first:]}, nil
 }
 
-// archiveLatestRates keeps the archive current between the full copies. Otherwise the archive would lack up to archiveInterval of
-// rates when a router crashes, and the router's traffic would appear to have stopped before the crash.
+// archiveLatestRates copies the latest entries of all routers into the archive. With only the full copy every archiveInterval,
+// the archive could lack a router's last minute before a crash, and the router's traffic would appear to have stopped early.
 func (s *Service) archiveLatestRates() {
 	ctx, cancel := context.WithTimeout(s.ctx, detailsTimeout)
 	defer cancel()
@@ -58,12 +62,13 @@ const maxRates = int(time.Hour / admin.RateInterval)
 type rateHistory struct {
 	mu    sync.Mutex
 	last  router.Traffic
-	at    time.Time // when last was sampled; zero before the first sample
+	at    time.Time // when the field last was sampled; zero before the first sample
 	rates admin.NodeRates
 }
 
-// add records a sample of the counters. An entry's time follows from its position, so add also appends an entry with the average
-// rate for each missed sample. For example, a sample 15 s after the previous sample appends three equal entries.
+// add records a sample of the counters. Entries have no timestamps, so there must be exactly one entry per admin.RateInterval
+// (5 s). If samples were missed, add fills their entries with the average rate. For example, a sample 15 s after the previous
+// sample appends three equal entries.
 func (h *rateHistory) add(t router.Traffic, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -76,7 +81,7 @@ func (h *rateHistory) add(t router.Traffic, now time.Time) {
 		return
 	}
 	rate := func(before, after uint64) float64 {
-		// A neighbor's counters restart when the neighbor reconnects, so after can be less than before.
+		// A neighbor's counters restart when the neighbor reconnects, so a counter can decrease. The rate is then 0.
 		return math.Round(float64(after-min(before, after))/elapsed.Seconds()*10) / 10
 	}
 	for range min(max(int(elapsed.Round(admin.RateInterval)/admin.RateInterval), 1), maxRates) {
@@ -146,8 +151,8 @@ func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current
 
 // asOf returns the rates of the hour before now, with a zero for each interval since r.received.
 func (r archivedRates) asOf(now time.Time) (in, out []float32) {
-	// Count the interval boundaries that have passed. Rounding the elapsed time instead would yield 0 for each call in a quick
-	// series, and the entries would never age.
+	// Count the interval boundaries that have passed since r.received, instead of rounding the elapsed time. Each merge resets
+	// r.received, so with frequent merges the rounded time would always be 0, and the entries would never age.
 	elapsed := now.Truncate(admin.RateInterval).Sub(r.received.Truncate(admin.RateInterval))
 	zeros := make([]float32, min(max(int(elapsed/admin.RateInterval), 0), maxRates))
 	extend := func(rates []float32) []float32 {
@@ -157,7 +162,8 @@ func (r archivedRates) asOf(now time.Time) (in, out []float32) {
 	return extend(r.in), extend(r.out)
 }
 
-// overlay returns recent, preceded by the entries of old that reach further back. Both series end now.
+// overlay returns the series recent, preceded by the entries of the series old that reach further back. The last entry of each
+// series is for the current time.
 func overlay(old, recent []float32) []float32 {
 	earlier := max(len(old)-len(recent), 0)
 	return append(old[:earlier:earlier], recent...)

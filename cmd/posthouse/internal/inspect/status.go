@@ -78,7 +78,8 @@ func (s *Service) staleSince() *time.Time {
 	return new(since.UTC().Truncate(time.Millisecond))
 }
 
-// CheckNewQueue implements waypoint.NodeView.
+// CheckNewQueue returns an error if address may be a topic with non-durable subscribers, and so must not become a queue. It
+// implements waypoint.NodeView.
 func (s *Service) CheckNewQueue(address string) error {
 	if s.cfg.Node.Edge() {
 		return admin.Errorf(admin.ErrConflict, "an edge cannot check whether %q is a topic with subscribers; create the queue at a member", address)
@@ -89,7 +90,8 @@ func (s *Service) CheckNewQueue(address string) error {
 	return nil
 }
 
-// CachedPolicy implements waypoint.NodeView.
+// CachedPolicy returns the policy that this node applies during a partition, and the time since which that policy may be stale.
+// The policy is nil if the node is not partitioned. CachedPolicy implements waypoint.NodeView.
 func (s *Service) CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error) {
 	switch {
 	case s.cfg.Store == nil && !s.router.PartitionedSince().IsZero():
@@ -106,7 +108,7 @@ func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 	return s.ClusterView(ctx, admin.ClusterRequest{})
 }
 
-// ClusterView serves both Cluster and ClusterDetails.
+// ClusterView is like Cluster. If req.Details is set, it adds the status and the conditions that each member reports.
 func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (admin.Cluster, error) {
 	if s.cfg.Node.Waypoint {
 		return s.localCluster(ctx, clusterQuery(req))
@@ -124,7 +126,8 @@ func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (ad
 	}
 }
 
-// clusterQuery is an admin.ClusterRequest for another node. The request's own JSON omits Details.
+// clusterQuery carries an admin.ClusterRequest to another node. A separate type is needed because the JSON encoding of
+// admin.ClusterRequest omits Details.
 type clusterQuery struct{ Details bool }
 
 func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
@@ -134,7 +137,8 @@ func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Clu
 	}
 	c, err := call[admin.Cluster](ctx, s, leader, opCluster, q)
 	if err == nil && q.Details {
-		c.AddConditions(s.cfg.Certificates()...) // this node is not a member, so the leader has not queried it
+		// Add the warnings about this node's certificates. The leader lacks them, because it queries only members.
+		c.AddConditions(s.cfg.Certificates()...)
 	}
 	return c, err
 }

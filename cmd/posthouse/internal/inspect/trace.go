@@ -17,8 +17,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A frame trace runs on the node that has the connection. The node that serves the operator's request polls that node for batches
-// of frames, so tracing needs no stream between nodes. A trace stops automatically if it is not polled for traceIdleLimit.
+// A trace records the AMQP frames of one client connection, on the node that has the connection. The node that serves the
+// operator's request polls that node for batches of frames, so tracing needs no stream between nodes. A trace stops automatically
+// if it is not polled for traceIdleLimit.
 
 const (
 	maxTraces      = 16               // per node
@@ -102,7 +103,8 @@ type activeTrace struct {
 	expiry *time.Timer
 }
 
-// add calls start unless the table is full, and returns the new trace's ID.
+// add starts a trace by calling the function start, and returns the new trace's ID. It fails if the table already has maxTraces
+// traces.
 func (tt *traceTable) add(start func() (*endpoint.Trace, error)) (uint64, error) {
 	tt.mu.Lock()
 	defer tt.mu.Unlock()
@@ -172,7 +174,7 @@ func frameView(f *endpoint.TracedFrame) admin.Frame {
 		out.From = "node"
 	}
 	if len(decoded.Fields.Members) > 0 {
-		out.Fields, _ = json.Marshal(decoded.Fields) // a transcript always marshals
+		out.Fields, _ = json.Marshal(decoded.Fields) // decoded fields can always be marshaled
 	}
 	return out
 }

@@ -17,8 +17,8 @@ const (
 	crashFile        = "crash.txt"
 )
 
-// maxCrashBytes bounds the part of a crash report that a Tail keeps. The beginning is enough, because a report starts with the
-// cause and may then list every goroutine.
+// maxCrashBytes bounds the part of a crash report that is copied into Recent, the in-memory log for support bundles. The
+// beginning is enough, because a report starts with the cause and may then list every goroutine.
 const maxCrashBytes = 256 << 10
 
 // These patterns match the call arguments and the registers in a crash report. readCrash removes both, because they can contain
@@ -28,9 +28,9 @@ var (
 	registers     = regexp.MustCompile(`(?m)^\w+ +0x[0-9a-f]+\n`)
 )
 
-// KeepCrashes makes the runtime report a crash to a file in dir, in addition to standard error. If dir has an earlier report,
-// that report is put at the beginning of Recent. newReport is the report's path if the previous process wrote the report, and ""
-// otherwise.
+// KeepCrashes makes the runtime report a crash to a file in dir, in addition to standard error. If dir has the report of an
+// earlier crash, that report is put at the beginning of Recent. If that crash ended the previous run, newReport is the report's
+// path. Otherwise newReport is "".
 func KeepCrashes(dir string) (newReport string, err error) {
 	pending, lastCrash := filepath.Join(dir, pendingCrashFile), filepath.Join(dir, crashFile)
 	if info, err := os.Stat(pending); err == nil && info.Size() > 0 {
@@ -82,7 +82,8 @@ func readCrash(path string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	report = report[:bytes.LastIndexByte(report, '\n')+1] // the patterns would not redact a partial line
+	// Drop a last line that was cut off, because the patterns would fail to redact it.
+	report = report[:bytes.LastIndexByte(report, '\n')+1]
 	report = callArguments.ReplaceAll(report, []byte("(...)"))
 	report = registers.ReplaceAll(report, nil)
 	crashed := info.ModTime().UTC().Format(time.RFC3339)

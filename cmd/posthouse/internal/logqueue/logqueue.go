@@ -31,8 +31,8 @@ type Queue struct {
 		sync.Mutex
 		lines   [][]byte
 		size    int           // total length of lines
-		dropped int           // lines lost since the last report
-		report  slog.Handler  // writes directly to out; nil until Logger is called
+		dropped int           // lines lost since the last warning about dropped lines
+		report  slog.Handler  // writes that warning directly to out; nil until Logger is called
 		drained chan struct{} // closed when the running drain goroutine exits; nil if there is none
 	}
 }
@@ -40,8 +40,9 @@ type Queue struct {
 // New returns a queue that writes to out.
 func New(out io.Writer) *Queue { return &Queue{out: out} }
 
-// Logger returns a logger that writes to the queue and to Recent. Dropped lines are reported in the same format, at the position of
-// the gap and regardless of the log level.
+// Logger returns a logger that writes to the queue and to Recent, the in-memory log for support bundles. If the queue drops
+// lines, it writes a warning in their place. The warning has the format of newHandler, and is written regardless of the log
+// level.
 func (q *Queue) Logger(newHandler func(io.Writer) slog.Handler) *slog.Logger {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -6,18 +6,18 @@ import (
 	"sync"
 )
 
-// Recent is the end of this process's log, for support bundles.
+// Recent holds the latest lines of this process's log, for support bundles.
 var Recent Tail
 
-// privateMarks identify the lines that a Tail omits, in both the text and the JSON format. Audit records and debug lines quote
-// requests and failed logins, which can contain a misplaced secret. The log's report of omitted repeated lines contains the user
-// names of such logins.
+// privateMarks are substrings that identify the lines that must stay out of Recent, in the text and the JSON log format. Audit
+// records and debug lines quote requests and failed logins, which can contain a misplaced secret, such as a password typed as the
+// user name. The log's summary of suppressed repeated lines also contains the user names of failed logins.
 var privateMarks = []string{" part=audit", `"part":"audit"`, " level=DEBUG", `"level":"DEBUG"`, "left out repeated log lines"}
 
 // Tail keeps the last 1 MiB of a log. It is safe for concurrent use.
 type Tail struct {
 	mu      sync.Mutex
-	preface []byte // precedes text, and is never cut off
+	preface []byte // the last crash report, which precedes text and is never cut off
 	text    []byte
 }
 

@@ -11,10 +11,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Login is a user with a credential. Credential is named as in admin.Connection.
+// Login is a user with the credential that a connection has logged in with, such as "password ID" or "certificate SERIAL"
+// (admin.Connection.Credential).
 type Login struct{ User, Credential string }
 
-// Parts returns one Login for each credential, because a connection can have both a password and a certificate.
+// Parts splits l into one Login per credential. l has two credentials if the connection presented both a password and a
+// certificate.
 func (l Login) Parts() (parts []Login) {
 	for credential := range strings.SplitSeq(l.Credential, auth.CredentialSeparator) {
 		parts = append(parts, Login{l.User, credential})
@@ -47,7 +49,8 @@ func CountLogins(ctx context.Context, api *admin.Client, user string) (counts ma
 	}
 }
 
-// OfLogins describes the connections that close when logins become invalid. An empty User or Credential matches any.
+// OfLogins describes the connections that close when the given logins become invalid. An empty User matches any user, and an
+// empty Credential matches any credential.
 func OfLogins(ctx context.Context, api *admin.Client, ended ...Login) (losses []string, err error) {
 	if len(ended) == 0 {
 		return nil, nil

@@ -36,7 +36,8 @@ func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	return drops
 }
 
-// ofPurging describes the deleted subscriptions that may be purged because their owners' caps leave no room.
+// ofPurging describes the deleted subscriptions that could still be restored, but that a new policy may purge because their
+// owners' caps leave no room for them.
 func ofPurging(names []string) (losses []string) {
 	for _, name := range names {
 		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))
@@ -48,7 +49,8 @@ func ofPurging(names []string) (losses []string) {
 func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
 	for _, q := range p.OrphanedQueues {
-		// Warn even if the queue is empty, because publishers do not notice that messages are no longer stored.
+		// The new policy makes the address stop being a queue. Warn even if the queue is empty, because publishers do not notice
+		// that messages are no longer stored.
 		backlog := human.Plural(q.Messages, "message")
 		if q.Error != "" {
 			backlog = "an unknown number of messages"
@@ -80,12 +82,13 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 }
 
 // OfLowering describes the lowering of a subscription's limits, which may drop messages later even if the current backlog fits.
-// lowered is a result of model.Limits.LoweredBy. OfPolicy already includes this loss.
+// The parameter lowered describes the lowered limits, as model.Limits.LoweredBy returns them. The result of OfPolicy already
+// includes this phrase.
 func OfLowering(name, lowered string) string {
 	return fmt.Sprintf("lowers the limits of %s (%s)", name, lowered)
 }
 
-// ofDiscarding describes the patterns that begin to discard messages that have no receiver.
+// ofDiscarding describes the address patterns for which a new policy starts to discard messages that have no receiver.
 func ofDiscarding(patterns []string) (losses []string) {
 	for _, pattern := range patterns {
 		losses = append(losses, fmt.Sprintf("makes %s a topic that discards messages that have no subscriber", pattern))
@@ -110,7 +113,8 @@ func ofRetention(changes []admin.RetentionChange) (losses []string) {
 	return losses
 }
 
-// Requeue is the preview of a requeue.
+// Requeue is the preview of a requeue, which moves dead letters out of a dead-letter queue. Each dead letter goes back to its
+// origin (the subscription that dead-lettered it), or is published to an address that the request names.
 type Requeue struct {
 	Selected uint64 // the number of dead letters; an upper bound if the queue is too long to read
 	// Losses describe the destinations that lack room and would drop messages. A full destination that refuses requeued messages
@@ -122,7 +126,6 @@ type Requeue struct {
 	Fails bool
 }
 
-// addFailure records a reason why some dead letters are certain to stay in the queue.
 func (p *Requeue) addFailure(reason string) {
 	p.Problems = append(p.Problems, reason)
 	p.Fails = true
@@ -156,7 +159,8 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 			continue
 		}
 		ref := admin.SubscriptionRef{Name: to.Name, Owner: to.Owner}
-		// Allow a second of skew, because the two times come from the clocks of different leaders.
+		// A subscription that is younger than its oldest dead letter has been deleted and created again. Allow a second of skew,
+		// because the two times come from the clocks of different leaders.
 		isRecreated := !to.Queue && to.Created.Sub(m.oldest[ref]) > time.Second
 		if isRecreated {
 			p.addFailure("cannot move the dead letters for " + to.Name + " from before it was created again; use --to")
@@ -171,7 +175,7 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 // the destination's overflow mode applies as for any publish.
 func (p *Requeue) checkRoom(to *admin.Subscription, moved admin.Amount, isExact, isPublish bool) {
 	tooMany := to.Limits.MaxMessages > 0 && to.Messages+moved.Messages > to.Limits.MaxMessages
-	// moved.Bytes is only an upper bound, because it includes the dead-letter annotations.
+	// tooLarge may be a false alarm, because moved.Bytes includes the dead-letter annotations and so is only an upper bound.
 	tooLarge := to.Limits.MaxBytes > 0 && to.Bytes+moved.Bytes > to.Limits.MaxBytes
 	isStopped := to.Overflowing != nil
 	if !tooMany && !tooLarge && !isStopped {
@@ -199,9 +203,9 @@ func (p *Requeue) checkRoom(to *admin.Subscription, moved admin.Amount, isExact,
 type moves struct {
 	byOrigin  map[admin.SubscriptionRef]admin.Amount
 	oldest    map[admin.SubscriptionRef]time.Time // when each origin's first message was dead-lettered
-	addresses map[string]bool                     // the original addresses
+	addresses map[string]bool                     // the addresses that the dead letters were originally published to
 	foreign   uint64                              // messages that are not dead letters, and so have no origin
-	unread    admin.Amount                        // messages beyond maxPages, which may belong to any origin
+	unread    admin.Amount                        // messages beyond the first maxPages pages, whose origins are unknown
 	total     admin.Amount                        // includes unread
 }
 
@@ -265,8 +269,8 @@ func (p *Requeue) checkOrigins(ctx context.Context, api *admin.Client, req admin
 				len(addresses)-i))
 			return
 		}
-		// Test the permission with a dry run that publishes to the address, which needs the same permission. Other errors of that
-		// dry run do not apply to the real request.
+		// Test the send permission with a dry run that requeues to the address explicitly, which needs that permission. Ignore
+		// any error but ErrForbidden, because the real request does not name this address as its destination.
 		req.To = address
 		if _, err := api.Requeue(ctx, req); errors.Is(err, admin.ErrForbidden) {
 			p.addFailure("cannot move the dead letters of " + address + ", which requires the send permission on it")
@@ -295,7 +299,7 @@ func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) 
 		}
 		policy.Prepare()
 		if policy.For(to).IsQueue() {
-			return nil, nil, nil // the first message creates the queue
+			return nil, nil, nil // not missing, because the first message creates the queue
 		}
 		return nil, []string{to}, nil
 	}
@@ -326,8 +330,8 @@ func OfBrokerRule(change admin.BrokerRuleChange) (losses []string) {
 	return losses
 }
 
-// OfUnmatched warns that a rule with discard-unmatched discards the broker's messages that no queue or durable subscription
-// receives.
+// OfUnmatched returns a warning if a broker rule has the option discard-unmatched. Such a rule discards a message from the broker
+// if no queue or durable subscription receives the message.
 func OfUnmatched(change admin.BrokerRuleChange) []string {
 	if !change.DiscardUnmatched {
 		return nil
@@ -338,7 +342,8 @@ func OfUnmatched(change admin.BrokerRuleChange) []string {
 
 // OfResuming returns a warning if a resumed subscription is about to be suspended again, or "" if the backlog has room.
 func OfResuming(s *admin.Subscription) string {
-	// max-bytes is reached when the next message does not fit, so a full backlog can be slightly below the limit.
+	// A backlog counts as full from 95% of its limit. max-bytes is reached when the next message does not fit, so a full backlog
+	// can be slightly below the limit.
 	const nearlyFull = 0.95
 	if s.Limits.Overflow != model.OverflowSuspend || s.Used() < nearlyFull {
 		return ""
@@ -390,7 +395,7 @@ func OfReducedRetention(p admin.LimitsPreview) (losses []string) {
 	return losses
 }
 
-// OfEdit describes the drops that a subscription's new addresses can cause.
+// OfEdit describes the drops that broker rules can cause once an edited subscription has its new addresses.
 func OfEdit(edit admin.SubscriptionEdit) (losses []string) {
 	for _, rule := range edit.BrokerRules {
 		losses = append(losses, OfBrokerRule(rule)...)

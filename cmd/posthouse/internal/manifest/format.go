@@ -66,7 +66,7 @@ type (
 	broker       = admin.ManifestBroker
 )
 
-// In each table below, the first field identifies an entry.
+// In each table of fields below, the first field identifies an entry (an item of the section's list), as name identifies a role.
 
 var roleFields = []field[role]{
 	required(text("name", "The role's name.", func(r *role) *string { return &r.Name })),
@@ -123,7 +123,7 @@ func addUser(r *reader, u user, e *entry) (isListed bool) {
 	return false
 }
 
-// usersOf is the inverse of addUser.
+// usersOf merges Manifest.Users and Manifest.Policy.Users back into entries of the users section. It is the inverse of addUser.
 func usersOf(m *admin.Manifest) (users []user) {
 	index := map[string]int{}
 	for i, u := range m.Users {
@@ -270,7 +270,7 @@ type field[T any] struct {
 	name, doc string
 	required  bool
 	schema    object // the JSON Schema of the value
-	// read parses value and stores the result in to. The caller adds the field's name to an error.
+	// read parses value and stores the result in *to. An error need not name the field, because readFields adds the name.
 	read func(r *reader, e *entry, value ast.Node, to *T) error
 	// write returns the value as one line of YAML, or "" if the field is unset.
 	write func(w *writer, from *T) string
@@ -281,7 +281,7 @@ func required[T any](f field[T]) field[T] {
 	return f
 }
 
-// scalar describes a field with a single value. get must return valid YAML, quoted if necessary.
+// scalar describes a field with a single value. The function get must return valid YAML, quoted if necessary.
 func scalar[T any](name, doc string, set func(*T, string) error, get func(*T) string) field[T] {
 	return field[T]{
 		name: name, doc: doc, schema: object{"type": "string"},
@@ -352,7 +352,8 @@ func oneOf[T any](f field[T], values ...string) field[T] {
 	var enum []any
 	for _, v := range values {
 		enum = append(enum, v)
-		// YAML parses an unquoted number or boolean as that type, so the schema must list that form too.
+		// YAML parses an unquoted 3 or true as a number or a boolean, so the schema must list that typed value as well as the
+		// string.
 		if n, err := strconv.Atoi(v); err == nil {
 			enum = append(enum, n)
 		} else if v == "true" || v == "false" {

@@ -25,7 +25,7 @@ var issuerFields = []field[issuer]{
 	texts("console-scopes", "The scopes that the console requests besides openid.", func(i *issuer) *[]string { return &i.ConsoleScopes }),
 }
 
-// orZero lets the schema accept a 0 without quotes.
+// orZero makes the schema of a duration field accept non-negative integers as well as strings, so that 0 needs no quotes.
 func orZero[T any](f field[T]) field[T] {
 	f.schema = quantitySchema(0)
 	return f

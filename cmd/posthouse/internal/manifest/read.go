@@ -17,13 +17,14 @@ import (
 
 // File is a manifest file that has been read.
 type File struct {
-	// Manifest is the file's content, including the values of the secrets. If the file is not Valid, Manifest lacks the invalid
-	// fields and must not be applied, but a dry run can still find further problems.
+	// Manifest is the file's content, including the values of the secrets. If File.Valid returns false, Manifest lacks the
+	// invalid fields and must not be applied, but can still be sent to the cluster in a dry run, to find further problems.
 	Manifest admin.Manifest
 
 	name     string
 	sections map[string]*entry
-	entries  map[string][]*entry // by section, in the order of the lists in Manifest
+	// entries has the items of each list section, at the same indexes as in the corresponding slice of Manifest.
+	entries  map[string][]*entry
 	problems []Problem
 }
 
@@ -42,7 +43,7 @@ type entry struct {
 	name     string // the value of the field that identifies the entry
 	position config.Position
 	fields   map[string]config.Position // the position of each field's value
-	unset    map[string]string          // by field: which variable or file of an optional secret is missing
+	unset    map[string]string          // unset maps the field of each missing optional secret to a note such as "$NAME is not set".
 	invalid  bool
 }
 
@@ -53,8 +54,8 @@ type reader struct {
 }
 
 // Read parses a manifest file, and reads the secrets from the environment and from files. Relative paths are resolved against
-// dir. name is the file name that appears in positions. Read returns an error only if data is not a single YAML mapping; for all
-// other problems, see File.Valid.
+// dir. name is the file name that appears in positions. Read returns an error only if data is not a single YAML mapping. All
+// other problems make File.Valid false, and File.Explain lists them.
 func Read(name string, data []byte, dir string) (*File, error) {
 	return readSections(name, data, dir, sections)
 }
@@ -128,7 +129,7 @@ func (r *reader) fail(e *entry, position config.Position, err error) {
 	r.file.problems = append(r.file.problems, Problem{position, e.label + ": " + err.Error()})
 }
 
-// readFields reads a mapping into to, and records every problem.
+// readFields reads the YAML mapping n into *to, and records every problem as a problem of the entry e.
 func readFields[T any](r *reader, e *entry, n ast.Node, fields []field[T], to *T) {
 	var names []string
 	for _, f := range fields {
@@ -196,9 +197,10 @@ func (f *File) Explain(found []admin.Problem) []Problem {
 	for _, problem := range found {
 		e := f.entryOf(problem)
 		if e.invalid {
-			continue // the cluster saw only the valid fields, so its finding is unreliable
+			continue // The cluster saw this entry without its invalid fields, so the cluster's finding is unreliable.
 		}
-		// The cluster's message may already begin with the entry's name. Remove that prefix, because the label repeats the name.
+		// The cluster's message may already begin with the entry's name. Remove that prefix, because e.label, which is prepended
+		// below, has the name too.
 		message := strings.TrimPrefix(problem.Message, fmt.Sprintf("policy of %q: ", e.name))
 		message = strings.TrimPrefix(message, e.label+": ")
 		position := e.position
@@ -222,8 +224,8 @@ func (f *File) entryOf(problem admin.Problem) *entry {
 	if problem.Index >= 0 && problem.Index < len(entries) {
 		return entries[problem.Index]
 	}
-	// The cluster checks the policy and the broker rules as a whole, so there is no index. Instead, the message begins with the
-	// name of the rule at fault.
+	// The cluster checks the policy and the broker rules as a whole, so problem.Index does not identify the rule at fault. Find
+	// the rule by its name, with which the message begins.
 	for _, e := range entries {
 		if strings.HasPrefix(problem.Message, "policy of "+strconv.Quote(e.name)) || strings.HasPrefix(problem.Message, e.label) {
 			return e

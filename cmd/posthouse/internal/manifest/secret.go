@@ -40,7 +40,8 @@ func secret[T any](name, doc string, clean func(string) (string, error), at func
 		name: name, doc: doc + " Write {file: PATH}, {env: NAME} or keep.",
 		schema: object{"anyOf": []object{{"enum": []string{keep}}, objectSchema(sourceFields)}},
 		read: func(r *reader, e *entry, value ast.Node, to *T) error {
-			// Keep is also set for an invalid secret, so that a dry run does not report the consequences of removing the secret.
+			// Set Keep first, so that it stays set if reading the secret fails. A dry run would otherwise take the empty value as
+			// a request to remove the secret, and report the consequences of that removal.
 			at(to).Keep = true
 			if text, _ := config.Scalar(value); text == keep {
 				return nil

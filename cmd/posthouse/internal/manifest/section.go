@@ -19,7 +19,7 @@ type section struct {
 	write  func(w *writer, m *admin.Manifest)
 }
 
-// versionKey is the one top-level key that is not a section of the manifest.
+// versionKey is the top-level key for the policy's version. Unlike the other keys, it is not listed in admin.Manifest.Sections.
 const versionKey = "version"
 
 func versionSection() section {
@@ -51,8 +51,8 @@ func mapping[T any](name, doc string, fields []field[T], at func(*admin.Manifest
 	}
 }
 
-// list describes a section whose entries correspond to one slice in admin.Manifest. kind is what errors call an entry, such as
-// "role".
+// list describes a section whose entries correspond to one slice in admin.Manifest. kind is the word for an entry in error
+// messages, such as "role".
 func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manifest) *[]T) section {
 	add := func(r *reader, v T, _ *entry) bool {
 		entries := at(&r.file.Manifest)
@@ -62,8 +62,11 @@ func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manif
 	return listOf(name, kind, doc, fields, add, func(m *admin.Manifest) []T { return *at(m) })
 }
 
-// listOf describes a section that is a list of entries. add stores an entry in the manifest, and reports whether the entry went
-// into the slice that admin.Problem.Index refers to. all returns the entries to write.
+// listOf describes a section that is a list of entries. The function all returns the entries to write.
+//
+// The function add stores an entry in the manifest, and reports whether the entry went into the section's own slice, such as
+// Manifest.Users. Only such entries are recorded in File.entries, because the cluster identifies a faulty entry by its index in
+// that slice (admin.Problem.Index).
 func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, T, *entry) bool, all func(*admin.Manifest) []T) section {
 	read := func(r *reader, whole *entry, value ast.Node) {
 		if value.Type() == ast.NullType {

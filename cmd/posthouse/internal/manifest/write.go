@@ -38,7 +38,8 @@ func JSON(m *admin.Manifest) (document any, err error) {
 	return document, err
 }
 
-// section writes a top-level key, followed by lines. If there are no lines, the key's value is the argument empty, such as "[]".
+// section writes a top-level key, followed by lines. Without lines, the parameter empty ("[]" or "{}") is written as the key's
+// value.
 func (w *writer) section(name, empty string, lines []string) {
 	if len(lines) == 0 {
 		fmt.Fprintf(&w.text, "%s: %s\n", name, empty)
@@ -61,7 +62,7 @@ var notInVariable = regexp.MustCompile(`[^A-Z0-9]+`)
 // variable returns the name of an environment variable for a secret of the current entry, such as USER_BILLING_PASSWORD.
 func (w *writer) variable(field string) string {
 	if field == "old-password" {
-		field = "password-old" // USER_BOB_OLD_PASSWORD would be the password of the user bob-old
+		field = "password-old" // Swap the words, because USER_BOB_OLD_PASSWORD would also name the password of a user called bob-old.
 	}
 	base := notInVariable.ReplaceAllString(strings.ToUpper(w.owner+" "+field), "_")
 	name := base
@@ -75,7 +76,7 @@ func (w *writer) variable(field string) string {
 
 var (
 	plainText = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9._/-]*$`)
-	// keyword matches the words that are not strings in YAML 1.1 or 1.2.
+	// keyword matches the words that YAML 1.1 or 1.2 parses as a boolean or null unless they are quoted.
 	keyword = regexp.MustCompile(`^(?i:true|false|null|yes|no|on|off|y|n)$`)
 )
 

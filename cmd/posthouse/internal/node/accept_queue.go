@@ -8,33 +8,36 @@ import (
 	"time"
 )
 
-// When a fleet of clients reconnects, a node that began all handshakes at once would finish none within the handshake timeout. A
-// client listener therefore queues the accepted sockets, and begins handshakes only as fast as the node can process them. A
-// queued socket has no goroutine, buffer or deadline.
+// When a fleet of clients reconnects, a node that began all handshakes (TLS and login) at once would finish none within the
+// handshake timeout. A client listener therefore queues the accepted sockets, and begins handshakes only as fast as the node can
+// process them. A queued socket has no goroutine, buffer or deadline.
 //
-// The listener measures load by counting busy sockets. A socket is busy while it waits for a CPU: until the socket's goroutine
-// first reads, and again until the client's password or token has been verified. A peer cannot prolong either wait, so silent
-// sockets and delayed logins do not hold up other clients.
+// The listener measures load by counting busy sockets. A socket is busy while it waits for a CPU, which happens twice: from
+// leaving the queue until the socket's goroutine first reads, and while the client's password or token is being verified. A
+// client cannot prolong either wait, so silent sockets and delayed logins do not hold up other clients. With 32 busy sockets
+// (maxBusy), the listener is overloaded.
 //
-// However, a peer can open thousands of silent sockets, and then send passwords on all of them at once. An overloaded listener
-// therefore does not stop. It begins handshakes more slowly than the node finishes them, so that new logins are interleaved with
-// that peer's logins. For example, with 1,000 passwords waiting to be hashed, the listener begins one handshake after every 4
-// steps (stepsPerHandshake), until fewer than 32 sockets (maxBusy) are busy. One step is the first read of the previous new
-// socket, and the other 3 steps are finished hashes.
+// An overloaded listener slows down, but does not stop. If it stopped, an attacker could lock out new clients by opening
+// thousands of silent sockets, and then sending passwords on all of them at once. Each time that a socket stops being busy counts
+// as a step, and an overloaded listener begins one handshake after every 4 steps (stepsPerHandshake). For example, with 1,000
+// passwords waiting to be hashed, one of the 4 steps is the first read of the previous new socket, and the other 3 are finished
+// hashes.
 //
-// The queue is fair among source addresses. Nothing has been read from a queued socket, so all clients behind a proxy count as
-// one source here, even with the PROXY protocol.
+// The queue is fair among sources (the clients' IP addresses). All clients behind a proxy count as one source here, because the
+// PROXY header of a queued socket has not been read yet.
 //
-// The kernel's backlog would be a simpler queue, but is strictly first in, first out. One source could then delay all others. And
-// once the wait exceeded the clients' own timeout, the node would serve only clients that had already timed out.
+// The kernel's backlog (the TCP listen queue) would be a simpler queue, but is strictly first in, first out. One source could
+// then delay all others. And once the wait exceeded the clients' own timeout, the node would serve only clients that had already
+// timed out.
 
 const (
 	// maxBusy is the number of busy sockets at which a listener is overloaded.
 	maxBusy = 32
-	// stepsPerHandshake is how many sockets must stop being busy before an overloaded listener begins another handshake. Each new
-	// handshake becomes busy at most twice, so the overload still shrinks.
+	// stepsPerHandshake is how many sockets must stop being busy before an overloaded listener begins another handshake. A new
+	// handshake adds at most 2 waits for a CPU for every 4 that end, so the overload still shrinks.
 	stepsPerHandshake = 4
-	// minQueueTime is how long a socket must have waited before a full queue may evict it. Many clients have timed out by then.
+	// minQueueTime is how long a socket must have waited before a full queue may evict (close) it to make room. Many clients have
+	// timed out by then.
 	minQueueTime = 10 * time.Second
 )
 
@@ -44,7 +47,7 @@ type acceptQueue struct {
 	waiting    socketPool // guarded by pools.mu
 	busy       atomic.Int32
 	steps      atomic.Int32 // how often a socket has stopped being busy since the last handshake began
-	newestNext bool         // alternates between the newest and the oldest socket; used only by Accept
+	newestNext bool         // newestNext makes Accept alternate between a source's newest and oldest socket. Only Accept uses the field.
 	eviction   *time.Timer  // fires when a full queue should try to evict a socket; reset under pools.mu
 
 	start    sync.Once
@@ -166,12 +169,14 @@ func (q *acceptQueue) full() bool {
 }
 
 func (q *acceptQueue) fullLocked() bool {
-	// The queue always has room for one socket. Further sockets may use only the descriptors that exceed the handshake pool's
-	// ceiling, because the pool cannot use those.
+	// The queue always has room for one socket. Further sockets use the spare descriptors of q.pool, the pool of sockets whose
+	// handshakes are in progress. That pool never holds more than its ceiling of sockets, so only the descriptors beyond the
+	// ceiling are spare.
 	return q.waiting.count > 0 && q.pool.descriptors() <= q.pool.ceiling
 }
 
-// overdue returns the socket to evict now, or nil, and resets the eviction timer. It scans all sources.
+// overdue returns the socket that a full queue should evict: the oldest socket of the source with the most sockets, once that
+// socket has waited for minQueueTime. Otherwise overdue returns nil. It scans all sources, and resets the eviction timer.
 func (q *acceptQueue) overdue() *socket {
 	q.pools.mu.Lock()
 	defer q.pools.mu.Unlock()

@@ -9,9 +9,9 @@ import (
 )
 
 // advertisedAddresses returns the addresses at which clients can reach this node, by URL scheme. The host comes from
-// amqp.advertise, or else from the listener's setting. The host is not resolved, because a certificate may be issued for that
-// name. A loopback address from a listener's setting is useless on other machines, so it is included only if all nodes run on one
-// machine.
+// amqp.advertise, or else from the listener's configured address. A host name is not replaced by its IP address, because clients
+// may need the name to verify the node's certificate. A listener's loopback address is useless on other machines, so it is
+// included only if all nodes run on one machine.
 func (n *Node) advertisedAddresses() map[string]string {
 	a := &n.cfg.AMQP
 	host, _, _ := net.SplitHostPort(a.Advertise)
@@ -41,8 +41,9 @@ func (n *Node) advertisedAddresses() map[string]string {
 	return addresses
 }
 
-// advertisedAddress returns the address that clients use for a listener, or "" if host is empty and the listener is
-// configured on a wildcard address.
+// advertisedAddress returns the address that clients use for a listener: the port of the bound address (listening), on the given
+// host or, if host is empty, on the host of the configured address. It returns "" if the chosen host is a wildcard, such as
+// 0.0.0.0.
 func advertisedAddress(host, configured, listening string) string {
 	_, port, _ := net.SplitHostPort(listening) // the configured port may be 0
 	if host == "" {
@@ -54,7 +55,7 @@ func advertisedAddress(host, configured, listening string) string {
 	return net.JoinHostPort(host, port)
 }
 
-// consoleURL returns the URL of the web console. If admin.listen is a wildcard address, the URL is the one for this machine.
+// consoleURL returns the URL of the web console. If admin.listen is a wildcard address, the URL uses localhost.
 func (n *Node) consoleURL() string {
 	scheme := "http"
 	if n.adminCerts != nil {

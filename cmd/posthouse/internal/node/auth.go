@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/loglimit"
 )
 
-// openGuard creates the node's auth.Guard and its audit log.
+// openGuard creates the audit log and the node's auth.Guard, which authenticates and authorizes clients and routers.
 func (n *Node) openGuard(registry prometheus.Registerer, createsAdmin bool) error {
 	audit := slog.New(allLevels{n.log.Handler()}).With("part", "audit")
 	if name := n.cfg.Log.AuditFile; name != "" {

@@ -8,20 +8,23 @@ import (
 )
 
 const (
-	// processFiles is the number of descriptors reserved for standard I/O, the runtime, the fixed listeners, and brief reads of
-	// certificates and /proc.
+	// processFiles is the number of file descriptors reserved for standard I/O, the Go runtime, the node's standard listeners,
+	// and brief reads of certificates and /proc.
 	processFiles = 24
 	// The store gets a quarter of the open file limit, within these bounds.
 	minStoreFiles, maxStoreFiles = 168, 1024
-	// minPeerFiles is the minimum number of descriptors that must remain for clients, routers and the admin API.
+	// minPeerFiles is the minimum number of descriptors that must remain for connections from clients, routers and admin API
+	// callers.
 	minPeerFiles = 64
-	// The number of connections that a member opens to each other member: per Raft group, and between the two routers.
+	// A member opens raftConnsPerGroup connections to each other member for every Raft group, and routerConnsPerMember
+	// connections to that member's router.
 	raftConnsPerGroup, routerConnsPerMember = 4, 8
 	// plannedMembers is the size of the cluster for which a member reserves descriptors from the start.
 	plannedMembers = 7
 )
 
-// descriptorBudget divides the process's open file limit. raft and the fields below it are the sizes of socket pools.
+// descriptorBudget divides the process's open file limit among the store and the socket pools. A pool bounds the accepted
+// connections of one kind (see sockets.go). The fields from raft to peerHandshakes are pool sizes.
 type descriptorBudget struct {
 	limit         int
 	nodes         int // the number of members that the budget allows for, including this node
@@ -34,15 +37,17 @@ type descriptorBudget struct {
 	admin            int
 	clientHandshakes int
 	peerHandshakes   int // the size of each of two pools: for the Raft port, and for the router ports
-	handshakeCeiling int // see socketPool.ceiling; 0 means maxHandshakes
+	// handshakeCeiling is the most sockets that a handshake pool may hold, even by borrowing from another pool. 0 means
+	// maxHandshakes.
+	handshakeCeiling int
 }
 
 // adminRequests returns the size of the pool for running admin requests.
 func (b descriptorBudget) adminRequests() int { return b.admin / 2 }
 
 // planDescriptors returns the budget with which a node starts. A member reserves descriptors for future members, so that clients
-// cannot have taken those descriptors when the cluster grows. The reservation is for a cluster of plannedMembers, or for as many
-// additional members as fit into an eighth of the limit.
+// cannot have taken those descriptors when the cluster grows. It plans for a cluster of plannedMembers, or for a smaller cluster
+// if the future members would need more than an eighth of the limit.
 func planDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) {
 	configured := len(cfg.Cluster.Nodes)
 	for nodes := plannedMembers; nodes > configured && configured > 0; nodes-- {
@@ -63,7 +68,7 @@ func filesPerMember(cfg *config.Config) int {
 }
 
 // divideDescriptors returns the budget for a cluster of the given number of nodes. It first reserves what the node itself needs:
-// the store, the cluster's connections in both directions, and name lookups. The remainder is divided among the peers.
+// the store, the cluster's connections in both directions, and DNS lookups. The remainder is divided among the socket pools.
 //
 // For example, a standalone node with the default settings and a limit of 1,024 reserves 24 descriptors for the process and 256
 // for the store. Of the other 744, the admin API and metrics get 92, the handshake pools get 92, and clients get 560.
@@ -90,8 +95,8 @@ func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, 
 	b.clientHandshakes = min(rest/16, cfg.AMQP.MaxConnections/4+64, maxHandshakes)
 	b.peerHandshakes = min(rest/32, 256)
 	if others > 0 {
-		// Leave headroom for the half-open connections that remain after a partition, so that a live connection is rarely
-		// evicted.
+		// A network partition leaves half-open connections from other members behind. Leave room for them, because a full pool
+		// closes its oldest connection, which may be a live one.
 		spare := min(rest/32, 1024)
 		b.raft += spare
 		b.members += spare
@@ -102,7 +107,8 @@ func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, 
 		b.routers = rest / 8
 	}
 	rest -= 2*b.admin + b.clientHandshakes + 2*b.peerHandshakes
-	// The router enforces amqp.max-connections. The pool is a little larger, for sockets that are still closing.
+	// The router, not the pool, enforces amqp.max-connections. The pool has 64 more descriptors, for sockets that are still
+	// closing.
 	b.clients = min(rest-b.routers, min(cfg.AMQP.MaxConnections, limit)+64)
 	b.routers = rest - b.clients
 	return b, nil

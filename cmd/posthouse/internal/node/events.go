@@ -13,9 +13,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// eventPublisher publishes the subscription events of this node's leaders on admin.EventsAddress. It never blocks a leader: an
-// event that does not fit in the queue, or cannot be published within eventTimeout, is dropped and counted. The leaders also log
-// every event.
+// eventPublisher publishes, on admin.EventsAddress, the subscription events that the Raft leaders on this node report. It never
+// blocks a leader: an event that does not fit in the queue, or cannot be published within eventTimeout, is dropped and counted.
+// The leaders also log every event, so a dropped event is still in the log.
 type eventPublisher struct {
 	node    *Node
 	queue   chan admin.Event
@@ -27,8 +27,8 @@ type eventPublisher struct {
 
 const (
 	eventQueueSize = 4096
-	// eventTimeout is how long publish retries an event while the router does not know whether admin.EventsAddress has durable
-	// subscriptions.
+	// eventTimeout is how long publish retries an event that the router cannot take yet, for example because the router does not
+	// know whether admin.EventsAddress has durable subscriptions.
 	eventTimeout       = 30 * time.Second
 	eventRetryInterval = 100 * time.Millisecond
 )
@@ -51,7 +51,7 @@ func (e *eventPublisher) enqueue(event admin.Event) {
 	}
 }
 
-// start starts publishing. The caller must already have given the router its store.
+// start starts publishing. If the node's router uses a message store, Router.SetStore must already have been called.
 func (e *eventPublisher) start() { e.wg.Go(e.run) }
 
 // Close stops publishing and discards the queued events.

@@ -11,9 +11,9 @@ import (
 )
 
 // By default the Go runtime collects whenever the garbage is as large as the live heap. A busy node has a small live heap and
-// allocates quickly, so the collector would run dozens of times per second. The node instead sets GOGC to allow one gcInterval's
-// worth of allocations as garbage, up to the headroom that the memory bound provides (memory.Garbage). A busy node therefore
-// collects less often, and an idle node stays small.
+// allocates quickly, so the garbage collector would run dozens of times per second. The node instead sets GOGC to allow as much
+// garbage as it allocates in one gcInterval, up to a maximum called the headroom. memory.Garbage derives the headroom from the
+// memory bound (the setting "memory"). A busy node therefore collects less often, and an idle node stays small.
 //
 // For example, take a live heap of 16 MiB and a headroom of 32 MiB. A node that allocates 100 MiB per second may accumulate 32
 // MiB of garbage (GOGC=200), and an idle node only minGarbage, which is 8 MiB (GOGC=50).
@@ -23,16 +23,18 @@ const (
 	gcInterval = time.Second
 	minGarbage = 8 << 20 // in bytes; a minimum, because every collection has a fixed cost
 
-	// minGCPercent keeps a quiet node with a large heap, such as a node with many connections, from scanning the heap often.
+	// minGCPercent is the lowest GOGC. Without it, a quiet node with a large heap (many idle connections, say) would scan the
+	// whole heap after every minGarbage bytes.
 	minGCPercent = 25
 
-	// The runtime never collects while the heap is below runtimeMinHeap * GOGC/100, so gcPercent rounds a smaller live heap up to
-	// runtimeMinHeap.
+	// The runtime never collects while the heap is below runtimeMinHeap * GOGC/100. A tiny live heap would yield a huge GOGC and
+	// raise that threshold, so gcPercent rounds the live heap up to runtimeMinHeap.
 	runtimeMinHeap = 4 << 20
 )
 
-// gcPercent returns the GOGC value for a heap of live bytes, in a process that allocates rate bytes per second. A heap that is
-// larger than headroom takes longer to scan, so such a heap may still double between collections, as with the default GOGC.
+// gcPercent returns the GOGC value for a process whose live heap has the given size in bytes, and that allocates rate bytes per
+// second. If the live heap is larger than headroom, the garbage may grow as large as the live heap, as with the default GOGC,
+// because each scan of such a heap is expensive.
 func gcPercent(live, rate, headroom int64) int {
 	live = max(live, runtimeMinHeap)
 	garbage := max(min(int64(float64(rate)*gcInterval.Seconds()), max(headroom, live)), minGarbage)
@@ -48,8 +50,8 @@ func TuneGC(total int64) {
 	runtime.SetFinalizer(&gcTuner{headroom: memory.Garbage(total), last: time.Now()}, (*gcTuner).afterGC)
 }
 
-// gcTuner adjusts GOGC after each garbage collection. The gcTuner is unreachable, so every collection runs its finalizer,
-// afterGC, which registers itself again.
+// gcTuner adjusts GOGC after each garbage collection. Nothing refers to the gcTuner, so the next collection runs its finalizer,
+// afterGC. afterGC then sets the finalizer again, for the collection after that.
 type gcTuner struct {
 	headroom  int64
 	percent   int       // the current GOGC, or 0 before the first collection

@@ -13,9 +13,10 @@ import (
 	"time"
 )
 
-// Package http limits only the bytes of a request's header, but allocates about 100 bytes for each line and for each name in a
-// list of trailers, however short. A client without a login could therefore make a header take half a MiB on each connection
-// (G7). The types in this file also limit the number of items in a header, which they measure by counting lines and commas.
+// Package http limits only the bytes of a request's header, but allocates about 100 bytes for each line, and for each
+// comma-separated name in a Trailer line, however short. A client without a login could therefore make a header take half a MiB
+// on each connection, and break the node's memory bound (G7). The types in this file therefore limit the number of these items
+// too, by counting the header's lines and commas.
 
 const (
 	maxHeaderItems = 200
@@ -63,8 +64,9 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	if c.pastHeader.Load() {
 		return c.Conn.Read(p)
 	}
-	// One read may return both the end of the header and the start of the body. The items of a read therefore count against the
-	// limit only if the server then reads again to complete the header.
+	// Check the limit before reading, not after. One read may return both the end of the header and the start of the body, and
+	// the body's lines and commas must not fail the request. If the server reads again while still in the header, all items
+	// counted so far were part of the header.
 	if c.items.Load() > maxHeaderItems {
 		return 0, errLongHeader
 	}
@@ -73,7 +75,8 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// CloseWrite lets the server send a refusal to a client that is still writing. Both TCP and TLS connections have this method.
+// CloseWrite half-closes the connection, which the server does so that a client that is still writing receives the error
+// response. The type assertion is safe, because both TCP and TLS connections have this method.
 func (c *httpConn) CloseWrite() error { return c.Conn.(interface{ CloseWrite() error }).CloseWrite() }
 
 // NetConn returns the underlying connection.

@@ -11,8 +11,9 @@ import (
 	"time"
 )
 
-// nextIncarnation persists and returns a number that is higher than the incarnation of every earlier start, even if the clock has
-// been set back. Only nodes without replicas use nextIncarnation; members get their incarnation from package storage.
+// nextIncarnation persists and returns the node's incarnation: a number that identifies this start, and is higher than at every
+// earlier start, even if the clock has been set back. Only edges and other routers outside the cluster use nextIncarnation;
+// members get their incarnation from package storage.
 func nextIncarnation(dir string, now time.Time) (uint64, error) {
 	path := filepath.Join(dir, "incarnation")
 	last := uint64(0)

@@ -16,8 +16,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart, the node
-// therefore trusts added members and distrusts removed members, regardless of cluster.members.
+// learnedMembers persists the member list that a node without replicas (an edge, or another router outside the cluster) receives
+// from the cluster. After a restart, the node therefore trusts added members and distrusts removed members, even if the setting
+// cluster.members is out of date.
+//
+// A removed member may form a cluster of its own, and the node may follow that wrong cluster until it receives the real cluster's
+// list. The users and addresses that the node has cached meanwhile would look newer than the real cluster's data. The node
+// therefore records MustDiscardCache in the file, and reopens (ErrReopen).
 type learnedMembers struct {
 	path             string
 	guard            *auth.Guard
@@ -30,7 +35,8 @@ type learnedMembers struct {
 // storedMembers is the JSON content of the file at learnedMembers.path.
 type storedMembers struct {
 	auth.Members
-	// MustDiscardCache means that the next start must discard the cached users and addresses; see auth.Guard.MustDiscardCache.
+	// MustDiscardCache means that the cached users and addresses may come from the wrong cluster, so the next start must discard
+	// them.
 	MustDiscardCache bool `json:"misled,omitempty"`
 }
 
@@ -59,7 +65,8 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 			if err := waypoint.DiscardCache(dir); err != nil {
 				return nil, err
 			}
-			if err := l.save(); err != nil { // also syncs the directory, which makes the discard durable
+			// Saving clears the flag in the file. It also syncs dir, which makes the deletion of the cache durable.
+			if err := l.save(); err != nil {
 				return nil, err
 			}
 		}
@@ -97,7 +104,8 @@ func (l *learnedMembers) save() error {
 	if m == l.saved {
 		return nil
 	}
-	// Read the flag after the list, because the Guard sets the flag before changing the list.
+	// Read MustDiscardCache after the member list. The Guard sets that flag before it changes the list, so this order never saves
+	// a new list without the flag that belongs to it.
 	mustDiscardCache := l.guard.MustDiscardCache()
 	text, err := json.Marshal(storedMembers{*m, mustDiscardCache})
 	if err == nil {

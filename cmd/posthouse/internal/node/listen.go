@@ -22,9 +22,10 @@ const (
 	ownNameLogEvery = 30 * time.Second
 )
 
-// listenTCP listens on address, which is the value of the setting named key. If the host is a name that does not resolve to an
-// address of this machine, listenTCP retries for ownNameWait, because a pod's DNS record appears, or stops pointing to the
-// previous pod, only some time after the pod has started. bind is Host.Listen.
+// listenTCP listens on address by calling bind, which is Host.Listen. key is the name of the address's setting, for errors.
+//
+// If the host is a name that does not resolve to an address of this machine, listenTCP retries for ownNameWait. On Kubernetes, a
+// pod's DNS record may be missing, or point to the previous pod, for some time after the pod has started.
 func listenTCP(ctx context.Context, log *slog.Logger, key, address string,
 	bind func(ctx context.Context, network, address string) (net.Listener, error)) (net.Listener, error) {
 	host, _, _ := net.SplitHostPort(address)
@@ -81,8 +82,8 @@ func (n *Node) listen(ctx context.Context) (err error) {
 		pool         *socketPool
 		wanted       bool
 	}{
-		// Bind the cluster's ports first, so that clients are refused instead of hanging while the node waits for its host name
-		// to resolve.
+		// Bind the cluster's ports first, because binding them may wait for this node's host name to resolve. If the client ports
+		// were already open during that wait, clients would hang instead of being refused.
 		{"cluster.nodes, router", n.cfg.Cluster.BindAddress(self.Router), &n.routerListener, &s.routerHandshakes, clustered},
 		{"cluster.nodes, raft", n.cfg.Cluster.BindAddress(self.Raft), &n.raftListener, &s.raftHandshakes, clustered},
 		{"amqp.listen", n.cfg.AMQP.Listen, &n.clientListener, &s.clientHandshakes, true},
@@ -118,7 +119,8 @@ func (n *Node) listen(ctx context.Context) (err error) {
 	return nil
 }
 
-// bind returns a listener whose sockets start in pool. Node.Close closes the listener.
+// bind returns a listener that counts each new connection against pool, a bounded set of sockets (see sockets.go). Node.Close
+// closes the listener.
 func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) (net.Listener, error) {
 	l, err := listenTCP(ctx, n.log, key, address, n.host.Listen)
 	if err != nil {

@@ -15,19 +15,20 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// leavingInterval is how often a leaving member checks whether another member can take over its clients.
+// leavingInterval is how often a leaving member (one whose removal is in progress) checks whether another member can take over
+// its clients.
 const leavingInterval = 100 * time.Millisecond
 
 // membership applies the cluster's member list, raft.Roster, to the other components of a member. The Roster determines which
-// routers the node trusts and connects to, the sizes of the socket pools, and whether the node serves clients. Nodes without
-// replicas use learnedMembers instead.
+// routers the node trusts and connects to, how many connections it allows from other members, and whether the node serves
+// clients. Edges and other routers outside the cluster use learnedMembers instead.
 type membership struct {
 	cfg     *config.Config
 	log     *slog.Logger
 	sockets *socketPools
 
 	roster     atomic.Pointer[raft.Roster] // the last Roster applied; initially the members in cfg
-	difference atomic.Pointer[string]      // see mismatch
+	difference atomic.Pointer[string]      // how cluster.nodes differs from the committed Roster; "" if they agree
 }
 
 func newMembership(cfg *config.Config, sockets *socketPools, log *slog.Logger) *membership {
@@ -38,7 +39,7 @@ func newMembership(cfg *config.Config, sockets *socketPools, log *slog.Logger) *
 }
 
 // follow applies the current Roster, and returns a function that applies each later Roster. That function returns nil when ctx is
-// done, or the reason when the node is excluded from the cluster.
+// done. If the node is excluded from the cluster, for example by its removal, the function returns the reason as an error.
 func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Router) (run func(context.Context) error) {
 	update := func() <-chan struct{} {
 		roster, changed := source.Roster()
@@ -90,9 +91,11 @@ func (m *membership) applyDrain(source *raft.Node, r *router.Router) {
 	r.SetDrained(self.Drained || (self.Leaving && !source.Irreplaceable()))
 }
 
-// raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. A node that has not joined a
-// cluster, or is the only member, must be able to detect calls from members that it does not know. Such a node accepts every
-// node's certificate, and refuses the caller only after reading the Raft preamble.
+// raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. Normally these are raftNames.
+//
+// A node that has not joined a cluster, or is the only member, must be able to detect calls from members that it does not know.
+// Such a node therefore lets every node's certificate pass. verifyRaftPeer refuses an unknown caller later, after Raft has read
+// the preamble in which the caller identifies itself.
 func (m *membership) raftCertificates() []string {
 	if roster := m.roster.Load(); roster.Version == 0 || len(roster.Nodes) == 1 {
 		return anyNode()
@@ -100,8 +103,10 @@ func (m *membership) raftCertificates() []string {
 	return m.raftNames()
 }
 
-// raftNames returns the names whose certificates may open a connection to the Raft port. These are the members; the nodes in
-// cluster.nodes, which may have a newer Roster; and the former members, which Raft only notifies of their removal.
+// raftNames returns the names whose certificates may open a connection to the Raft port:
+//   - the members;
+//   - the nodes in cluster.nodes, which may have a newer Roster than this node;
+//   - the former members, which may connect only so that Raft can notify them of their removal.
 func (m *membership) raftNames() []string {
 	roster := m.roster.Load()
 	names := append(m.cfg.Cluster.Names(), roster.Removed...)
@@ -119,10 +124,11 @@ func (m *membership) addresses() (all []string) {
 	return all
 }
 
-// mismatch returns the result of describeMismatch for the current Roster.
+// mismatch describes how cluster.nodes differs from the committed Roster, or returns "" if they agree.
 func (m *membership) mismatch() string { return *m.difference.Load() }
 
-// reportMismatch logs a warning if cluster.nodes differs from the committed Roster, unless the difference is unchanged.
+// reportMismatch logs a warning if cluster.nodes differs from the committed Roster, unless the previous call found the same
+// difference.
 func (m *membership) reportMismatch(committed raft.Roster) {
 	text := describeMismatch(m.cfg, committed)
 	if before := m.difference.Swap(&text); text != *before && text != "" {
@@ -133,8 +139,8 @@ func (m *membership) reportMismatch(committed raft.Roster) {
 // describeMismatch describes how cluster.nodes differs from roster, with the remedies. It returns "" if the two agree.
 func describeMismatch(cfg *config.Config, roster raft.Roster) string {
 	if len(roster.Nodes) == 0 {
-		// The cluster has not formed yet. Roster.Version cannot show that, because after a restore even an empty Roster has a
-		// version.
+		// The cluster has not formed yet. Testing for Roster.Version == 0 would be wrong, because after a restore even an empty
+		// Roster has a version.
 		return ""
 	}
 	addresses := func(p raft.Peer) string {
@@ -145,7 +151,8 @@ func describeMismatch(cfg *config.Config, roster raft.Roster) string {
 	for _, p := range roster.Nodes {
 		switch c, listed := configured.Node(p.Name); {
 		case addresses(c) == addresses(p), p.Address == "" && len(roster.Nodes) == 1:
-			// A sole member without an address is no mismatch, because the member gets its addresses when the cluster grows.
+			// Either the addresses agree, or the only member has none yet. Such a member gets its addresses when the cluster
+			// grows.
 		case !listed && p.Name == cfg.Node:
 			parts = append(parts, fmt.Sprintf("this node does not listen for other members, because cluster.nodes is empty: "+
 				"add name=%s,%s there and restart", p.Name, addresses(p)))

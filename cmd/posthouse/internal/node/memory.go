@@ -54,7 +54,8 @@ func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
 	if !cfg.MemorySet {
 		const mib = 1 << 20
 		wanted := max(cfg.Memory, host.machine/4/mib*mib)
-		// The remaining fifth is for what the kernel charges to the cgroup: socket buffers and dirty pages.
+		// Use at most four fifths of the available memory, because the kernel also charges socket buffers and dirty pages to the
+		// cgroup.
 		fits := max(host.available/5*4, config.MinMemory)
 		cfg.Memory = min(wanted, fits)
 	}
@@ -76,9 +77,10 @@ func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
 	}
 }
 
-// expectedConnections returns how many client connections the operator can expect. The node logs a warning if the open file limit
-// allows fewer. A default that has grown with the memory does not raise this number, because the operator did not ask for more
-// connections.
+// expectedConnections returns the number of client connections that the open file limit should allow; the node logs a warning if
+// the limit allows fewer. The number is amqp.max-connections if the operator has set it. Otherwise it is the default, but no more
+// than the default for memory.Standard, so that a large machine does not warn about connections that the operator never asked
+// for.
 func expectedConnections(cfg *config.Config) int {
 	if cfg.MaxConnectionsSet {
 		return cfg.AMQP.MaxConnections

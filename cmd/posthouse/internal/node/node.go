@@ -42,7 +42,7 @@ type Node struct {
 	extraClientListeners, edgeListeners                                                   []net.Listener
 	interRouterListeners                                                                  []router.Listener
 
-	bound []net.Listener // the TCP listeners beneath all of the above
+	bound []net.Listener // the raw TCP listeners that the listeners above wrap
 
 	clientCerts, adminCerts, nodeCerts *certs.Set     // nil without TLS
 	clientCRLs                         *certs.CRLFile // nil without amqp.tls.client-crl
@@ -53,9 +53,10 @@ type Node struct {
 	descriptors                        descriptorBudget
 	sockets                            *socketPools
 	members                            *membership
-	followMembers                      func(context.Context) error // keeps the member list current until the node stops or is excluded
+	// followMembers keeps the member list current. It returns an error if the node must stop, for example after its removal.
+	followMembers func(context.Context) error
 
-	store                      *storage.Store // store and raft are nil on a node without replicas
+	store                      *storage.Store // store and raft are nil unless the node is a member
 	raft                       *raft.Node
 	router                     *router.Router
 	waypoint                   *waypoint.Waypoint
@@ -68,8 +69,8 @@ type Node struct {
 	stopping atomic.Bool
 }
 
-// Open opens the node's data directory and listeners. ctx limits the wait for space on a full disk, and for host names to
-// resolve. fatal must end the process, and must not return.
+// Open opens the node's data directory and listeners. Open may wait for space on a full disk, or for host names to resolve; ctx
+// limits both waits. The node calls fatal after an unrecoverable error; fatal must end the process, and must not return.
 func Open(ctx context.Context, cfg *config.Config, version string, log *slog.Logger, fatal func(string, error)) (*Node, error) {
 	return Host{}.Open(ctx, cfg, version, log, fatal)
 }
@@ -173,7 +174,6 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	return nil
 }
 
-// openAdmin creates the admin services and their HTTP servers.
 func (n *Node) openAdmin() {
 	cfg := inspect.Config{
 		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
@@ -225,9 +225,9 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	// Only a node without data can seed a cluster with the configured policy, so only such a node refuses dead-letter chains. A
-	// node with data must start even if the policy has a chain, which earlier versions allowed. Check cannot see the data, so
-	// Check allows chains too.
+	// Refuse a configured policy that has a dead-letter chain (see CheckDeadLetterChains), but only on a node without data,
+	// because that policy applies only to a new cluster. A node with data must still start, since earlier versions allowed such
+	// chains. The function Check in check.go cannot tell whether the node has data, so it never refuses a chain.
 	if isNew := len(n.store.Groups()) == 0; isNew {
 		if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 			return fmt.Errorf("policies: %w", err)
@@ -294,8 +294,9 @@ func (n *Node) AdminAddress() string { return n.adminListener.Addr().String() }
 // may be called at any time, and more than once.
 func (n *Node) SkipDrain() { n.router.SkipDrain() }
 
-// Run serves until ctx is done, a listener fails, or the node is excluded from the cluster (see Misconfigured and
-// ErrReopen). It then disconnects the clients and waits for pending outcomes to commit.
+// Run serves until ctx is done, a listener fails, or the node must leave its cluster. It then disconnects the clients and waits
+// for pending outcomes to commit. If the node has been removed, Misconfigured is true for the error. After ErrReopen, the caller
+// must close the node and open it again.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -329,7 +330,7 @@ func (n *Node) Run(ctx context.Context) error {
 		default:
 			n.log.Error("this node is no longer a member of the cluster, and stops", "error", excluded)
 		}
-		n.SkipDrain() // this node can no longer serve durable messages to its clients
+		n.SkipDrain() // Disconnect all clients at once, because this node can no longer serve them durable messages.
 		cancel()
 	})
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })

@@ -38,7 +38,9 @@ func openOffline(ctx context.Context, cfg *config.Config, sc storage.Config) (*s
 
 // storageConfig returns the storage settings that a running node and the offline commands have in common.
 func storageConfig(cfg *config.Config, log *slog.Logger, fatal func(string, error)) storage.Config {
-	const memtables = 4 // budget for every memtable, because any traffic eventually fills them all
+	// The store keeps up to this many memtables (write buffers). Any traffic eventually fills them all, so each gets an equal
+	// share of the budget.
+	const memtables = 4
 	budgets := budgetsOf(cfg)
 	groups := int64(cfg.Cluster.Shards) + 1 // the shards and meta
 	return storage.Config{

@@ -18,10 +18,11 @@ import (
 // header were optional, a client could send a forged header through a proxy that sends none.
 //
 // The connection's own goroutine reads the header on first use, so a silent proxy does not block Accept. The client's address is
-// used for logs and for telling sources apart, and grants no permissions. The header's destination address is ignored, because
-// the check against DNS rebinding depends on the real local address.
+// used for logs and for fairness among client addresses, and grants no permissions. The header's destination address is ignored,
+// because package httpapi's check against DNS rebinding depends on the real local address.
 //
-// We do not use proxyproto.Conn, because that wrapper would hide writev and the socket options from package endpoint.
+// We do not use proxyproto.Conn, because that wrapper would hide writev and the socket options from package endpoint, which does
+// the AMQP I/O.
 
 const proxyHeaderTimeout = 5 * time.Second
 
@@ -44,7 +45,7 @@ func (c *socket) awaitProxyHeader() *proxyHeader {
 	h := c.proxy
 	h.once.Do(func() {
 		c.setBusy(false)
-		// Use a timer, because a read deadline would overwrite the deadline that the socket's user has set.
+		// Use a timer, because a read deadline would overwrite any deadline that the caller has set on the socket.
 		timeout := time.AfterFunc(proxyHeaderTimeout, func() { c.Close() })
 		defer timeout.Stop()
 		if h.err = h.read(c.TCPConn); h.err != nil {

@@ -22,24 +22,25 @@ type Recovery struct {
 	Log     *slog.Logger
 	Fatal   func(string, error) // ends the process and must not return
 	Imports []*ShardFile        // the exports of the other surviving members
-	// Progress is called with the name of a step and the number of bytes that the step has processed; total is an estimate.
-	// Applying is called with the number of log entries that have been applied.
+	// Progress is called with the name of a step, such as "verifying", and the number of bytes that the step has processed; total
+	// is an estimate. Applying is called with the number of Raft log entries that have been applied.
 	Progress func(step string, done, total int64)
 	Applying func(done, total uint64)
 }
 
 // RecoveryPreview is the outcome that a recovery would have.
 type RecoveryPreview struct {
-	raft.Assessment // Replicas has an entry for every group
-	// Report is nil if groups must be imported. Preview then skips the recovery in memory, because the groups may not fit.
+	raft.Assessment // Assessment.Replicas has an entry for every Raft group
+	// Report is the result of a trial recovery in memory. It is nil if any group must be taken from Recovery.Imports: Preview
+	// then skips the trial, because the imported groups may not fit in memory.
 	Report      *waypoint.RecoveryReport
 	ImportBytes int64 // the uncompressed size of the groups to import
 
 	identity storage.Identity
 }
 
-// Preview verifies the data directory and the imports, contacts the other members, and if possible performs the recovery in
-// memory. It changes nothing on disk.
+// Preview verifies the data directory and the imports, and contacts the other members. Unless groups must be imported, it also
+// performs a trial recovery in memory. It changes nothing on disk.
 func (r Recovery) Preview(ctx context.Context) (p RecoveryPreview, err error) {
 	dialer := &Node{cfg: r.Config, log: r.Log, resolver: newResolver(r.Log)}
 	defer dialer.resolver.close()
@@ -118,7 +119,7 @@ func (p RecoveryPreview) missing() (groups []uint32) {
 // Run performs the recovery that p describes. The data of the groups that p shows as absent or damaged is lost, so the caller
 // must first get the operator's consent.
 func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.RecoveryReport, err error) {
-	if p.Damaged { // the preview has already reported the damage
+	if p.Damaged { // Discard the log, which would repeat the damage that the preview has reported.
 		r.Log = slog.New(slog.DiscardHandler)
 	}
 	store, err := OpenStore(ctx, r.Config, r.Log, r.Fatal)
@@ -129,12 +130,13 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 	if id := store.Identity(); id.Replica != p.identity.Replica || id.Epoch != p.identity.Epoch {
 		return report, fmt.Errorf("%s has been used since it was checked; run the command again", r.Config.Data)
 	}
-	if p.Damaged { // verify again, because opening the store does not find all damage
+	if p.Damaged { // Opening the store does not find all damage, so repeat the preview's scan to mark the damaged logs in this store too.
 		if err := r.verify(ctx, store); err != nil {
 			return report, err
 		}
 	}
-	// The node would otherwise start with the cached policy, in which the broker rules are still enabled.
+	// A recovery disables all broker rules. Discard the node's cached policy, in which the rules are still enabled, so that the
+	// node does not start with that policy.
 	if err := waypoint.DiscardCache(r.Config.Data); err != nil {
 		return report, err
 	}
@@ -162,7 +164,9 @@ func (r Recovery) config(store *storage.Store) waypoint.RecoveryConfig {
 func (r Recovery) openReadOnly(ctx context.Context) (*storage.Store, error) {
 	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // no log, because the command reports any damage
 	sc.DryRun = true
-	sc.ExportIdle = math.MaxInt64 // Never close an idle export, because the export pins no disk space here and may be waiting for a pipe.
+	// Disable the timeout that closes an unused storage.Export. Recovery.Export may be blocked on a slow pipe, and in a dry run
+	// an open export pins no disk space.
+	sc.ExportIdle = math.MaxInt64
 	var err error
 	if sc.Dir, err = filepath.Abs(sc.Dir); err != nil {
 		return nil, err
@@ -186,7 +190,6 @@ func (r Recovery) counter(step string, total int64) func(bytes int) {
 	}
 }
 
-// explain adds the remedy to raft.ErrNoData.
 func (r Recovery) explain(err error) error {
 	if errors.Is(err, raft.ErrNoData) {
 		return fmt.Errorf("%s: %w; run this command on a node that has its data, with that node's --config, "+

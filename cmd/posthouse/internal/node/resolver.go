@@ -13,14 +13,15 @@ import (
 )
 
 const (
-	// freshLookupWait is how long a dial waits for a lookup before it falls back to the last known addresses.
+	// freshLookupWait is how long a dial waits for a DNS lookup before it falls back to the last known addresses.
 	freshLookupWait = 100 * time.Millisecond
 	// minDialTime is the minimum time that dial spends on each address of a host before timing out and trying the next address.
 	minDialTime = 500 * time.Millisecond
 )
 
-// redirectsEnv lets tests put a proxy between two members, although all nodes know a member by the same address. The variable
-// names a directory of symbolic links. A link's name is an address, and the link's target is the address to dial instead.
+// redirectsEnv names an environment variable that lets tests put a proxy between two members. The member list cannot do that,
+// because it gives every node the same address for a member. The variable's value is a directory of symbolic links. A link's name
+// is an address, and the link's target is the address to dial instead.
 const redirectsEnv = "POSTHOUSE_TEST_REDIRECTS"
 
 // resolver dials other nodes without making the cluster depend on a working name server.
@@ -36,7 +37,7 @@ const redirectsEnv = "POSTHOUSE_TEST_REDIRECTS"
 type resolver struct {
 	lookup    func(ctx context.Context, host string) ([]string, error)
 	log       *slog.Logger
-	redirects string // see redirectsEnv
+	redirects string // the directory that redirectsEnv names; "" outside tests
 
 	ctx     context.Context // the context of all lookups
 	cancel  context.CancelFunc

@@ -62,8 +62,10 @@ func CheckPeersEmpty(ctx context.Context, cfg *config.Config, log *slog.Logger) 
 }
 
 // Restore fills the node's empty data directory from a backup, and makes the node the first member of a new cluster. The caller
-// should have verified the backup. progress is called with the size of each chunk. If Restore fails, the node does not start
-// until a restore has succeeded. As with OpenStore, fatal must not return, and a root process switches to the directory's owner.
+// should have verified the backup. progress is called with the size of each chunk that is read from the backup. If Restore fails,
+// the node does not start until a restore has succeeded.
+//
+// fatal must end the process. A process that runs as root first switches to the user who owns the directory, as in OpenStore.
 func Restore(ctx context.Context, cfg *config.Config, r *backup.Reader, progress func(bytes int), log *slog.Logger,
 	fatal func(string, error)) (report waypoint.RecoveryReport, err error) {
 	if err := CheckRestore(cfg, r.Header, 0); err != nil {

@@ -13,11 +13,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/backup"
 )
 
-// Export verifies the data directory, and writes the undamaged groups as a shard export. It changes nothing in the directory.
-// version is recorded in the export's header.
+// Export verifies the data directory, and writes the undamaged Raft groups to a shard export: a file that a Recovery on another
+// member can import. It changes nothing in the directory. version is recorded in the export's header.
 //
-// create must open the output and call write. Export calls create after the process has switched to the directory's owner (see
-// OpenStore).
+// The callback create must open the output, and pass it to write. If the process runs as root, it has already switched to the
+// user who owns the data directory (see OpenStore) when create is called.
 func (r Recovery) Export(ctx context.Context, version string, create func(write func(io.Writer) error) error) (h backup.Header, err error) {
 	store, err := r.openReadOnly(ctx)
 	if err != nil {

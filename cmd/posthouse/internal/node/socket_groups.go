@@ -10,8 +10,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
+// A pool (a bounded set of sockets, see sockets.go) that is full may evict, that is close, a socket to make room for a new one.
+// This file chooses which.
+//
 // A pool that unauthenticated peers can enter (socketPool.open) sorts its sockets into groups, by everything that is known about
-// the peer: the source address, the stage of the handshake, and the user. A full pool evicts the oldest socket of the largest
+// the peer: the source IP address, the stage of the handshake, and the user. The pool evicts the oldest socket of the largest
 // group. A flood therefore evicts its own sockets, and not the sockets of another source, of another user, or of a client that is
 // further along in the handshake.
 //
@@ -22,7 +25,7 @@ import (
 type socketGroup struct {
 	source netip.Prefix
 	stage  socketStage
-	user   string // set from stageNamed on; empty for an unknown user
+	user   string // empty before stageNamed, and for an unknown user
 }
 
 type socketStage uint8
@@ -31,7 +34,7 @@ const (
 	stageSilent    socketStage = iota
 	stageSentData              // the peer has sent data
 	stageRequested             // the peer has sent the whole header of an HTTP request
-	stageNamed                 // the peer has named a user, and the login may be queued
+	stageNamed                 // the peer has named a user, and the login is not yet verified
 	stageLoggedIn
 )
 
@@ -116,8 +119,8 @@ func (c *socket) setStage(stage socketStage, user string) {
 type socketKey struct{}
 
 // socketContext returns the context for the logins and requests of a connection. A login reports its progress through the
-// context. The context is canceled when the socket is evicted, which ends a waiting login, so the pools also bound the memory of
-// waiting logins.
+// context, which updates the socket's stage. Closing or evicting the socket cancels the context, and so ends a login that is
+// waiting to be verified. The pools thus also bound the memory of waiting logins.
 func socketContext(ctx context.Context, nc net.Conn) context.Context {
 	c := unwrapSocket(nc)
 	if c == nil {

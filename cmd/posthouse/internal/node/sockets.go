@@ -19,19 +19,20 @@ import (
 )
 
 // Every accepted socket belongs to exactly one pool until the socket is closed, and every pool has a capacity (see
-// descriptors.go). The pools thus bound the file descriptors that peers can make a node use, and a flood of one kind of
-// connection cannot take the descriptors of another kind or of the store.
+// descriptors.go). The pools thus bound the file descriptors that peers (clients, routers and members) can make a node use, and a
+// flood of one kind of connection cannot take the descriptors of another kind or of the store.
 //
 // A socket moves through the pools as follows:
-//  1. Under overload, a client's socket first waits in the listener's queue (accept_queue.go).
-//  2. The socket enters the listener's handshake pool. Anyone can open sockets and stay silent, so a full handshake pool evicts
-//     (closes) a socket to make room. socket_groups.go describes how the victim is chosen.
+//  1. Under overload, a client's socket first waits in the listener's accept queue (accept_queue.go).
+//  2. The socket enters the listener's handshake pool, for TLS and the login. Anyone can open sockets and stay silent, so a full
+//     handshake pool evicts (closes) a socket to make room. The victim is the oldest socket of the largest group, where a group
+//     is the sockets with the same IP address, handshake stage and user (socket_groups.go).
 //  3. After the handshake, the socket moves to the pool for its kind of peer. The pools for clients and routers refuse new
 //     sockets when full. The pools for cluster members evict their oldest socket instead, so that half-open connections cannot
 //     lock out a member.
 //
-// A handshake pool can borrow the unused capacity of the pool that follows it. For example, with 46 descriptors for client
-// handshakes and 560 for clients, of which 500 are in use, up to 106 handshakes can be in progress.
+// A handshake pool can borrow the unused capacity of its lender, which is the pool of step 3. For example, with 46 descriptors
+// for client handshakes and 560 for clients, of which 500 are in use, up to 106 handshakes can be in progress.
 //
 // An admin connection can be evicted too, except while package httpapi is running a request on the connection.
 //
@@ -41,18 +42,21 @@ import (
 const (
 	// maxHandshakes bounds a handshake pool even if more descriptors are available, because each socket costs memory.
 	maxHandshakes = 2048
-	// memoryPerHandshake lowers that bound for a node with less than 1 GiB of memory: to 512 handshakes with 256 MiB. A stalled
-	// TLS handshake can retain 80 KiB.
+	// A handshake pool holds at most one socket per memoryPerHandshake bytes of the node's memory, because a stalled TLS
+	// handshake can retain 80 KiB. This bound is below maxHandshakes on a node with less than 1 GiB: 256 MiB allow 512
+	// handshakes.
 	memoryPerHandshake = 512 << 10
 	// A handshake is large once the socket has received more than largeHandshakeBytes, which is enough for a token and
-	// certificates. A peer can make TLS buffer 256 KiB, so a pool allows only maxLargeHandshakes large handshakes, and closes any
-	// further socket that exceeds the size (G7).
+	// certificates. A peer can make package tls buffer 256 KiB for one handshake. To bound memory (G7), a pool therefore allows
+	// only maxLargeHandshakes large handshakes at once, and closes any further socket whose handshake becomes large.
 	largeHandshakeBytes = 32 << 10
 	maxLargeHandshakes  = 32
 	// These constants limit the rate of evictions. A listener takes at least minTurnover to replace all sockets of a full pool,
-	// and on average at least minEvictionInterval per socket. A client that shares its group with a flood thus has time to reach
-	// the next stage of the handshake: about half a second in a group of 2,048 sockets. Longer times would make all clients wait
-	// in the kernel's backlog, which at this rate empties in about a second.
+	// and on average at least minEvictionInterval per socket. A client that is in the same group as a flood thus has time to
+	// reach the next stage of the handshake, which moves it to another group: about half a second in a group of 2,048 sockets.
+	//
+	// Slower evictions would make all new clients wait longer in the kernel's TCP listen queue. At this rate, a full listen queue
+	// empties in about a second.
 	minTurnover         = 10 * time.Millisecond
 	minEvictionInterval = 250 * time.Microsecond
 )
@@ -168,7 +172,8 @@ type socket struct {
 	busy            atomic.Bool  // the socket is counted in queue.busy
 
 	// Only the goroutine that reads from the socket uses these fields.
-	received int           // bytes read; no longer updated once above largeHandshakeBytes
+	// received counts the bytes read. Counting, and the check for a large handshake, stop above largeHandshakeBytes.
+	received int
 	chain    *pendingChain // set from a TLS ClientHello until the peer's chain is verified
 
 	// Guarded by pools.mu.
@@ -272,7 +277,8 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	if warn {
 		to.warned = time.Now()
 	}
-	// A pool of size 0 is full, but has no socket to evict. A node that is alone in its cluster can have such pools for members.
+	// A pool of size 0 is full, but has no socket to evict. The pools members and raft can have size 0 on a node that is alone in
+	// its cluster.
 	canEvict := !to.refusesWhenFull && to.count > 0
 	var evicted *socket
 	if full && canEvict {
@@ -296,7 +302,8 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 			action = "refusing new ones"
 		}
 		s.log.Warn("too many connections, "+action+"; look for a connection leak, or raise the open file limit and memory",
-			"kind", to.name, "max", capacity, "remote", c.TCPConn.RemoteAddr().String()) // c.RemoteAddr may block
+			// Use TCPConn.RemoteAddr, because socket.RemoteAddr may block until a PROXY header arrives.
+			"kind", to.name, "max", capacity, "remote", c.TCPConn.RemoteAddr().String())
 	}
 	return moved
 }
@@ -320,27 +327,30 @@ func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 	trackHeader(nc, state)
 	c := unwrapSocket(nc)
 	if c == nil {
-		return // the connection is in no pool
+		return
 	}
 	switch state {
 	case http.StateActive:
 		c.setStage(stageRequested, "")
-		c.received = largeHandshakeBytes + 1 // the handshake is over, so stop counting bytes
+		// The handshake is over. A count above the threshold turns off the check for a large handshake in socket.read.
+		c.received = largeHandshakeBytes + 1
 	case http.StateIdle:
 		c.setStage(stageSentData, "")
 	case http.StateHijacked: // AMQP over WebSocket
-		c.received = 0 // the AMQP handshake begins now
+		c.received = 0 // count again, for the AMQP handshake that begins now
 		s.move(nc, &s.clientHandshakes)
 	}
 }
 
-// protectRequest implements httpapi.Config.Protect.
+// protectRequest implements httpapi.Config.Protect. It protects the request's socket from eviction until end is called, by moving
+// the socket to adminActive.
 func (s *socketPools) protectRequest(ctx context.Context) (end func()) {
 	c, isPooled := ctx.Value(socketKey{}).(*socket)
 	if !isPooled {
 		return func() {}
 	}
-	s.move(c, &s.adminActive) // if the pool has shrunk and is full, the request runs unprotected
+	// The move can fail if reserve has shrunk adminActive. The request then runs, but its socket can be evicted.
+	s.move(c, &s.adminActive)
 	return func() { s.move(c, &s.adminIdle) }
 }
 
@@ -375,8 +385,9 @@ func (l pooledListener) acceptSocket() (*socket, error) {
 	return c, nil
 }
 
-// admit moves a socket into the listener's pool. If the pool is full, admit first sleeps for the rest of the victim's grace
-// period, so that the victim has time to reach the next stage of its handshake (see minTurnover).
+// admit moves a socket into the listener's pool. If the pool is full, the move evicts another socket, the victim. admit then
+// first sleeps until the victim has been in its group for a grace period, so that the victim has time to reach the next stage of
+// its handshake. The grace period is proportional to the group's size (see minTurnover).
 func (l pooledListener) admit(c *socket) {
 	var grace time.Duration
 	l.pools.mu.Lock()

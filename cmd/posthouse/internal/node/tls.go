@@ -81,8 +81,8 @@ func (n *Node) loadNodeCerts() (err error) {
 	return nil
 }
 
-// anyNode returns a pattern that matches the certificate of every node. After the handshake, the router checks the name that the
-// node claims, and the node's grant.
+// anyNode returns a list of accepted names that matches the certificate of every node. That is safe on the router ports, because
+// after the TLS handshake the router checks the name that the node claims, and the node's grant.
 func anyNode() []string { return []string{"*"} }
 
 // secureTunnel implements router.Config.SecureTunnel.
@@ -96,8 +96,9 @@ func (n *Node) secureTunnel(nc net.Conn, name string, dialed bool) net.Conn {
 	return tls.Server(nc, n.nodeCerts.NodeServer(anyNode))
 }
 
-// certificateUser implements router.Config.CertificateUser. A router's certificate must not log in as the user of the same name,
-// because the router's grant would not limit that user's permissions.
+// certificateUser implements router.Config.CertificateUser: it returns the user that a client certificate logs in as. It refuses
+// a node's certificate. A router could otherwise log in as a user that has the router's name, and get permissions beyond the
+// router's grant.
 func (n *Node) certificateUser(chains [][]*x509.Certificate) (string, error) {
 	c := chains[0][0]
 	if n.nodeCerts != nil && n.nodeCerts.IsNode(chains) {
@@ -167,7 +168,7 @@ func (n *Node) clientTLS() *tls.Config {
 // dialNode connects to another node's router port.
 func (n *Node) dialNode(ctx context.Context, p router.Peer) (net.Conn, error) {
 	name := p.Name
-	if name == "" { // A connector names no node, so the certificate must be valid for the host.
+	if name == "" { // Only a connector's peer has no name. Verify that peer's certificate against the host in its address.
 		name, _, _ = net.SplitHostPort(p.Address)
 	}
 	return n.dial(ctx, name, p.Address)
@@ -185,8 +186,8 @@ func (n *Node) dialRaft(ctx context.Context, to raft.Peer) (net.Conn, error) {
 // alertBadCertificate is the TLS alert bad_certificate (RFC 8446, section 6.2).
 const alertBadCertificate = tls.AlertError(42)
 
-// dialedRaftConn returns raft.ErrNotAdded if the dialed member has refused the name in this node's certificate. In TLS 1.3, the
-// dialer learns of the refusal only at the first read.
+// dialedRaftConn is an outgoing Raft connection whose Read returns raft.ErrNotAdded if the dialed member has refused the name in
+// this node's certificate. The check is in Read because in TLS 1.3 the dialer learns of the refusal only at the first read.
 type dialedRaftConn struct{ abruptConn }
 
 func (c dialedRaftConn) Read(b []byte) (int, error) {
@@ -200,7 +201,8 @@ func (c dialedRaftConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// verifyRaftPeer implements raft.Config.VerifyName.
+// verifyRaftPeer implements raft.Config.VerifyName. With TLS, it checks that the caller's certificate is valid for the node name
+// that the caller claims, and that this name may connect (membership.raftNames).
 func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
 	c, secure := nc.(abruptConn)
 	if !secure {
@@ -236,8 +238,9 @@ func (n *Node) dial(ctx context.Context, name, address string) (net.Conn, error)
 	return t, nil
 }
 
-// abruptConn is a TLS connection whose Close sends no close_notify. A Raft group closes its connections when the disk hangs, and
-// must then not block on a peer that is not reading. The alert is unnecessary, because Raft's framing detects truncation.
+// abruptConn is a TLS connection whose Close does not send the close_notify alert, because that write could block on a peer that
+// is not reading. Close must not block, since a Raft group closes its connections when the disk hangs. The alert only guards
+// against truncation, which Raft's framing already detects.
 type abruptConn struct{ *tls.Conn }
 
 func (a abruptConn) Close() error { return a.NetConn().Close() }

@@ -15,13 +15,14 @@ import (
 
 // Package tls accepts a ClientHello of 64 KiB and a certificate chain of 256 KiB, and decodes both before the peer has proved
 // possession of a key. A certificate with many empty names is 75 times as large when decoded, so a single chain could take almost
-// 19 MiB (G7). TLS 1.3 encrypts the chain, so we cannot count the names before package tls decodes them. Instead we:
+// 19 MiB, and a few could break the node's memory bound (G7). TLS 1.3 encrypts the chain, so we cannot count the names before
+// package tls decodes them. Instead we:
 //   - limit the bytes of a handshake (maxHelloBytes, maxTLSBytes), which bounds a decoded chain to about 1.2 MiB;
-//   - decode only a few long chains at a time (pendingChain);
-//   - refuse a chain whose unverified certificates are large when decoded (checkSpareCertificates).
+//   - decode only a few long chains at a time, by making each wait for a turn, which is a slot in a semaphore (pendingChain);
+//   - refuse a peer whose spare certificates (sent, but in no verified chain) are large when decoded (checkSpareCertificates).
 
 const (
-	// maxHelloBytes leaves room for post-quantum key shares and a session ticket.
+	// maxHelloBytes bounds a ClientHello. It leaves room for post-quantum key shares and a session ticket.
 	maxHelloBytes = 6 << 10
 	// maxTicketBytes bounds a session ticket. The ticket contains the client's chain, and the client sends the ticket back in the
 	// next ClientHello, which must fit into maxHelloBytes.
@@ -88,10 +89,11 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 // more than shortTLSBytes needs a turn before package tls may process the bytes. A turn is a slot in a semaphore of size
 // GOMAXPROCS. A handshake never holds a turn while waiting for the peer.
 type pendingChain struct {
-	turns           chan struct{}   // the listener's semaphore, with an element for each turn that is held
-	handshake       context.Context // canceled when the handshake ends
-	open            context.Context // like handshake, but also canceled when the socket is closed
-	stopAutoRelease func() bool     // cancels the release of the turn at the end of the handshake; nil without a turn
+	turns     chan struct{}   // the listener's semaphore, with an element for each turn that is held
+	handshake context.Context // canceled when the handshake ends
+	open      context.Context // like handshake, but also canceled when the socket is closed
+	// stopAutoRelease cancels the callback that releases the turn when the handshake ends. It is nil unless a turn is held.
+	stopAutoRelease func() bool
 }
 
 // takeTurn waits for a turn if the socket has received more than shortTLSBytes.
@@ -131,7 +133,8 @@ func (c *socket) readChain(p []byte) (int, error) {
 	return n, nil
 }
 
-// Write implements net.Conn. A handshake releases its turn before writing, because a peer that does not read can block the write.
+// Write implements net.Conn. A handshake releases its turn before writing, because a peer that does not read could otherwise
+// block the write and keep the turn.
 func (c *socket) Write(p []byte) (int, error) {
 	if c.chain == nil {
 		return c.TCPConn.Write(p)
@@ -140,8 +143,9 @@ func (c *socket) Write(p []byte) (int, error) {
 	c.chain.endTurn()
 	n, err := c.TCPConn.Write(p)
 	if err == nil && !hadTurn {
-		// This write was the response to the ClientHello. A TLS 1.2 peer may have sent its chain together with the ClientHello.
-		// Package tls then decodes the buffered chain without another Read, so the turn must be taken here.
+		// This write may have been the response to the ClientHello, and a TLS 1.2 peer may have sent its chain together with the
+		// ClientHello. Package tls would then decode the buffered chain without another Read, which is where a turn is normally
+		// taken. So take the turn here.
 		err = c.chain.takeTurn(c.received)
 	}
 	return n, err
@@ -179,7 +183,7 @@ func decodedSize(der []byte) (size int) {
 		var value asn1.RawValue
 		rest, err := asn1.Unmarshal(der, &value)
 		if err != nil {
-			break // these bytes are opaque, such as a key identifier
+			break // not DER, but opaque bytes such as a key identifier
 		}
 		size += bytesPerValue
 		switch {

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/transcript"
 )
 
-// NoLimit is a limit that no message reaches.
+// NoLimit is a size limit for Decode, in bytes, that no message reaches.
 const NoLimit = math.MaxInt32
 
 // ErrTooLarge means that a body exceeds the caller's limit.
@@ -48,8 +48,8 @@ func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err er
 		switch {
 		case err != nil:
 		case start.Section < earliest:
-			// A router validates only the start of a large message, so the order must be checked here. Repeated sections would
-			// otherwise add an unbounded number of fields.
+			// Check the order of the sections here, because the router that accepted a large message validated only the message's
+			// start. Without the check, repeated sections could add an unbounded number of fields.
 			err = fmt.Errorf("the message is malformed: its %s section is repeated or out of order", start.Section)
 		case start.Section != amqp.SectionBody:
 			more, err = readFields(in, start, limit)

@@ -15,9 +15,10 @@ import (
 
 // View is a decoded message.
 type View struct {
-	Fields    []Field
-	Body      []byte // the body as Decode writes it
-	Truncated bool   // Body is incomplete or empty, and Fields lacks the footer
+	Fields []Field
+	Body   []byte // the body as Decode writes it
+	// Truncated means that the body exceeded ReadView's limit. Body is then incomplete or empty, and Fields lacks the footer.
+	Truncated bool
 }
 
 // ReadView decodes a message, and keeps at most limit bytes of the body. After an error, ReadView returns what was decoded up to
@@ -93,7 +94,7 @@ func indentsCheaply(body []byte) bool {
 		case json.Delim('}'), json.Delim(']'):
 			depth--
 		}
-		room -= 2 * depth // each token may start a line
+		room -= 2 * depth // each token may start a line, indented by 2 spaces per level
 	}
 	return false
 }

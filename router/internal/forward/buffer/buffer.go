@@ -1,27 +1,30 @@
 // Package buffer provides bounded lists for the copies of direct messages that wait for a receiver. It also divides the router's
 // message memory among the users (memory.go).
 //
-// A copy is either paced or counted. A paced copy holds its publisher's credit, so credit bounds the paced copies (see package
-// delivery). A counted copy counts against the buffer's Window, and is dropped if it does not fit. A paced copy becomes counted
-// when its pacing ends. For example, if a faster subscriber takes 30 messages that are paced in this buffer, and the Window has
-// room for only 20 more copies, the next Sweep drops the last 10.
+// A copy is either paced or counted. A paced copy holds one unit of its publisher's credit, so credit bounds the paced copies.
+// Pacing ends, for example, when any subscriber takes the message (see package delivery), and the copy then becomes counted. A
+// counted copy counts against the buffer's Window, and is dropped if it does not fit. For example, if a faster subscriber takes
+// 30 messages that are paced in this buffer, and the Window has room for only 20 more copies, the next Sweep drops the last 10.
 //
-// A Buffer has no lock and no goroutine. The owner decides which copies are paced, and when copies are sent.
+// A Buffer has no lock and no goroutine. The buffer's owner decides which copies are paced, and when copies are sent.
 //
 // # Terms
 //
-// Package delivery defines copy, reference, active, bundle and flush marker.
+// Package delivery defines these terms more fully: a copy is a message as it is buffered for one receiver, a reference is a hold
+// on the message's bytes, and a receiver is active for about a second after taking or settling a message. A bundle is one
+// delivery with several small messages. A flush marker is a copy without an address, which shows when the earlier copies on a
+// path have arrived.
 //
 //   - owner: the subscriber, temporary queue, link to another router or multicast path switch that a [Buffer] belongs to.
 //   - window: the bounds on a buffer's counted copies, by number, bytes and waiting time ([Window]). This is not the glossary's
 //     max-in-flight.
-//   - sweep: a pass over a buffer that counts the copies whose pacing has ended, and drops the copies that do not fit or have
-//     expired ([Buffer.Sweep]).
+//   - sweep: a pass over a buffer that turns the copies whose pacing has ended into counted copies, and drops the copies that do
+//     not fit or have expired ([Buffer.Sweep]).
 //   - slot: the memory of one [Copy] in a buffer's array, without the payload.
 //   - budget: the account that a user's message memory is "charged" to (endpoint.Budget). All budgets draw on one limit.
 //   - pressure: how close the message memory is to that limit: ok, warn, low or full ([MemoryMonitor]).
-//   - quota: the fraction of the limit that all users together may spend on one purpose, such as slots or open transactions.
-//     One user's usage of a quota is a [Share].
+//   - quota: the fraction of the limit that all users together may spend on one purpose, such as slots or open transactions. One
+//     user's usage of a quota is a [Share].
 package buffer
 
 import (
@@ -45,10 +48,10 @@ type Window struct {
 // Copy is a message in a buffer.
 type Copy struct {
 	Delivery *delivery.Delivery
-	Path     string // wire.Label.Path, if the copy is for another router
+	Path     string // in a copy for another router, the label's routing path (wire.Label.Path)
 	Seq      uint64 // the order of arrival, from 1
 	Returns  uint16 // how often a client has given the copy back
-	Failures uint16 // how many of Returns raise the delivery-count
+	Failures uint16 // how many of those returns were failures, which raise the delivery-count
 	Paced    bool   // the copy holds its publisher's credit; see delivery.Delivery.AddWaiter
 	Expires  bool   // the copy blocks its publisher, so it is dropped after Window.Timeout
 	Copied   bool   // in a temporary queue: consumers at other routers also got a copy
@@ -79,13 +82,13 @@ type Buffer struct {
 	copies  []Copy // valid from index head; the capacity is charged to Memory
 	head    int
 	lastSeq uint64
-	stalled time.Time // see StalledSince
+	stalled time.Time // since when copies have waited without any being removed; see StalledSince
 
 	counted   usage
 	paced     usage
 	expiring  int
-	sweepAt   usage // see NeedsSweep
-	unsettled int64 // bytes that Retain holds
+	sweepAt   usage // the paced usage above which NeedsSweep asks for a sweep
+	unsettled int64 // bytes of sent copies that Retain keeps for redelivery
 }
 
 type usage struct {
@@ -112,14 +115,15 @@ func (q *Buffer) Search(seq uint64) int {
 // waits.
 func (q *Buffer) StalledSince() time.Time { return q.stalled }
 
-// IsMoving reports whether the buffer has been stalled for less than Window.Timeout.
+// IsMoving reports whether the receiver is making progress: either no copy waits, or StalledSince is less than Window.Timeout
+// ago.
 func (q *Buffer) IsMoving(now time.Time) bool {
 	return q.stalled.IsZero() || now.Sub(q.stalled) < q.Window.Timeout
 }
 
 // minCopies is how many copies of any size fit into a client's window, as long as the user holds less than a third of the memory.
-// With room for only one or two large messages, a subscriber would lose a message as soon as another subscriber is slightly
-// ahead.
+// NewCopy achieves that by understating the size of large messages. If the window had room for only one or two large messages, a
+// subscriber would lose a message as soon as another subscriber is slightly ahead.
 const minCopies = 8
 
 // NewCopy returns a copy of d with the next Seq. The caller sends the copy at once or passes it to Add.
@@ -127,8 +131,8 @@ func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 	q.lastSeq++
 	size := int64(d.Content.Size())
 	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Held() < q.Memory.Limit()/3 && !q.Memory.UnderPressure() {
-		// Count a large message as at most a ninth of the window. minCopies of them then leave a ninth for the small messages in
-		// between.
+		// Count a large message as at most a ninth of the window. Eight (minCopies) large messages then leave a ninth for the
+		// small messages in between.
 		size = min(size, q.Window.Bytes/(minCopies+1))
 	}
 	return Copy{Delivery: d, Seq: q.lastSeq, Messages: uint8(d.Messages()), size: size}
@@ -142,10 +146,12 @@ func (q *Buffer) Fits(c *Copy, divisor int) bool {
 	return isOnlyCopy || (fitsByCount && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
 }
 
-// Add appends c, or drops c if there is no room. c.Paced requests pacing, but c is counted if the delivery's pacing has already
-// ended. idle means that the receiver is not active, and gets less memory; see UserMemory.SlotsExhausted.
+// Add appends c, or drops c if there is no room. c.Paced requests pacing, but c becomes a counted copy if the delivery's pacing
+// has already ended. The parameter idle means that the receiver is not active. An idle receiver may use fewer slots; see
+// UserMemory.SlotsExhausted.
 func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
-	// Credit bounds the paced copies only per publisher. When memory is low, their total is bounded too.
+	// Credit bounds the paced copies of each publisher, but not their total over many publishers. So when memory is low, a
+	// client's paced copies are limited to Window.Bytes as well.
 	tooMuchPaced := !q.ForRouter && q.paced.bytes > q.Window.Bytes && q.Memory.IsLow()
 	if q.Memory.Exhausted() || tooMuchPaced {
 		q.Dropped(c.Delivery, int(c.Messages), delivery.DropMemory, b)
@@ -207,9 +213,9 @@ func (q *Buffer) ReplaceFirst(left Copy) {
 	q.stalled = time.Now()
 }
 
-// UnpaceOldest turns the oldest paced copy into a counted copy, which returns the publisher's credit, provided that the copy fits
-// into 1/divisor of the window (see Fits). The owner calls UnpaceOldest for each copy that a client consumes, so that publishers
-// keep moving while the client works through its prefetch.
+// UnpaceOldest turns the oldest paced copy into a counted copy, provided that the copy fits into 1/divisor of the window (see
+// Fits). The copy then no longer holds its publisher's credit. The owner calls UnpaceOldest for each copy that a client consumes,
+// so that publishers keep moving while the client works through its prefetch.
 func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
 		return
@@ -227,11 +233,13 @@ func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 // Rules says how Sweep treats the copies.
 type Rules struct {
 	UnpaceUpTo uint64 // stop pacing the copies up to this Seq
-	Idle       bool   // as in Add; while memory is short, all copies of an idle receiver expire
+	// The receiver is not active. While memory is short, its copies expire after Window.Timeout even without Copy.Expires.
+	Idle bool
 }
 
-// NeedsSweep reports whether the owner must call Sweep before Add. The buffer is not notified when a delivery's pacing ends, so
-// copies that should count against the window would otherwise pile up between two ticks.
+// NeedsSweep reports whether the owner must call Sweep before Add. The buffer is not notified when a delivery's pacing ends, and
+// finds out only in a sweep. With only the owner's periodic sweeps, copies that should count against the window could pile up in
+// between.
 func (q *Buffer) NeedsSweep() bool {
 	return q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes
 }
@@ -254,8 +262,10 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 				q.unpace(&c, b)
 			}
 		}
-		// Credit bounds the paced copies, so a paced copy does not expire while the receiver is taking earlier copies. Neither
-		// does a flush marker, which must outlast the earlier copies (G3).
+		// Two kinds of copy do not expire while the receiver is taking earlier copies:
+		//   - A paced copy need not expire, because credit already bounds the paced copies.
+		//   - A flush marker must not expire before the earlier copies, because its result tells the sender that those copies
+		//     have arrived or are lost, and message order depends on that (G3).
 		waitsItsTurn := moving && (c.Paced || c.Delivery.Marker)
 		mayExpire := (c.Expires || reclaim) && !waitsItsTurn
 		if cause == delivery.NotDropped && mayExpire && now.Sub(c.since) >= q.Window.Timeout {
@@ -271,8 +281,8 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 	clear(q.copies[len(remaining):])
 	q.copies = remaining
 	q.head = 0
-	// A sweep visits every copy. Raising the thresholds in proportion to the buffer's size keeps the amortized cost per added
-	// copy constant.
+	// Set the thresholds for NeedsSweep. A sweep visits every copy, so the distance to the next sweep grows with the buffer's
+	// size, which keeps the amortized cost per added copy constant.
 	q.sweepAt = usage{q.paced.copies + q.Messages()/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.Window.Bytes/8}
 }
 
@@ -286,8 +296,8 @@ func (q *Buffer) RestartTimeouts(now time.Time) {
 	}
 }
 
-// EndStall resets StalledSince after a copy was sent without entering the empty buffer. The buffer may still count as stalled if
-// its last copies were dropped.
+// EndStall resets StalledSince. The owner calls EndStall after sending a copy directly, bypassing the empty buffer. The call is
+// necessary because a buffer that was emptied by dropping its copies still counts as stalled.
 func (q *Buffer) EndStall() { q.stalled = time.Time{} }
 
 // Shrink frees the unused slots if they are the majority. The owner calls Shrink periodically, and after the last Remove.
@@ -307,7 +317,8 @@ func (q *Buffer) insert(i int, c Copy) {
 	n := q.Len()
 	switch {
 	case i < n/2 && q.head > 0:
-		// A returned copy belongs near the front, where its slot is usually still free.
+		// A copy that a client has given back belongs near the front, where its old slot is usually still free. Shift the earlier
+		// copies into that slot.
 		q.head--
 		copies := q.Copies()
 		copy(copies, copies[1:i+1])

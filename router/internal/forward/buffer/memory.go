@@ -20,13 +20,13 @@ import (
 // All methods are safe for concurrent use. Checking a Share and adding to it are separate steps, so concurrent callers can exceed
 // a quota by one message each.
 
-// Divisors of the memory budget.
+// Each divisor gives a fraction of the memory limit. For example, a divisor of 4 gives a quarter.
 const (
 	// PostingDivisor gives the quota for the messages of all open transactions. Clients decide how long a transaction stays open,
-	// so these messages alone must not be able to raise the pressure level.
+	// so the quota is small enough that these messages alone cannot raise the pressure level.
 	PostingDivisor = 3
-	// slotDivisor gives the quota for buffer slots. Subscribers share a payload, but each subscriber needs a slot for its Copy,
-	// so slots dominate when many subscribers fall behind.
+	// slotDivisor gives the quota for buffer slots, the array elements that hold one Copy each. Subscribers share a payload, but
+	// each subscriber needs its own slot, so slots dominate when many subscribers fall behind.
 	slotDivisor = 4
 	// delayDivisor gives the quota for delayed messages.
 	delayDivisor = 8
@@ -34,14 +34,15 @@ const (
 	commitDivisor = 32
 )
 
-// MemoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low and full,
-// their credit is reduced. With logins, the level applies only to a user who holds more than half of the memory.
+// MemoryMonitor derives the pressure level from the memory that payloads use. At the level warn, publishers are notified. At the
+// levels low and full, their credit is reduced. With logins, the level applies only to a user who holds more than half of the
+// memory.
 //
 // The three levels begin at 5/8, 3/4 and 7/8 of the limit, and each ends an eighth lower. With a limit of 256 MiB, low begins at
 // 192 MiB and ends below 160 MiB.
 //
-// Credit cannot be taken back, so the levels are no hard bound. The budget provides that bound, by no longer reading from
-// connections.
+// Credit that a publisher already has cannot be taken back, so the levels alone cannot enforce the limit. The budget enforces the
+// limit, by no longer reading from connections.
 type MemoryMonitor struct {
 	budget                 *endpoint.Budget
 	warn, low, full        int64
@@ -51,8 +52,8 @@ type MemoryMonitor struct {
 	changed                func()
 }
 
-// NewMemoryMonitor returns the monitor of a budget. Poll calls changed when the level changes, or when the level begins or ceases
-// to apply to a user.
+// NewMemoryMonitor returns the monitor of a budget. Poll calls the function changed when the level changes, or when the level
+// begins or ceases to apply to a user.
 func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	limit := b.Limit()
 	return &MemoryMonitor{
@@ -63,8 +64,8 @@ func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	}
 }
 
-// Of returns the UserMemory of the user that budget charges. A caller that adds to the counts must keep a reference to the
-// result.
+// Of returns the UserMemory of the user that the given budget belongs to. A caller that adds to the UserMemory's counts must keep
+// the pointer until it has subtracted the same amount, because the monitor may forget a UserMemory that nothing refers to.
 func (m *MemoryMonitor) Of(budget *endpoint.Budget) *UserMemory {
 	return m.users.Get(budget, func() *UserMemory {
 		user := budget.User()
@@ -77,7 +78,7 @@ func (m *MemoryMonitor) Of(budget *endpoint.Budget) *UserMemory {
 	})
 }
 
-// Users returns the results of Of that are still in use.
+// Users returns every UserMemory that is still in use.
 func (m *MemoryMonitor) Users() []*UserMemory { return m.users.All() }
 
 // Level returns the pressure level at the last Poll.

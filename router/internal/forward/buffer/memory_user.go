@@ -12,20 +12,22 @@ import (
 type UserMemory struct {
 	*endpoint.Budget
 	monitor      *MemoryMonitor
-	levelApplies atomic.Bool // the monitor's level applied to the user at the last poll
+	levelApplies atomic.Bool // at the last poll, memory was under pressure and this user held more than half
 
 	Posted  Share // the messages of open transactions
 	Delayed Share // delayed messages for non-durable subscribers
-	// AtUplink counts the bytes that a user of an edge has in flight to the interior router. The caller enforces the bound.
+	// AtUplink is used at an edge router, and counts the bytes that the user has in flight to the interior router. UserMemory
+	// does not limit this count. The code that adds to the count enforces the limit.
 	AtUplink atomic.Int64
 
-	slots      Share        // the slots of receivers' buffers
+	slots      Share        // the arrays of receivers' buffers, with one slot for each Copy
 	committing atomic.Int64 // bytes of the transactions that the store is committing
 }
 
 func (u *UserMemory) holdsMajority() bool { return u.Held() > u.Limit()/2 }
 
-// Level returns the memory pressure on the user.
+// Level returns the memory pressure on the user. That is the router's pressure level if the user held more than half of the
+// memory at the last poll, and otherwise store.PressureNone.
 func (u *UserMemory) Level() store.PressureLevel {
 	if !u.levelApplies.Load() {
 		return store.PressureNone
@@ -36,8 +38,8 @@ func (u *UserMemory) Level() store.PressureLevel {
 // IsLow reports whether the user's publishers get less credit.
 func (u *UserMemory) IsLow() bool { return u.Level() >= store.PressureLow }
 
-// IsFull reports whether memory is so short that a message of the user must be rejected, unless the message can be held back at
-// the connection.
+// IsFull reports whether memory is so short that the router must take no more messages from the user. The caller must either
+// leave a message waiting at the connection, or reject the message.
 func (u *UserMemory) IsFull() bool {
 	return u.Used() >= u.monitor.full && (u.holdsMajority() || u.Exhausted())
 }
@@ -48,7 +50,8 @@ func (u *UserMemory) ChargeSlots(n int64) {
 	u.Charge(n)
 }
 
-// SlotsExhausted reports whether a subscriber may buffer only paced copies, for lack of slots. Idle subscribers stop when their
+// SlotsExhausted reports whether a subscriber has run out of buffer slots. The subscriber may then buffer only paced copies,
+// which hold their publisher's credit and are bounded by that credit. A subscriber that is not active runs out as soon as its
 // user holds half of the slot quota, which leaves the rest to active subscribers.
 func (u *UserMemory) SlotsExhausted(active bool) bool {
 	if !active && u.slots.held.Load() >= u.slots.of.limit/2 {
@@ -57,11 +60,13 @@ func (u *UserMemory) SlotsExhausted(active bool) bool {
 	return !u.slots.Fits(1)
 }
 
-// ReserveCommit reserves n bytes of the user's window for commits in progress, and reports whether there was room.
+// ReserveCommit reserves n bytes for a transaction that is about to commit, and reports whether there was room. A user's commits
+// in progress may together take 1/commitDivisor of the memory limit.
 func (u *UserMemory) ReserveCommit(n int64) bool {
 	for {
 		others := u.committing.Load()
-		// A transaction that is larger than the window may commit alone.
+		// The bound applies only while another commit is in progress, so that a transaction that is larger than the bound can
+		// still commit alone.
 		if others > 0 && others+n > u.Limit()/commitDivisor {
 			return false
 		}
@@ -74,7 +79,8 @@ func (u *UserMemory) ReserveCommit(n int64) bool {
 // ReleaseCommit undoes ReserveCommit.
 func (u *UserMemory) ReleaseCommit(n int64) { u.committing.Add(-n) }
 
-// quota bounds one use of the message memory whose duration clients control, over all users.
+// quota is the bound, over all users, on the memory for one purpose, such as open transactions. A purpose needs a quota if
+// clients control how long the memory stays in use.
 type quota struct {
 	limit int64
 	used  atomic.Int64

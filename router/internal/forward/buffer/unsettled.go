@@ -15,8 +15,13 @@ type Unsettled struct {
 	retained bool // false if the payload was not kept, so the copy cannot be sent again
 }
 
-// Retain keeps the payload of a copy that has been sent unsettled, so that the copy can be redelivered. It keeps up to
-// Window.Bytes for all such copies. The caller holds a reference to the delivery.
+// Retain keeps the payload of a copy that has been sent unsettled, so that the copy can be redelivered. The payload is not kept
+// in these cases:
+//   - The retained copies already take Window.Bytes.
+//   - Memory is under pressure.
+//   - The message is a stream, which is forwarded while its bytes still arrive.
+//
+// The caller must hold a reference to the delivery.
 func (q *Buffer) Retain(c Copy) Unsettled {
 	c.Paced = false
 	hasRoom := q.unsettled < q.Window.Bytes && !q.Memory.UnderPressure()
@@ -45,8 +50,8 @@ func (u *Unsettled) Settle(outcome amqp.DeliveryState) (givenBack bool) {
 	return true
 }
 
-// Return reinserts a copy in the order of its Seq, or drops the copy if the payload was not retained. The copy was admitted
-// before, so the window does not apply.
+// Return puts a copy that the client has given back into the buffer again, in the order of its Seq. If the payload was not
+// retained, Return drops the copy instead. The buffer's Window is not checked, because the copy was already admitted once.
 func (q *Buffer) Return(u Unsettled, b *endpoint.Batch) {
 	if !u.retained {
 		q.Dropped(u.Delivery, 1, delivery.DropWindow, b)

@@ -8,16 +8,18 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// A sender abandons a delivery by settling it before the delivery has an outcome (2.6.12).
+// A sender abandons a delivery by settling it before the delivery has an outcome (AMQP 2.6.12).
 //
 // The router then returns the sender's credit, and notifies consumers by settling their copies. There are two cases:
-//   - A sender that timed out has canceled the message, so the message is also discarded if it still waits for admission or for a
-//     consumer. A stored message, and a copy that was accepted on enqueue, are not affected.
-//   - A sender that settles right after sending wants no outcome, so the message continues as if it were presettled.
+//   - Canceled: the sender timed out, so the message is also discarded if it still waits for a consumer, or for admission (the
+//     store's permission to proceed). A message that is already stored is not affected. Nor is a topic message that was accepted
+//     on enqueue, that is, as soon as a copy was queued for a subscriber.
+//   - SettledEarly: the sender settled right after sending because it wants no outcome, so the message continues as if it were
+//     presettled.
 //
 // A message counts as canceled if the sender states an outcome other than accepted, or if the message is older than 1 to 1.5
-// seconds. For example, settling without an outcome after 10 ms lets the message continue, but doing so after 5 s cancels the
-// message.
+// seconds (the caller measures the age in half-second ticks). For example, settling without an outcome after 10 ms lets the
+// message continue, but doing so after 5 s cancels the message.
 
 // Abandonment says whether and why the sender has settled a delivery.
 type Abandonment = uint32
@@ -52,9 +54,11 @@ type sentCopies struct {
 	first [1]sentCopy // backs list, so that a single copy needs no allocation
 }
 
-// Track records an unsettled copy that this router may have to settle before the receiver does. If the message is already taken
-// or abandoned, Track settles the copy at once and returns false. mayReturn marks an anycast copy that another router may send
-// back, and that must stay unsettled even if d is abandoned.
+// Track records an unsettled copy that this router may have to settle before the receiver does. If a subscriber elsewhere has
+// already taken the message, or the sender has abandoned it, Track settles the copy at once and returns false.
+//
+// mayReturn marks the copy of an anycast message (one for a balanced or closest address) that goes to another router. That router
+// may send the copy back for lack of a consumer, so Track leaves the copy unsettled even if d is abandoned.
 func (d *Delivery) Track(to Receiver, link *endpoint.Sender, ref endpoint.SendRef, mayReturn bool, b *endpoint.Batch) (unsettled bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -64,7 +68,9 @@ func (d *Delivery) Track(to Receiver, link *endpoint.Sender, ref endpoint.SendRe
 	case takenElsewhere, abandoned && !mayReturn:
 		return !link.Forget(ref, nil, b)
 	case !d.OnEnqueue && d.source.settled:
-		return true // A presettled end-to-end message can be neither taken elsewhere nor abandoned, so the copy need not be recorded.
+		// The copy need not be recorded. A presettled message cannot be abandoned, and only a message that is accepted on enqueue
+		// can be taken elsewhere.
+		return true
 	case d.copies.list == nil:
 		d.copies.list = d.copies.first[:0]
 	}
@@ -98,14 +104,17 @@ func (d *Delivery) RevokeIfAbandoned(b *endpoint.Batch) {
 	var state amqp.DeliveryState
 	switch {
 	case onEnqueue:
-		return // the copies are independent of the sender
+		return // The message is accepted on enqueue, so its copies are delivered whatever the sender does.
 	case how == Canceled:
 		state = amqp.Released{}
 	case balancer != nil && balancer.IsTentative(d):
-		return // The other router may still send the copy back, so the copy stays unsettled until Balancer.Placed.
+		// The copy is at another router, which may still send it back. Leave the copy unsettled for now: RevokeIfAbandoned is
+		// called again when that router reports that a consumer has the copy.
+		return
 	}
 	for _, c := range copies {
-		// Forget fails if the receiver's outcome came first. That outcome then finishes the copy.
+		// Forget settles the copy, and returns false if the receiver has settled it first. In that case the handler of the
+		// receiver's outcome calls FinishCopy.
 		if c.link.Forget(c.ref, state, b) {
 			c.to.Revoked(b)
 			d.FinishCopy(c.to, amqp.Released{}, b)
@@ -113,8 +122,9 @@ func (d *Delivery) RevokeIfAbandoned(b *endpoint.Batch) {
 	}
 }
 
-// Index holds the deliveries of an incoming link that the sender may still settle. A delivery is removed when its origin gets the
-// final result. The zero value is empty. Index.mu is taken after Delivery.mu.
+// Index holds the deliveries of an incoming link that the sender may still settle, so that a settlement can be matched to its
+// Delivery. A delivery is removed when its Origin (the sender) gets the final result. The zero value is empty. Lock Delivery.mu
+// before Index.mu.
 type Index struct {
 	mu  sync.Mutex
 	all map[endpoint.DeliveryRef]*Delivery
@@ -148,7 +158,8 @@ func (x *Index) remove(ref endpoint.DeliveryRef) {
 	}
 }
 
-// Find returns the delivery with the given ref, or nil. The result is pinned permanently (reuse.go).
+// Find returns the delivery with the given ref, or nil. The result is pinned permanently, so the struct is never reused for
+// another message (reuse.go).
 func (x *Index) Find(ref endpoint.DeliveryRef) *Delivery {
 	x.mu.Lock()
 	defer x.mu.Unlock()

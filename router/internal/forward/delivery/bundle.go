@@ -10,13 +10,14 @@ import (
 
 // Bundles.
 //
-// A presettled message needs no outcome, so it does not need a separate Delivery, lock, label and transfer at each hop. A bundle
-// is a single Delivery for several such messages (Envelope.BundleLen). The publisher's link checks each message and builds the
-// bundle, routers forward the bundle as one copy, and a subscriber sends the messages individually. A bundle has at most 64
-// messages, so a burst of 200 small messages can cross a hop in 4 transfers.
+// A presettled message needs no outcome, so it does not need its own Delivery, lock, routing label and transfer at each hop. A
+// bundle is a single Delivery for several such messages (Envelope.BundleLen). The publisher's link checks each message and builds
+// the bundle, routers forward the bundle as one copy, and a subscriber's link sends the messages individually. A bundle has at
+// most 64 messages, so a burst of 200 small messages can cross a hop in 4 transfers.
 //
-// A bundle holds the credit of all its messages, and counts as taken when a single subscriber has taken every message. Any count
-// of copies includes each message of a bundle.
+// A bundle holds the publisher's credit for all its messages while it is "paced", that is, while it waits for a subscriber to
+// take it (pacing.go). The bundle counts as taken when a single subscriber has taken every message. Wherever copies are counted,
+// a bundle of n messages counts as n.
 //
 // Code that treats messages individually is unaware of bundles, and gets the messages from Split. That applies to selectors,
 // patterns, subscribers that settle, edges, older routers, and the checks on copies from an untrusted router.
@@ -27,11 +28,12 @@ func (e *Envelope) Messages() int { return max(int(e.BundleLen), 1) }
 // IsBundle reports whether the content is a bundle rather than a single message.
 func (e *Envelope) IsBundle() bool { return e.BundleLen > 0 }
 
-// Split calls distribute with a new delivery for each message of the bundle d, in order. distribute must end the distributor's
-// part of the new delivery. The caller holds a reference to d and a part of d.
+// Split calls the function distribute with a new delivery for each message of the bundle d, in order. distribute must end by
+// calling Distributed or Refuse on the new delivery. The caller holds a reference to d's content, and a part of d (unfinished
+// work that keeps d's outcome open; see AddPart).
 //
-// Together the messages are one more part of the bundle, much like a copy at another router. The messages are paced while the
-// bundle is paced, and the bundle counts as taken if every message is taken.
+// Split adds one more part to the bundle, which ends when all the new deliveries have their results. The messages are paced while
+// the bundle is paced, and the bundle counts as taken if every message is taken.
 func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
 	s := &split{bundle: d, open: d.Messages(), allTaken: true}
 	d.Pin()
@@ -74,7 +76,8 @@ func (s *split) newMessage(message []byte) *Delivery {
 	m.Envelope = s.bundle.Envelope
 	m.BundleLen = 0
 	m.Content = s.bundle.Content.CopyPart(message)
-	// With fromRouter set, the split gets the final result of a paced message only when pacing ends.
+	// Set fromRouter, so that s is treated like another router: s gets the final result of a paced message only when pacing ends,
+	// and so learns whether the message was taken.
 	m.source = source{origin: s, settled: !isPaced, fromRouter: true}
 	m.refs.count = 1
 	m.outcome.pending = 1
@@ -108,14 +111,15 @@ func (s *split) Settle(result Result, b *endpoint.Batch) {
 	s.bundle.Unpin()
 }
 
-// pacedMessages holds the messages of one split that wait for active receivers. These messages stay pinned.
+// pacedMessages holds the messages of one Split call that are still paced, because they wait for a subscriber. The messages stay
+// pinned, so that their Delivery structs are not reused.
 type pacedMessages struct {
 	list []*Delivery
-	next *pacedMessages // from another split of the same bundle
+	next *pacedMessages // the messages of another Split call on the same bundle
 }
 
-// paceWith makes the pacing of messages end together with the pacing of the bundle d, because only the bundle's credit bounds the
-// messages.
+// paceWith arranges that the given messages stop being paced when the bundle d does. Paced messages are exempt from buffer
+// limits, and these messages hold no credit of their own, so nothing would bound them once the bundle has returned its credit.
 func (d *Delivery) paceWith(messages *pacedMessages, b *endpoint.Batch) {
 	d.mu.Lock()
 	isPaced := d.IsPaced()

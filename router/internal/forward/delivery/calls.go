@@ -8,12 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A call is a request and its reply. The router counts the unanswered requests of each client connection, so that a drain can
-// wait for the replies. Outcomes are not enough, because a server may acknowledge a request before executing it.
+// A call is a request and its reply. The router counts the unanswered requests of each client connection, so that a node that is
+// being drained can wait for the replies before closing the connection. Waiting for the requests' outcomes is not enough, because
+// a server may acknowledge a request before executing it.
 //
 // Replies are not matched to requests, because that would take memory for each call, so the count is approximate. If the count is
 // too high, the drain lasts until its deadline. If the count is too low, the connection closes early, and the client sends the
-// reply elsewhere.
+// reply over another connection.
 
 // CallPart says whether a message is a request, a reply or neither.
 type CallPart uint8
@@ -79,7 +80,8 @@ func (c *CallCounter) Published(part CallPart) {
 	}
 }
 
-// Failed counts a message from the client that was not accepted. Such a request gets no reply.
+// Failed records that a message from the client was not accepted. If the message was a request, no reply will come, so the
+// request no longer counts as open.
 func (c *CallCounter) Failed(part CallPart) {
 	if c != nil && part == CallRequest {
 		c.outgoing.end()
@@ -100,30 +102,33 @@ func (c *CallCounter) Refuses(part CallPart) bool {
 	if c == nil || !c.refused.Load() {
 		return false
 	}
-	// A job may have a correlation-id too, for tracing. The message cannot be a reply if the client has never sent a request.
+	// Replies are still allowed. But a job may look like a reply, because it may have a correlation-id for tracing. So the
+	// message counts as a reply only if the client has ever sent a request.
 	mayBeReply := part == CallReply && c.outgoing.wasUsed()
 	return !mayBeReply
 }
 
-// RefusesAll reports whether Refuses is true for every message. That is not the case for a client that has ever sent a request,
-// which may need its credit for replies.
+// RefusesAll reports whether Refuses is true for every message. It returns false for a client that has ever sent a request,
+// because that client must still be able to receive replies.
 func (c *CallCounter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.outgoing.wasUsed() }
 
 const (
-	// callPeriod is the minimum time for which an unanswered request counts as open. After two periods the request is in doubt.
+	// callPeriod is the length of the periods by which openCalls groups requests. An unanswered request counts as open for the
+	// rest of its period and all of the next. After that the request is "in doubt": its reply may be lost.
 	callPeriod = time.Minute
-	// minReplyWait is the shortest silence after which the requests in doubt count as lost.
+	// minReplyWait is the minimum time without any request or reply after which the requests in doubt count as lost.
 	minReplyWait = time.Second
 )
 
-// openCalls counts the unanswered requests in one direction, by period. With a single counter, one lost reply would make a busy
-// connection look unfinished forever.
+// openCalls counts the unanswered requests in one direction, by the period in which they were made. With a single counter, one
+// lost reply would make a busy connection look unfinished forever.
 //
 // Requests that outlast a whole period are in doubt: either the replies are lost, or the client always has that many calls in
-// progress. In the second case replies keep arriving, so requests in doubt count as open only until the traffic stops.
+// progress. In the second case replies keep arriving, so requests in doubt count as open only until the connection falls silent.
+// The silence must last twice longestWait, the longest recent silence before a reply, and at least minReplyWait.
 //
 // For example, a request from the first minute that is never answered is in doubt from the end of the second minute. If
-// longestWait is then 3 s, that request counts as lost after twice that time, 6 s, without a request or a reply.
+// longestWait is then 3 s, that request counts as lost after 6 s without a request or a reply.
 type openCalls struct {
 	mu                         sync.Mutex
 	current, previous, inDoubt int
@@ -137,7 +142,7 @@ type openCalls struct {
 func (o *openCalls) rotateLocked() {
 	switch age := time.Since(o.began); {
 	case age >= 2*callPeriod:
-		// Both counts have outlasted a whole period.
+		// At least two periods have passed, so the requests in both current and previous have outlasted a whole period.
 		o.inDoubt += o.previous + o.current
 		o.previous = 0
 		o.began = time.Now()

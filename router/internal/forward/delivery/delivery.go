@@ -12,21 +12,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Delivery is one message, or a bundle of messages, between an Origin and any number of receivers. Each receiver gets a copy.
+// Delivery is one message, or a bundle of small messages, between an Origin (the sender) and any number of receivers. Each
+// receiver gets a copy.
 //
 // The distributor is the goroutine that makes the copies. Normally that is the goroutine that read the message, unless the
-// message had to wait for admission, a commit or a delivery delay.
+// message had to wait for the store to admit it, for a commit, or for a delivery delay.
 //
 // A Delivery keeps two counts. A part is unfinished work that can affect the outcome (see the type outcome), and a reference
-// keeps Content in memory. Content is freed first, so a subscriber that never settles keeps only this struct in memory.
+// keeps Content in memory. The counts are separate so that Content can be freed once all copies are sent. A subscriber that never
+// settles then keeps only this struct in memory.
 type Delivery struct {
 	// The distributor writes these fields before making the first copy. Afterward they are read without a lock.
 	Envelope
 	Content  content.Message // valid only while holding a reference
-	stream   *stream         // nil if the message is whole
-	balancer Balancer        // set for an anycast message
+	stream   *stream         // set if the message is forwarded while still arriving
+	balancer Balancer        // set for an anycast message (to a balanced or closest address)
 
-	// A single lock guards these fields, because one step can end pacing, decide the outcome and clear the source.
+	// A single lock guards these fields, because one event can change several of them: it can end pacing (the withholding of the
+	// publisher's credit), decide the outcome and clear the source.
 	mu      sync.Mutex
 	source  source
 	refs    references
@@ -34,27 +37,32 @@ type Delivery struct {
 	pacing  pacing
 	copies  sentCopies
 
-	pins atomic.Int32 // see reuse.go
+	pins atomic.Int32 // holds that prevent the reuse of this struct (reuse.go)
 
 	// These fields belong to the balancer, and are guarded by the balancer's lock.
 	Tentative bool   // the copy is at another router, which may send the copy back
-	Seq       uint64 // the order of arrival
+	Seq       uint64 // the order of arrival at the balancer
 }
 
 // Envelope is what receivers need to know about a message besides its bytes.
 type Envelope struct {
-	Address   string // valid only while holding a reference
-	User      UserID
-	Conn      uint64 // the publisher's connection to this router, for no-local; 0 for a copy from another router
-	Publisher uint32 // see wire.Label.Publisher
+	Address string // valid only while holding a reference
+	User    UserID
+	// Conn identifies the publisher's connection to this router, so that a no-local subscriber can skip the messages of its own
+	// connection. Conn is 0 for a copy from another router.
+	Conn      uint64
+	Publisher uint32 // distinguishes the clients of one user; need not be unique
 	Priority  endpoint.Priority
 	CallPart  CallPart
 	BundleLen uint8 // the number of messages in a bundle (bundle.go); 0 for a single message
 
-	Presettled bool // sent settled by the publisher, regardless of the last hop
-	OnEnqueue  bool // accepted once a copy is enqueued; receivers' outcomes do not count (pacing.go)
-	ToQueue    bool // the address is a queue, so only wildcard subscribers get copies
-	Marker     bool // a flush marker, not a message; see NewMarker
+	// Presettled means that the original publisher sent the message settled. A copy between routers may still travel unsettled.
+	Presettled bool
+	// OnEnqueue means that the message is accepted as soon as a copy is queued for a subscriber, whatever the subscriber answers
+	// (pacing.go).
+	OnEnqueue bool
+	ToQueue   bool // the address is a queue, so only wildcard subscribers get copies
+	Marker    bool // not a message, but a probe that shows when a path has drained (NewMarker)
 }
 
 // UserID identifies a publisher's user. It is a hash, so that copies between routers do not reveal user names.
@@ -84,7 +92,8 @@ type Origin interface {
 type Payer interface {
 	// CheckBacklog returns a rejection if there is no memory for the message to wait, and otherwise nil.
 	CheckBacklog() *amqp.Error
-	// EnterBacklog charges for the message's memory. The caller must keep a reference until after calling leave.
+	// EnterBacklog charges for the message's memory until the returned function leave is called. The caller must keep a reference
+	// to the content until after that call.
 	EnterBacklog() (leave func())
 }
 
@@ -102,7 +111,7 @@ type Receiver interface {
 type Balancer interface {
 	// IsTentative reports whether d is at another router that may send d back.
 	IsTentative(d *Delivery) bool
-	// Placed reports that a consumer at another router has d.
+	// Placed reports that another router has given d to a consumer, and so will not send d back.
 	Placed(router Receiver, d *Delivery, b *endpoint.Batch)
 	// TakeBack requeues d after no consumer at another router took the copy. It returns false if the copy must be finished
 	// instead.
@@ -111,13 +120,14 @@ type Balancer interface {
 	Finished(to Receiver, d *Delivery, b *endpoint.Batch)
 }
 
-// source holds what is needed to answer the sender of a delivery. A receiver decides how long a delivery exists, so the fields
-// that would keep the sender's connection in memory are cleared with the final result (G15).
+// source holds what is needed to answer the sender of a delivery. A receiver that never settles can keep a Delivery alive
+// indefinitely. So the fields that would keep the sender's connection in memory are cleared when the final result is reported
+// (G15).
 type source struct {
 	origin Origin               // nil if nothing is left to report
 	ref    endpoint.DeliveryRef // invalid if settled
 	index  *Index               // set while the delivery is in the Index
-	shared bool                 // see Result.OriginShared
+	shared bool                 // Delivery.Origin has handed out origin, so other code may still use it
 
 	// These fields do not change after the first copy, and need no lock.
 	settled    bool // the sender waits for no outcome
@@ -158,7 +168,7 @@ func NewLocal(from Origin, envelope Envelope, message content.Message) *Delivery
 }
 
 // NewMarker returns a flush marker, which is a copy without an address. The destination settles the marker after all earlier
-// copies, so the marker's result shows that a path has drained.
+// copies, so the marker's result shows that the earlier copies on the same path have arrived or are lost.
 func NewMarker(from Origin, priority endpoint.Priority) *Delivery {
 	empty := amqp.Message{Data: [][]byte{nil}}
 	message := content.New(endpoint.NewMessage(empty.Append(nil), nil), wire.FormatAMQP)
@@ -166,7 +176,7 @@ func NewMarker(from Origin, priority endpoint.Priority) *Delivery {
 	return NewLocal(from, Envelope{Marker: true, Priority: priority}, message)
 }
 
-// Scan validates the sections before the body into s, and prepares the content for its receivers.
+// Scan parses and validates the sections before the body, stores them in s, and prepares the content for its receivers.
 func (d *Delivery) Scan(s *amqp.Sections) error {
 	if err := d.Content.Scan(s); err != nil {
 		return err
@@ -195,8 +205,8 @@ func (d *Delivery) Origin() Origin {
 // IsSettled reports whether the sender waits for no outcome.
 func (d *Delivery) IsSettled() bool { return d.source.settled }
 
-// Presettle records that the sender has been answered in advance. Only the goroutine that read the message may call Presettle,
-// before passing the message on. The Origin still gets a result.
+// Presettle records that the sender already has an outcome, as a transaction's message does before the commit. Only the goroutine
+// that read the message may call Presettle, before passing the message on. The Origin still gets a result.
 func (d *Delivery) Presettle() {
 	d.source.settled = true
 	d.source.ref = endpoint.DeliveryRef{}
@@ -204,12 +214,12 @@ func (d *Delivery) Presettle() {
 
 // Assign makes x responsible for the single copy of d, and adds a part for that copy.
 func (d *Delivery) Assign(x Balancer) {
-	d.Pin() // the balancer may keep d
+	d.Pin() // the balancer may keep a pointer to d, so d must not be reused
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.balancer = x
 	d.outcome.pending++
-	// An anycast message gets the consumer's outcome, so the message is neither accepted on enqueue nor paced.
+	// The publisher of an anycast message gets the consumer's outcome. So turn off both accepting on enqueue and pacing.
 	d.OnEnqueue = false
 	d.pacing.on.Store(false)
 	d.pacing.pacer = nil

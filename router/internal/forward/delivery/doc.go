@@ -21,7 +21,8 @@
 //   - end to end: the opposite of accepted on enqueue. The publisher's outcome comes from the receivers' outcomes.
 //   - anycast message: a message to a balanced or closest address. A [Balancer] chooses the single receiver.
 //   - taken: a message is taken once any subscriber has been sent a copy, or has settled the copy if that subscriber is far
-//     behind with settling ([Delivery.MarkTaken]). A stored message counts as taken.
+//     behind with settling ([Delivery.MarkTaken]). Subscribers whose pattern begins with a wildcard do not count. A stored
+//     message counts as taken.
 //   - active: a subscriber is active for about a second after taking or settling a message.
 //   - waiter: a copy that waits for an active subscriber ([Delivery.AddWaiter]).
 //   - paced: a message that is accepted on enqueue is paced while it still holds one unit of its publisher's credit. Pacing

@@ -20,12 +20,15 @@ const (
 	DropMemory Cause = "memory"  // the router has no memory for buffering
 	DropNoPath Cause = "no-path" // there is no path to the receiver's router
 	DropGrant  Cause = "grant"   // the next router is not granted the address
-	DropLate   Cause = "late"    // later copies arrived first, over a new path
-	DropShare  Cause = "share"   // the address has used up its share of an anonymous link's window
-	DropWork   Cause = "work"    // one user's subscribers and selectors overload that user's worker
+	DropLate   Cause = "late"    // the path changed, and later copies arrived first
+	// A stuck address (one that produces no outcomes) occupies too much of the credit of an anonymous link, which publishes to
+	// many addresses.
+	DropShare Cause = "share"
+	// The goroutine that makes the copies for one user's subscribers, and runs their selectors, is overloaded.
+	DropWork Cause = "work"
 
-	DropSlowPublisher Cause = "slow-publisher" // a stream arrived slowly enough to block other users
-	DropFailures      Cause = "failures"       // failed too often at a subscriber, or refused by a temporary queue's consumer
+	DropSlowPublisher Cause = "slow-publisher" // A streamed message arrived so slowly that it blocked other users' messages.
+	DropFailures      Cause = "failures"       // The copy failed too often at a subscriber, or a temporary queue's consumer refused it.
 )
 
 // Metrics counts the copies of one router.
@@ -57,8 +60,8 @@ func (m *Metrics) Dropped(cause Cause, copies int) {
 	m.dropped.WithLabelValues(string(cause)).Add(float64(copies))
 }
 
-// DropUnsendable counts copies of d that cannot be sent. The copies count as released, so that the message is not treated as
-// having no receivers.
+// DropUnsendable counts copies of d that cannot be sent. It also records the outcome released for them, because d would otherwise
+// be treated as having no receivers.
 func (m *Metrics) DropUnsendable(d *Delivery, cause Cause, copies int, b *endpoint.Batch) {
 	if copies == 0 {
 		return

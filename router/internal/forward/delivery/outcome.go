@@ -45,13 +45,14 @@ type Result struct {
 	Kind  Kind
 
 	// Interim means that the message has made progress, and that another result follows. Only another router, or the origin of a
-	// flush marker, gets interim results.
+	// flush marker (see NewMarker), gets interim results. A client never does.
 	Interim    bool
 	Decided    bool // this router or the store decided the outcome, not a receiver
 	Unselected bool // the selector of a subscriber or of a stored subscription did not match
-	Buffered   bool // accepted, but not taken by any subscriber
+	Buffered   bool // accepted because a copy is queued, but no subscriber has taken one yet
 
-	// OriginShared means that Delivery.Origin has been called, so other code may still refer to the Origin.
+	// OriginShared means that Delivery.Origin has been called, so other code may still refer to the Origin, which must not be
+	// reused for another message.
 	OriginShared bool
 }
 
@@ -70,8 +71,9 @@ func (r *Result) State() amqp.DeliveryState {
 	return amqp.Released{}
 }
 
-// outcome merges the results of a delivery's parts into a single outcome. The parts are the distributor, the store, an arriving
-// stream, and each copy whose receiver's answer counts.
+// outcome merges the results of a delivery's parts into a single outcome. A part is unfinished work that can affect the outcome:
+// the distributor (the goroutine that makes the copies), the store, a streamed message that is still arriving, and each copy
+// whose receiver's answer counts.
 //
 // The outcome of a stored message is the store's result. Any other message is accepted as soon as one copy is accepted. With
 // Envelope.OnEnqueue that happens when the copy is enqueued, and otherwise (end to end) when the receiver accepts the copy. If no
@@ -80,14 +82,14 @@ type outcome struct {
 	pending int // unfinished parts
 
 	err   *amqp.Error        // the error that came with best
-	exact amqp.DeliveryState // see Result
+	exact amqp.DeliveryState // the outcome of an anycast message's consumer, or nil
 	best  Kind
 
 	storing    bool // the store's result is outstanding
 	routed     bool // the distributor has created all copies
 	decided    bool // the outcome is final, whatever the copies report
 	reported   bool // the origin has received a result
-	unselected bool // see Result
+	unselected bool // a selector did not match the message
 
 	abandoned atomic.Uint32 // an Abandonment; may be read without the lock
 }
@@ -121,7 +123,7 @@ func (d *Delivery) FinishCopy(from Receiver, state amqp.DeliveryState, b *endpoi
 	d.mu.Lock()
 	d.outcome.merge(kind, truncateReason(err))
 	if d.balancer != nil {
-		// An anycast message has one consumer, whose exact outcome goes to the publisher.
+		// An anycast message (to a balanced or closest address) has one consumer, whose outcome goes to the publisher unchanged.
 		d.outcome.exact = state
 	}
 	d.finishAndUnlock(b)
@@ -156,7 +158,8 @@ func (d *Delivery) Distributed(b *endpoint.Batch) {
 func (d *Delivery) Refuse(kind Kind, err *amqp.Error, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.releaseLocked()
-	// Another router gets the outcome of a refused stream at once. A client must first send the rest of the message (stream.go).
+	// If the message is a stream that is still arriving from another router, end the stream's part, so that the router gets the
+	// outcome at once. A client gets the outcome only after sending the rest of the message (stream.go).
 	if d.source.fromRouter && d.endStreamLocked() {
 		d.outcome.pending--
 	}
@@ -190,17 +193,18 @@ func (d *Delivery) FinishStore(result store.Result) {
 		o.err = result.Err
 		o.decided = true
 	case store.Unmatched:
-		// The store has kept nothing, so the direct copies decide the outcome.
+		// No stored subscription selected the message, so the copies for non-durable subscribers decide the outcome.
 		o.unselected = true
 	case store.Forwarded:
-		// This router is an edge, so the interior router's outcome is merged with the outcomes of the local copies.
+		// This router is an edge, whose "store" passes messages to the interior router. Merge the interior router's outcome with
+		// the outcomes of the local copies.
 		if result.Exclusive {
 			o.exact = result.State
 		}
 		o.merge(KindOf(result.State))
 	case store.Unknown:
-		// Any outcome might be wrong. If the sender has already settled, no outcome is needed, so the delivery ends normally and
-		// returns the credit.
+		// The message may or may not be stored, so any outcome might be wrong, and a waiting sender gets Unknown. A sender that
+		// has already settled needs no outcome, so its delivery ends normally and returns the credit.
 		if !d.source.settled && o.abandoned.Load() == NotAbandoned {
 			o.merge(Unknown, nil)
 		}
@@ -224,13 +228,15 @@ func (d *Delivery) finishAndUnlock(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// advanceAndUnlock ends pacing if that is due, reports a result to the origin if that is due, and unlocks d.mu.
+// advanceAndUnlock acts on a change of d's state, and unlocks d.mu. It ends pacing (the withholding of the publisher's credit;
+// see pacing.go) if that is due. It reports a result to the origin when the outcome first becomes ready, and again when pacing
+// ends if the earlier result was interim.
 func (d *Delivery) advanceAndUnlock(b *endpoint.Batch) {
 	o := &d.outcome
 	pacingEnded := d.pacing.advance(o, b)
 	if messages := d.pacing.split; pacingEnded && messages != nil {
 		d.pacing.split = nil
-		defer messages.markTaken(b) // after the unlock
+		defer messages.markTaken(b) // deferred, because markTaken must not run under d.mu
 	}
 	d.updateThrottleLocked()
 	isFirst := !o.reported && d.isOutcomeReadyLocked()
@@ -269,17 +275,19 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 		// The sender wants no result, and only needs the credit back.
 		return true
 	case o.storing || d.pacing.deferred:
-		// The store's result can override the results of the copies (G1). A deferred outcome throttles a publisher that has too
-		// many paced bytes (see Pacer).
+		// Wait for the store, because its result can override the results of the copies (G1). Also wait if the Pacer has deferred
+		// the outcome, in order to slow down a publisher whose paced messages use too many bytes.
 		return false
 	case o.pending == 0 || o.decided:
 		// No remaining part can change the outcome.
 		return true
 	case o.best == Accepted && !d.OnEnqueue:
-		// No outcome overrides accepted, and an end-to-end message is not paced.
+		// A receiver has accepted an end-to-end message. No later outcome can override accepted, and such a message is never
+		// paced, so there is no reason to wait.
 		return true
 	}
-	// The outcome returns the publisher's credit, so wait until all copies are made and pacing can withhold that credit.
+	// Some parts are unfinished, but the sender may not need their results. Even then, wait until all copies are made: the
+	// outcome returns the publisher's credit, and only then can pacing decide whether to withhold that credit.
 	needsNoMoreResults := o.best == Accepted || d.source.settled || abandoned == SettledEarly
 	return o.routed && needsNoMoreResults
 }
@@ -289,11 +297,13 @@ func (d *Delivery) resultLocked() Result {
 	r := Result{Ref: d.source.ref, Kind: o.best, Err: o.err, exact: o.exact, Decided: o.decided, Unselected: o.unselected}
 	r.OriginShared = d.source.shared
 	if copiesInFlight := o.routed && !o.decided && o.pending > 0; copiesInFlight && r.Kind == NoReceiver {
-		// The sender does not wait for the results of these copies. The message has receivers, so it must not count as unrouted.
+		// Copies are in flight, but the sender does not wait for their results. Report accepted, because NoReceiver would wrongly
+		// count the message as having had no receivers.
 		r.Kind = Accepted
 	}
 	if r.Kind == Accepted {
-		// A paced copy from another router stays unsettled, so that the publisher's router keeps withholding the credit.
+		// While a copy from another router is paced, the result is only interim. The copy then stays unsettled, so that the
+		// publisher's router keeps withholding the credit.
 		r.Interim = d.source.fromRouter && d.pacing.on.Load()
 		r.Buffered = d.OnEnqueue && !d.Taken()
 	}
@@ -309,7 +319,8 @@ func truncateReason(err *amqp.Error) *amqp.Error {
 		return err
 	}
 	short := &amqp.Error{Condition: err.Condition, Description: amqp.ShortenText(err.Description, maxReasonBytes)}
-	// Keep the reason, which tells a bridge that a router rejected the copy, rather than the subscriber.
+	// Drop Info except for the entry "reason". A bridge to an external broker needs that entry to tell a router's rejection from
+	// a subscriber's.
 	if reason, ok := err.Info["reason"].(string); ok && len(reason) <= maxReasonBytes {
 		short.Info = map[amqp.Symbol]any{"reason": strings.Clone(reason)}
 	}

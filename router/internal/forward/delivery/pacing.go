@@ -13,12 +13,14 @@ import (
 // outcomes never reach the publisher, so outcomes cannot slow down a fast publisher. Credit is therefore tracked separately from
 // the outcome. A message "is paced", which means that it holds one unit of the publisher's credit, until one of two things
 // happens:
-//   - A subscriber takes the message. The first subscriber is enough, so credit follows the fastest subscriber.
+//   - A subscriber takes the message, which normally means that a copy is sent to the subscriber. The first subscriber is enough,
+//     so credit follows the fastest subscriber.
 //   - No active subscriber waits for the message any more. A subscriber is active for about a second after taking or settling a
 //     message.
 //
 // A stored message is never paced. A subscriber whose pattern begins with a wildcard is exempt from pacing: no message waits for
-// that subscriber, and none counts as taken by that subscriber, because slower subscribers would then lose messages.
+// that subscriber, and none counts as taken by that subscriber. Otherwise a fast subscriber to everything would set the pace of
+// every topic, and the topics' own, slower subscribers would lose messages.
 //
 // A paced copy does not count against the subscriber's buffer, because the publishers' credit already bounds such copies. So the
 // fastest subscriber loses nothing, however many publishers there are. When pacing ends, each copy that still waits moves into
@@ -27,7 +29,7 @@ import (
 // For example, if subscriber A takes 5,000 messages per second and B takes 4,000, the publisher is slowed to 5,000. B's buffer of
 // 1,000 messages (the default) fills in a second, and from then on B loses 1,000 messages per second.
 //
-// Between routers a paced copy travels unsettled:
+// Between routers a paced copy travels unsettled, and the sending and receiving routers signal as follows:
 //
 //	receiver: received          the copy is queued here; the publisher can be answered
 //	receiver: accepted          a subscriber took the copy
@@ -37,30 +39,30 @@ import (
 // The interior router paces an edge's publisher link like any other link. The edge marks the messages that its own subscribers
 // have taken (wire.PublishTag.Taken), and the interior router settles with accepted or wire.StateBuffered.
 //
-// The obvious alternative is to return credit while a buffer has room. That would keep the fastest subscriber's buffer full, so a
-// second subscriber that is only slightly behind would lose messages at once.
+// The obvious alternative to pacing is to return credit as long as any subscriber's buffer has room. The publisher would then
+// keep the fastest subscriber's buffer full, so a second subscriber that is only slightly behind would lose messages at once.
 
 // pacing is the flow control state of one delivery. on and taken may be read without Delivery.mu.
 type pacing struct {
 	on    atomic.Bool // the message holds its publisher's credit
 	taken atomic.Bool // a subscriber has taken the message
 
-	trackedUnsettledCopies atomic.Int32 // see TryTrackUnsettledCopy
+	trackedUnsettledCopies atomic.Int32 // counts the calls of TryTrackUnsettledCopy
 
-	charged  bool  // pacer counts the message
-	withheld bool  // the credit was withheld when the outcome was sent
+	charged  bool  // the message is included in the totals of pacer
+	withheld bool  // the outcome was sent without returning the credit
 	deferred bool  // the outcome is delayed until pacing ends
-	credit   uint8 // one unit for each message
+	credit   uint8 // the credit held: 1, or one for each message of a bundle
 
 	waiters   int    // copies that wait for active receivers
-	pacer     *Pacer // the publisher's; nil for a copy from another router, and once pacing has ended
+	pacer     *Pacer // the publisher's Pacer; nil for another router's copy, or after pacing
 	size      int64
-	throttled *endpoint.Session // see Throttle
+	throttled *endpoint.Session // the session whose window Throttle has closed, or nil
 	split     *pacedMessages    // the paced messages that were split from a bundle
 }
 
-// Pace starts pacing. The distributor calls Pace before making copies. p is nil for a copy from another router. A stream is not
-// paced, because streams have their own flow control.
+// Pace starts pacing, and must be called before any copy is made. p is nil for a copy from another router. A stream (a message
+// that is forwarded while still arriving) is not paced, because streams have their own flow control.
 func (d *Delivery) Pace(p *Pacer) {
 	if d.OnEnqueue && d.stream == nil && !d.Taken() {
 		d.mu.Lock()
@@ -99,9 +101,9 @@ func (d *Delivery) RemoveWaiter(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// TryTrackUnsettledCopy reports whether one more unsettled copy may keep d in memory, so that the copy's outcome can call
-// MarkTaken. Each tracked copy is charged for the whole Delivery, so without a bound a large audience would be charged many times
-// for the same memory.
+// TryTrackUnsettledCopy reports whether the caller may keep a pointer to d with an unsettled copy, in order to call MarkTaken
+// when the subscriber settles. Only 8 copies of a paced message may do so. Each of them is charged for the memory of the whole
+// Delivery, so without a bound a message with many subscribers would be charged many times for the same memory.
 func (d *Delivery) TryTrackUnsettledCopy() bool {
 	const maxTrackedUnsettledCopies = 8
 	return d.IsPaced() && d.pacing.trackedUnsettledCopies.Add(1) <= maxTrackedUnsettledCopies
@@ -116,7 +118,8 @@ func (d *Delivery) MarkTaken(b *endpoint.Batch) {
 	}
 }
 
-// FinishTaken ends the part of a copy that a subscriber behind another router has taken.
+// FinishTaken is Finish for a copy that was sent to another router, where a subscriber has taken it. FinishTaken also ends
+// pacing.
 func (d *Delivery) FinishTaken(router Receiver, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.takeLocked(router, b)
@@ -129,7 +132,8 @@ func (d *Delivery) takeLocked(taker Receiver, b *endpoint.Batch) {
 		return
 	}
 	d.pacing.taken.Store(true)
-	// Settle the copies at other routers, so that pacing ends there too. A settled copy gets no outcome, so its part ends here.
+	// Settle the copies at other routers, so that pacing ends there too. A settled copy gets no outcome, so stop counting the
+	// copy as pending.
 	for _, c := range d.copies.list {
 		if c.to != taker && c.link.Forget(c.ref, nil, b) {
 			d.outcome.pending--
@@ -144,7 +148,8 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	if !p.on.Load() {
 		return false
 	}
-	// The parts other than the store are the distributor and the copies to other routers.
+	// Count the unfinished work that may still lead to a subscriber taking the message: making the copies, and the copies at
+	// other routers. That is everything in o.pending except the wait for the store.
 	parts := o.pending
 	if o.storing {
 		parts--
@@ -172,8 +177,9 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	return true
 }
 
-// withholdCredit cancels the credit that the outcome of a paced message would return. A message holds a credit until the outcome
-// anyway, so withholding any earlier would halve the publisher's window.
+// withholdCredit is called just before the outcome of a paced message is sent. The outcome returns the message's credit, so
+// withholdCredit deducts the same amount, which advance grants again when pacing ends. Deducting earlier would make a message
+// without an outcome cost two credits, and so halve the publisher's window.
 func (p *pacing) withholdCredit() {
 	if p.charged && !p.withheld {
 		p.withheld = true
@@ -181,10 +187,10 @@ func (p *pacing) withholdCredit() {
 	}
 }
 
-// Throttle closes the window of the session on which d arrived, if d is a whole message larger than StreamBuffer. Credit counts
-// messages, not bytes, so one publisher could otherwise fill the memory. The window reopens when the content is freed, or when
-// only buffered copies remain, whose bytes a buffer or the Pacer bounds. The goroutine that read the message calls Throttle
-// before passing the message on.
+// Throttle closes the window of the session on which d arrived, if d is larger than StreamBuffer and is not a stream. Credit
+// counts messages, not bytes, so one publisher of large messages could otherwise fill the memory. The window reopens when the
+// content is freed, or when only buffered copies remain, because a subscriber's buffer or the Pacer then bounds the bytes. The
+// goroutine that read the message calls Throttle before passing the message on.
 func (d *Delivery) Throttle(session *endpoint.Session) {
 	if d.stream == nil && d.Content.Size() > StreamBuffer {
 		d.pacing.throttled = session
@@ -196,7 +202,8 @@ func (d *Delivery) updateThrottleLocked() {
 	if d.pacing.throttled == nil {
 		return
 	}
-	// A copy that is accepted on enqueue is bounded by a buffer or by the Pacer, so the window can reopen.
+	// If the message is accepted on enqueue, all copies are made and the store has finished, only buffered copies remain. A
+	// subscriber's buffer or the Pacer bounds those, so the window can reopen.
 	onlyBuffered := d.outcome.routed && d.OnEnqueue && !d.outcome.storing
 	if !d.pacing.deferred && (d.refs.count == 0 || onlyBuffered) {
 		d.pacing.throttled.Throttle(false)
@@ -213,9 +220,11 @@ func (d *Delivery) updateThrottleLocked() {
 // With a Limit of 16 MiB and paced messages of 1 MiB, the 17th message has its outcome delayed, and the 65th closes the window.
 // The window reopens at 48 MiB.
 type Pacer struct {
-	Link        *endpoint.Receiver
-	Limit       int64 // in bytes
-	MayThrottle bool  // false for an edge, whose session also carries all other traffic
+	Link  *endpoint.Receiver
+	Limit int64 // in bytes
+	// MayThrottle allows closing the session window. It is false for an edge's link, whose session also carries the edge's other
+	// traffic.
+	MayThrottle bool
 
 	mu        sync.Mutex
 	messages  int
@@ -242,7 +251,8 @@ func (p *Pacer) refund(messages int, size int64) {
 	defer p.mu.Unlock()
 	p.messages -= messages
 	p.bytes -= size
-	// The threshold is lower than in charge, so that the session window does not open and close with each message.
+	// Reopen at three times Limit, although charge closes at four times, so that the session window does not open and close with
+	// each message.
 	if p.throttled && p.bytes <= 3*p.Limit {
 		p.throttled = false
 		p.Link.Session().Throttle(false)

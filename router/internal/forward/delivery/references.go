@@ -25,7 +25,7 @@ type references struct {
 // Retain adds a reference to the content. The caller must already hold one.
 func (d *Delivery) Retain() { d.RetainBuffered(nil) }
 
-// RetainBuffered is Retain for a copy that waits. The first such copy charges BufferedOverhead to budget.
+// RetainBuffered is Retain for a copy that waits in a buffer. The first such copy charges BufferedOverhead to budget.
 func (d *Delivery) RetainBuffered(budget *endpoint.Budget) {
 	d.Pin()
 	d.mu.Lock()
@@ -63,7 +63,7 @@ func (d *Delivery) releaseLocked() {
 	d.refs.buffered.Release(BufferedOverhead)
 	d.refs.storing.Release(StoringOverhead)
 	d.Content.Clear().Release()
-	d.Address = "" // the string is not charged, so must not outlive the content
+	d.Address = "" // Free the address with the content, because no budget accounts for its memory.
 	if d.stream != nil {
 		d.stream.release()
 	}

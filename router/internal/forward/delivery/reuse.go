@@ -3,13 +3,13 @@ package delivery
 import "sync"
 
 // A Delivery is several times larger than a small message, so allocating a Delivery for each message would produce most of a busy
-// router's garbage. Deliveries are therefore pooled, but only if the message passed through without waiting anywhere. A pin
-// prevents reuse:
+// router's garbage. Deliveries are therefore pooled, but only if the message passed through without waiting anywhere. A pin is a
+// hold on the struct that prevents reuse:
 //   - The goroutine that read the message holds the first pin. That goroutine unpins only if it made the copies itself, and the
 //     message is not stored.
 //   - Each unsettled copy pins the delivery until the copy's final outcome.
-//   - Any other use pins the delivery permanently: a second reference to the content, a stream, a balancer, or a lookup in an
-//     Index.
+//   - Any other use pins the delivery permanently: Retain, forwarding the message as a stream, assigning it to a Balancer, or
+//     Index.Find.
 //
 // A delivery that stays pinned is left to the garbage collector, so error paths need not call Unpin.
 
@@ -20,11 +20,11 @@ func (d *Delivery) Pin() { d.pins.Add(1) }
 
 // Unpin ends the caller's use of d.
 func (d *Delivery) Unpin() {
-	// pins does not include the creator's pin, so the last Unpin makes the count negative.
+	// d.pins starts at 0 and does not count the first pin, so the last Unpin makes the count negative.
 	if d.pins.Add(-1) >= 0 {
 		return
 	}
-	// No lock is needed after the last pin.
+	// This was the last pin, so no other goroutine uses d, and the fields can be read without d.mu.
 	if finished := d.refs.count == 0 && d.outcome.pending == 0 && d.source.origin == nil; finished {
 		*d = Delivery{}
 		deliveryPool.Put(d)

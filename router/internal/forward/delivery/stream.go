@@ -17,13 +17,14 @@ const StreamBuffer = 4 << 20
 
 // stream is the additional state of a delivery that is forwarded as a stream. Delivery.mu guards changes.
 type stream struct {
-	in       *endpoint.Stream // cleared with the last reference, to free the sender's link
-	retained *endpoint.Tap    // keeps the bytes for copies that wait; may be nil
-	released func()           // see OnStreamRelease
-	arriving bool             // false once complete, aborted, or (from another router) refused
+	in       *endpoint.Stream // cleared when the content is freed, because it refers to the sender's link
+	retained *endpoint.Tap    // a reader that keeps the bytes buffered for unsent copies; may be nil
+	released func()           // set by OnStreamRelease; may be nil
+	// arriving is true until the message is complete or aborted. For a stream from another router, Refuse also clears it.
+	arriving bool
 }
 
-// startStream adds the arriving stream as a part of d.
+// startStream makes d a streamed delivery. The stream counts as a part (unfinished work that delays the outcome) until it ends.
 func (d *Delivery) startStream(in *endpoint.Stream) {
 	in.SetData(d)
 	d.Pin()

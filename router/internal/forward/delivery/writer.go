@@ -9,8 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Writer sends copies on one link, and tracks streamed copies until they are completely written. The owner's lock guards the
-// Writer.
+// Writer sends copies on one link. It tracks the copies of streams (messages that are forwarded while still arriving) until they
+// are completely written, so that they can be aborted if the receiver stops reading. A Writer has no lock, so its owner must
+// serialize the calls.
 type Writer struct {
 	Link    *endpoint.Sender
 	Metrics *Metrics
@@ -50,10 +51,12 @@ var ErrTooLarge = &amqp.Error{
 	Info:        map[amqp.Symbol]any{"reason": "size"},
 }
 
-// Send sends a copy of d. The caller holds a reference, and has filled in out except for out.Message and out.Tap. If out.Cookie
-// is d, Send pins d, and the caller must unpin d after the final outcome.
+// Send sends a copy of d. The caller holds a reference to d's content, and has filled in the parameter out except for out.Message
+// and out.Tap. If out.Cookie is d, the copy's outcome will refer to d. Send then pins d against reuse, and the caller must unpin
+// d after the final outcome.
 func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (endpoint.SendRef, SendStatus) {
-	// A copy that is accepted on enqueue is independent of the sender.
+	// Do not send a message that the publisher has canceled. A message that is accepted on enqueue (Envelope.OnEnqueue) cannot be
+	// withdrawn, and is sent anyway.
 	if !d.OnEnqueue && d.outcome.abandoned.Load() == Canceled {
 		return endpoint.SendRef{}, Withdrawn
 	}
@@ -120,12 +123,12 @@ func (w *Writer) Progressed(now time.Time) bool {
 	return true
 }
 
-// IsStalled reports whether the receiver has read nothing since a stream timed out. A further stream would only block its
-// publisher too.
+// IsStalled reports whether the receiver has read nothing since a stream timed out. The caller should then send no further
+// stream, because that stream would only stall too, and block its publisher.
 func (w *Writer) IsStalled() bool { return w.stalled && w.Link.FramesWritten() == w.frames }
 
-// Abort aborts a streamed copy, and returns false if it is too late for that. An unsettled copy gets an outcome with
-// endpoint.Outcome.Aborted.
+// Abort aborts a streamed copy, and returns false if it is too late for that. If the copy was sent unsettled, the link then
+// reports an endpoint.Outcome in which Aborted is set.
 func (w *Writer) Abort(c StreamCopy) bool { return w.Link.Abort(c.ref) }
 
 // AbortStalled aborts the streams of a receiver that has read nothing for timeout, because such streams block their publishers.
@@ -142,7 +145,9 @@ func (w *Writer) AbortStalled(now time.Time, timeout time.Duration) (aborted int
 	w.stalled = true
 	for _, c := range w.streams {
 		if !lags(c) {
-			w.stalled = false // The receiver is not at fault: this copy waits for its publisher, and blocks the other copies.
+			// This copy has written all that its publisher has sent so far. So the link is held up by that publisher, and the
+			// receiver does not count as stalled.
+			w.stalled = false
 		} else if w.Abort(c) {
 			aborted++
 		}

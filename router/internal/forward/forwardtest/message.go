@@ -35,7 +35,8 @@ type Message struct {
 	results events[delivery.Kind]
 }
 
-// NewMessage returns an end-to-end message to the address "news". The caller is the distributor.
+// NewMessage returns a message to the address "news". The message is end to end: its outcome comes from the receivers' outcomes.
+// The caller must distribute the message, for example with Router.Distribute.
 func (r *Router) NewMessage(name string, size int) *Message {
 	m := &Message{t: r.t}
 	payload := endpoint.NewMessage(Encode(name, size), r.Budget)
@@ -45,7 +46,7 @@ func (r *Router) NewMessage(name string, size int) *Message {
 	return m
 }
 
-// NewBundle is like NewMessage for a bundle of small, presettled messages.
+// NewBundle is like NewMessage for a bundle, which is a single delivery for several small, presettled messages.
 func (r *Router) NewBundle(names ...string) *Message {
 	payload := endpoint.NewGrowingMessage(r.Budget)
 	for _, name := range names {
@@ -59,7 +60,8 @@ func (r *Router) NewBundle(names ...string) *Message {
 	return m
 }
 
-// Paced turns m into a paced topic message, which holds credit, and returns m.
+// Paced turns m into a paced topic message, and returns m. A paced message holds its publisher's credit until a subscriber takes
+// it.
 func (m *Message) Paced() *Message {
 	m.OnEnqueue = true
 	m.Pace(nil)

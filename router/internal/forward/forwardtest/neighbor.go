@@ -9,7 +9,8 @@ import (
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
-// Neighbor simulates another router. The lanes have no credit until the test calls Grant or Open.
+// Neighbor simulates another router, which receives copies on several AMQP links, called lanes. The lanes have no credit until
+// the test calls Grant or Open.
 type Neighbor struct {
 	*Peer
 	Link *neighbor.Link // the router's end
@@ -44,7 +45,8 @@ func (n *Neighbor) Grant(lane string, credit uint32) {
 	synctest.Wait()
 }
 
-// Open gives the shared lanes plenty of credit, and returns n.
+// Open gives plenty of credit to the shared lanes (one for each priority class), and returns n. The lanes for large messages get
+// none.
 func (n *Neighbor) Open() *Neighbor {
 	for _, lane := range wire.DirectLinks {
 		n.Grant(lane, 1000)
@@ -70,7 +72,7 @@ type neighborHandler struct {
 
 func (h *neighborHandler) Begun(s *endpoint.Session) {
 	if h.link != nil {
-		return // the session belongs to a lane
+		return // Only the first session opens the link. Later sessions are those of the link's lanes.
 	}
 	var err error
 	if h.link, err = h.router.Neighbors.Open(s, h.node, h.version); err != nil {

@@ -30,10 +30,10 @@ type Peer struct {
 
 // Arrival is a message that a peer has received.
 type Arrival struct {
-	Name          string // "marker" for a flush marker
+	Name          string // the name given to Encode, or "marker" for a flush marker
 	DeliveryCount uint32
 	Annotations   string     // the message annotations, as fmt prints an amqp.Map; empty if there are none
-	Label         wire.Label // only at a neighbor
+	Label         wire.Label // the routing prefix; set only if the peer is a Neighbor
 	Link          *endpoint.Receiver
 
 	ref endpoint.DeliveryRef

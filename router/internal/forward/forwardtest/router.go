@@ -112,7 +112,8 @@ func (r *Router) SetTopology(connections ...string) {
 	synctest.Wait()
 }
 
-// PrepareTopology is like SetTopology, but takes effect only with the next change of paths.
+// PrepareTopology is like SetTopology, but does not notify the router. The router sees the topology when it next recomputes its
+// paths, for example because a neighbor connects.
 func (r *Router) PrepareTopology(connections ...string) {
 	r.network.topology.Store(topologyOf(r.t, connections...))
 }
@@ -152,7 +153,7 @@ func topologyOf(t *testing.T, connections ...string) *mesh.Table {
 	return m.Table()
 }
 
-// network stands in for the components above the forwarder.
+// network is a fake of the rest of the network. It supplies the topology, and records what the router announces.
 type network struct {
 	topology  atomic.Pointer[mesh.Table]
 	guards    sync.Map

@@ -7,9 +7,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// appendPath appends a subtree in preorder: the router's name, the router's children, and a closing slash. The name is prefixed
-// with a slash if the router only forwards the copy. For example, " b c / /d e / / /" goes to b, from there to c, and through d
-// to e. Names contain neither slashes nor spaces.
+// appendPath appends the text form of a subtree of routers. Each router is written as space-separated words: its name, its
+// children in the same form, and a closing slash. The name is prefixed with a slash if the router only forwards the copy, and is
+// not a recipient. Names contain neither slashes nor spaces.
+//
+// For example, " b c / /d e / / /" sends a copy to the recipient b, whose children are c and d. c is a recipient, and d only
+// forwards the copy to the recipient e.
 func appendPath(text []byte, b *mesh.Branch) []byte {
 	text = append(text, ' ')
 	if !b.Recipient {

@@ -50,18 +50,19 @@ type Network interface {
 	Topology() *mesh.Table
 	// Defer runs f soon, on a goroutine that holds no lock of the data plane.
 	Defer(f func())
-	// OrderGuards returns the guards for copies that originate at a router, or nil if the router is unknown.
+	// OrderGuards returns the record of the newest epochs seen from the origin router node, or nil if that router is unknown.
 	OrderGuards(node string) *OrderGuards
 }
 
 // Config configures Paths. All fields are required.
 type Config struct {
 	Node string // this router
-	// FlushTimeout is normally the package's constant FlushTimeout.
+	// FlushTimeout is how long a path switch waits for an old path that makes no progress. It is normally the constant
+	// FlushTimeout.
 	FlushTimeout time.Duration
 	// Window bounds the copies that are held during one path switch. Window.Timeout does not apply.
 	Window  buffer.Window
-	Memory  *buffer.UserMemory // not tied to a user
+	Memory  *buffer.UserMemory // charged for held copies; belongs to no user
 	Guard   *auth.Guard
 	Metrics *delivery.Metrics
 }
@@ -76,8 +77,10 @@ type Paths struct {
 	// sending is held for reading while copies are sent, and for writing while paths change. Lock sending before mu.
 	sending sync.RWMutex
 
-	mu          sync.Mutex
-	topology    *mesh.Table // as of the last Reroute, so that no copy takes a new path before the old one is flushed
+	mu sync.Mutex
+	// topology is a snapshot that only Paths.change updates. Routing by the live topology could send a copy along a new path
+	// before the old path is flushed.
+	topology    *mesh.Table
 	links       map[string]*neighbor.Link
 	used        map[string]*[wire.NumClasses]path // the paths in use, by destination
 	incarnation string                            // identifies this start of the router
@@ -142,7 +145,8 @@ func (p *Paths) change(edit func()) {
 	switches := p.advanceEpochLocked()
 	p.cache.Store(&cache{})
 	p.mu.Unlock()
-	// begin takes a link's lock, which comes before mu in the lock order.
+	// Begin the switches only after unlocking p.mu, because pathSwitch.begin takes a link's lock, which must not be taken while
+	// p.mu is held.
 	for _, sw := range switches {
 		sw.begin()
 	}
@@ -202,7 +206,8 @@ type tree struct {
 // hop is one copy of a message to a neighbor.
 type hop struct {
 	link *neighbor.Link
-	// path is the epoch, followed by the subtree (see appendPath). The subtree is omitted if the copy is only for the neighbor.
+	// path is the text for the copy's wire.Label.Path: the epoch, followed by the subtree (see appendPath). The subtree is
+	// omitted if the copy is only for the neighbor.
 	path string
 	// restricted is set if the neighbor gets only the addresses that are granted to it.
 	restricted bool
@@ -211,7 +216,7 @@ type hop struct {
 // Send sends copies of a message that was published at this router. The caller holds a reference to d.
 func (p *Paths) Send(d *delivery.Delivery, to Audience, b *endpoint.Batch) {
 	if to.IsEmpty() {
-		return // purely local traffic must not wait for a topology change
+		return // Return before locking p.sending, so that purely local traffic never waits for a topology change.
 	}
 	p.sending.RLock()
 	defer p.sending.RUnlock()
@@ -241,7 +246,8 @@ func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
 }
 
 func (p *Paths) treeTo(to Audience, class endpoint.Priority) *tree {
-	// Load the cache first, so that if the paths change meanwhile, the stale result goes into the discarded cache.
+	// Load the cache before computing the trees. If the paths change during the computation, p.cache is replaced, so the stale
+	// trees go into a cache that is no longer used.
 	c := p.cache.Load()
 	trees, ok := c.trees.Load(to)
 	if !ok {
@@ -290,7 +296,8 @@ func (p *Paths) branchesLocked(nodes []string) []mesh.Branch {
 	return branches
 }
 
-// hopsLocked returns a tree with a hop to the root of each branch that has a link.
+// hopsLocked returns a tree with one hop for each branch whose first router is connected to this router. The recipients in the
+// remaining branches count as unreachable.
 func (p *Paths) hopsLocked(epoch string, branches []mesh.Branch) (t tree) {
 	for i := range branches {
 		branch := &branches[i]

@@ -17,13 +17,15 @@ import (
 // Message order across path changes (G3).
 //
 // All copies of one priority from one router to another follow the same path, and so stay in order. When the path changes, new
-// copies could overtake copies that are still on the old path. The origin therefore sends a flush marker (a copy with an empty
-// address) down the old path, and holds new copies for that destination until the marker is settled. The destination settles the
-// marker after all earlier copies. If the path is broken, the router that cannot forward the marker settles it.
+// copies could overtake copies that are still on the old path. The origin (the publisher's router) therefore sends a flush
+// marker, which is a copy with an empty address, down the old path, and holds new copies for that destination until the marker is
+// settled. The destination settles the marker after all earlier copies. If the path is broken, the router that cannot forward the
+// marker settles it.
 //
 // Flushing is fast and loses nothing while the old path works, but is not sufficient: copies may still be in flight beyond a
-// break, and a hung router settles nothing. So each copy also carries the origin's path epoch, and the destination drops a copy
-// that is from an older epoch than the newest seen so far (OrderGuards). To the publisher, that looks like any other lost copy.
+// break, and a hung router settles nothing. So each copy also carries the origin's path epoch, a number that grows with each
+// change of the topology. The destination drops a copy that is from an older epoch than the newest seen so far (OrderGuards). To
+// the publisher, that looks like any other lost copy.
 //
 // For example, epoch 8 changes the path from a-b-d to a-c-d, because b hangs. After 1 s without progress (FlushTimeout), router a
 // sends the held copies through c. If b later forwards copies of epoch 7, d drops those copies, because epoch 8 has arrived.
@@ -82,14 +84,15 @@ func (p *Paths) advanceEpochLocked() (switches []*pathSwitch) {
 		}
 		for i := range all {
 			switch old := &all[i]; {
-			case old.switching != nil: // the switch picks up the new path in finish
-			case current.text == "": // remember the last path, which must be flushed before another is used
+			case old.switching != nil: // A switch is already in progress, and pathSwitch.finish will use whichever path is current then.
+			case current.text == "":
+				// The router is unreachable now. Keep the old path, because it must be flushed before a different path is used.
 			case old.text == "" || old.text == current.text:
 				// No copy is on another path, so there is nothing to flush.
 				*old = current
 			default:
-				// New copies could overtake the copies on the old path. The marker carries the old epoch, like the earlier
-				// copies.
+				// The path has changed, so flush the old path before new copies can overtake the copies on it. The marker carries
+				// the old epoch, like the copies ahead of it.
 				sw := &pathSwitch{paths: p, path: old, class: endpoint.PriorityLow + endpoint.Priority(i)}
 				sw.old = hop{link: old.link, path: before + old.text}
 				sw.held.Config = buffer.Config{Window: p.cfg.Window, Memory: p.cfg.Memory, ForRouter: true, Dropped: sw.drop}
@@ -101,8 +104,8 @@ func (p *Paths) advanceEpochLocked() (switches []*pathSwitch) {
 	return switches
 }
 
-// pathSwitch holds the copies for one destination and class while the old path is being flushed. It is the delivery.Origin of the
-// flush marker.
+// pathSwitch holds the copies for one destination and priority class while the old path is being flushed. As the flush marker's
+// delivery.Origin, the pathSwitch receives the marker's result.
 type pathSwitch struct {
 	paths *Paths
 	path  *path
@@ -113,7 +116,7 @@ type pathSwitch struct {
 	reported atomic.Bool // a router on the old path has reported progress since the last check
 
 	mu   sync.Mutex
-	held buffer.Buffer // each copy is a part of its delivery
+	held buffer.Buffer // each held copy keeps its delivery's outcome open (Delivery.AddPart)
 }
 
 // begin sends the flush marker down the old path. Paths.sending is held, and Paths.mu is not.
@@ -174,11 +177,12 @@ func (sw *pathSwitch) finish() {
 	p.cache.Store(&cache{})
 	p.mu.Unlock()
 
-	// Copies are added only under p.sending, which is locked here, so sw.mu is not needed.
+	// sw.mu is not needed, because callers of hold have a read lock on p.sending, and finish has the write lock.
 	for sw.held.Len() > 0 {
 		d := sw.held.Copies()[0].Delivery
 		p.sendAlong(&next, d, nil)
-		d.Finish(delivery.NoReceiver, nil, nil) // ends the part from hold; the sent copy has a separate part
+		// This undoes the AddPart in hold, without affecting the outcome. sendAlong has added its own part for the sent copy.
+		d.Finish(delivery.NoReceiver, nil, nil)
 		sw.held.Remove(0, nil)
 	}
 	sw.held.Shrink()

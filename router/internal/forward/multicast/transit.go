@@ -11,7 +11,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Transit says how this router delivers and forwards the copies that are labeled with one path. It is immutable.
+// Transit says what this router does with a copy from another router: whether to deliver the copy locally, and where to forward
+// it. Both follow from the path in the copy's label, which the origin (the publisher's router) has computed. A Transit is
+// immutable, and shared by all copies with the same path.
 type Transit struct {
 	// Local reports whether this router is a recipient.
 	Local bool
@@ -29,7 +31,7 @@ func (p *Paths) Transit(path string) *Transit {
 	if path == wire.NoPath {
 		return localTransit
 	}
-	c := p.cache.Load() // loaded first, for the same reason as in treeTo
+	c := p.cache.Load() // Load the cache before computing, so that a result that a path change makes stale goes into the discarded cache.
 	if t, ok := c.transits.Load(path); ok {
 		return t.(*Transit)
 	}
@@ -37,8 +39,9 @@ func (p *Paths) Transit(path string) *Transit {
 	if words := strings.Fields(path); len(words) > 0 {
 		t.epoch = parseEpoch(words[0])
 		t.guards = p.network.OrderGuards(t.epoch.origin)
-		// The words are the epoch, this router, and this router's children. Without a subtree, the copy is only for this router.
-		// If this router only forwards the copy, the name has a leading slash and does not equal Config.Node.
+		// The words are the path epoch (the version of the origin's topology), this router's name, and this router's children.
+		// This router is a recipient if there is only the epoch, or if its name has no leading slash. A leading slash means
+		// "forward only", and makes the comparison with Config.Node fail.
 		t.Local = len(words) == 1 || words[1] == p.cfg.Node
 		children, _ := parsePath(words[min(2, len(words)):], 0)
 		p.mu.Lock()
@@ -71,7 +74,8 @@ func (t *Transit) InOrder(class endpoint.Priority, deliver func()) bool {
 		guard := &t.guards[wire.ClassIndex(class)]
 		guard.mu.Lock()
 		defer guard.mu.Unlock()
-		// Copies from different incarnations of the origin have no publisher in common, so their order does not matter.
+		// Compare epochs only within one incarnation (one start) of the origin. Copies from different incarnations have no
+		// publisher in common, so their order does not matter.
 		if t.epoch.incarnation == guard.newest.incarnation && t.epoch.number < guard.newest.number {
 			return false
 		}
@@ -81,9 +85,9 @@ func (t *Transit) InOrder(class endpoint.Priority, deliver func()) bool {
 	return true
 }
 
-// transitMarkers tracks the flush markers that this router is forwarding. A marker may wait here behind a long backlog on a slow
-// link. The origin can observe only the first hop, and times out without progress, so transit routers report progress to the
-// origin.
+// transitMarkers tracks the flush markers that this router is forwarding. An origin sends such a marker down an old path, and
+// waits for it before using a new path (switch.go). The origin stops waiting if it sees no progress, but can observe only the
+// first hop. A marker may wait here behind a long backlog on a slow link, so this router reports its own progress to the origin.
 type transitMarkers struct{ syncutil.Set[*transitMarker] }
 
 type transitMarker struct {

@@ -15,30 +15,35 @@ import (
 
 // Bulk lanes.
 //
-// Transfers on one AMQP link cannot interleave, so a large message on a shared lane would delay all publishers. A stream, or a
-// message over maxSharedSize, therefore uses a bulk lane. Each bulk lane has a separate session, because the session window
-// provides a stream's backpressure.
+// A lane is an AMQP link with a buffer. Most copies use a shared lane, which carries all publishers' messages of one priority.
+// Transfers on one AMQP link cannot interleave, so a large message on a shared lane would delay all publishers. A stream (a
+// message that is forwarded while still arriving), or a message over maxSharedSize, therefore uses a bulk lane. Each bulk lane
+// has a separate session, because the session window provides a stream's backpressure.
 //
-// All lanes use one connection, and the other router handles frames in the order in which they were written. So a route stays in
-// order if it changes lanes only after the earlier copies are written:
+// The copies with the same publisher, address and priority form a route, and must stay in order. All lanes use one connection,
+// and the other router handles frames in the order in which they were written. So a route stays in order if it changes lanes only
+// after the earlier copies are written:
 //   - Later copies of the route follow the large copy on the bulk lane, until the lane has written all copies of the route.
-//   - If the shared lane has a backlog, the large copy waits until a flush marker has passed through that backlog.
+//   - If the shared lane has a backlog, a flush marker (an empty copy) is queued behind that backlog, and the large copy waits
+//     for the marker's result.
 //
 // For example, a publisher sends A (1 KiB), B (10 MiB) and C (1 KiB) to one address, and A is still buffered on the shared lane.
 // B exceeds 2 MiB, so B goes to a bulk lane, and waits there for a marker that is queued behind A. C is small, but queues behind
 // B. Once C is written, the route returns to the shared lane. Other publishers use the shared lane throughout.
 //
-// A change of the connection or the path does not wait for the bulk lanes, so later copies can then overtake copies on bulk
-// lanes.
+// There is one exception to the order. When the connection is replaced or the path between routers changes, only the shared lanes
+// are drained first, so later copies can overtake copies on bulk lanes.
 //
-// A stream occupies a lane for as long as the publisher or the slowest subscriber takes. So a message queues only behind messages
-// with the same fairnessKey (G15), until all lanes are busy. If one user starts 20 streams on different routes, the first 8 get a
-// lane each, and the other 12 queue on those 8 lanes. That leaves 24 of the 32 lanes for other users, one lane each.
+// A stream occupies a lane for as long as the publisher or the slowest subscriber takes. So that one user cannot delay another
+// (G15), a message queues only behind messages of the same user (more exactly, the same fairnessKey), until all lanes are busy.
+// If one user starts 20 streams on different routes, the first 8 get a lane each (softMaxBulkLanes), and the other 12 queue on
+// those 8 lanes. That leaves 24 of the 32 lanes (maxBulkLanes) for other users, one lane each.
 
 const (
 	// maxSharedSize is the largest message on a shared lane, in bytes.
 	maxSharedSize = 2 << 20
-	// softMaxBulkLanes is the number of busy lanes at which a fairness key that already has a busy lane gets no further lane.
+	// softMaxBulkLanes limits how far one fairness key can spread. Once this many bulk lanes are busy in total, a key that
+	// already has a busy lane gets no further lane.
 	softMaxBulkLanes = 8
 	// maxBulkLanes bounds the bulk lanes to one router. When that many are busy, different fairness keys share lanes.
 	maxBulkLanes = 32
@@ -124,7 +129,8 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushOrigin{l, d}, d.Priority)
-	// Pace the marker, because a paced copy does not count against the buffer's window.
+	// Pace the marker, so that a full buffer does not drop it: a paced copy is exempt from the buffer's limits (see package
+	// delivery).
 	marker.OnEnqueue = true
 	marker.Pace(nil)
 	marker.AddPart()
@@ -140,7 +146,8 @@ type flushOrigin struct {
 
 func (f flushOrigin) Settle(delivery.Result, *endpoint.Batch) {
 	l := f.link
-	// Use a goroutine, because the caller holds l.mu if the marker was dropped.
+	// Take l.mu on another goroutine. If a lane drops the marker, Settle is called with l.mu already held, and locking here would
+	// deadlock.
 	go func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -205,13 +212,15 @@ func (l *Link) openBulkLocked() *lane {
 // tickBulkLocked applies the timeouts of the bulk lanes, and reports whether any bulk lane is in use.
 func (l *Link) tickBulkLocked(now time.Time) (busy bool) {
 	for _, x := range l.bulk.all {
-		// On a slow network, writing one message can take longer than the timeout of the queued copies, so progress restarts the
-		// timeouts. So does waiting for a flush marker, which has a separate timeout.
+		// Restart the timeouts of the buffered copies in two cases:
+		//   - The lane has written something. On a slow network, one message can take longer to write than the timeout.
+		//   - The first copy waits for a flush marker. The marker has its own timeout.
 		awaitsFlush := x.buffer.Len() > 0 && l.bulk.awaitsFlush[x.buffer.Copies()[0].Delivery]
 		if x.writer.Progressed(now) || awaitsFlush {
 			x.buffer.RestartTimeouts(now)
 		}
-		// The other router may be waiting for a receiver there to time out, so allow twice the timeout.
+		// Allow a stream twice the usual timeout. The other router may have stopped reading because one of its receivers is
+		// stalled, and needs one timeout to abort that receiver's copy.
 		l.set.Metrics.Dropped(delivery.DropTime, x.writer.AbortStalled(now, 2*l.set.Window.Timeout))
 		busy = busy || len(x.writer.Streams()) > 0
 	}

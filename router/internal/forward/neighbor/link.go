@@ -37,10 +37,12 @@ import (
 type Set struct {
 	Node    string             // this router
 	Window  buffer.Window      // bounds each lane's buffer
-	Memory  *buffer.UserMemory // not tied to a user
+	Memory  *buffer.UserMemory // charged for buffered copies; belongs to no user
 	Metrics *delivery.Metrics
 
-	watched syncutil.Set[*Link] // watched holds the links with buffered copies or busy bulk lanes. The set's lock is taken after Link.mu.
+	// watched holds the links that Tick must visit: those with buffered copies or busy bulk lanes. Lock Link.mu before this set's
+	// own lock.
+	watched syncutil.Set[*Link]
 }
 
 // Tick applies the timeouts. It must be called periodically.
@@ -63,7 +65,7 @@ type Link struct {
 
 	mu        sync.Mutex
 	bulk      bulkLanes
-	successor *Link  // see HandOver
+	successor *Link  // set by HandOver; gets all further copies
 	prefix    []byte // reused for the label of each copy
 	watched   bool   // the Link is in Set.watched
 	closed    bool
@@ -73,7 +75,7 @@ type Link struct {
 type lane struct {
 	writer delivery.Writer
 	buffer buffer.Buffer
-	paused bool // another connection is about to take over
+	paused bool // set by Link.Pause, before another connection takes over
 
 	// Only for a bulk lane.
 	fairnessKey fairnessKey // the last key that the lane was assigned to
@@ -92,7 +94,8 @@ func (x *lane) unwritten() int {
 	return queued + x.buffer.Len()
 }
 
-// drop counts a dropped copy and ends the copy's part. For a presettled message, the publisher gets no other sign of the loss.
+// drop counts a dropped copy in the metrics, and finishes the copy with the outcome released. For a presettled message, the
+// metric is the only sign of the loss.
 func (set *Set) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
 	set.dropMessages(d, d.Messages(), cause, b)
 }
@@ -141,7 +144,8 @@ func (l *Link) attach(s *endpoint.Session, name, target string) (*lane, error) {
 func (set *Set) AcceptEdge(link *endpoint.Sender, edge string) *Link {
 	l := &Link{Node: edge, Edge: true, set: set, conn: link.Conn(), shared: []*lane{set.newLane(link)}}
 	link.SetData(l)
-	// This router must know which copies get an outcome, so the settle mode that the edge requested is ignored (2.7.3).
+	// Ignore the settle mode that the edge requested, as a sender may (AMQP 2.7.3). This router must decide for each copy whether
+	// it needs an outcome, which requires the mode mixed.
 	response := link.AttachResponse()
 	response.SndSettleMode = amqp.SenderMixed
 	link.Accept(response)
@@ -169,7 +173,8 @@ func (l *Link) lanesLocked(yield func(*lane) bool) {
 	}
 }
 
-// Offer sends, buffers or drops a copy. The caller holds a reference to d. path is wire.Label.Path.
+// Offer sends, buffers or drops a copy. The caller holds a reference to d. path tells the other router where to forward the copy
+// (wire.Label.Path).
 func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	if d.IsBundle() && !l.takesBundles {
 		d.Split(b, func(m *delivery.Delivery) {
@@ -180,7 +185,7 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	}
 	l.mu.Lock()
 	if successor := l.successor; successor != nil {
-		// The caller looked up l before HandOver was called.
+		// A new connection has replaced this one since the caller obtained l, so pass the copy on.
 		l.mu.Unlock()
 		successor.Offer(d, path, b)
 		return
@@ -220,7 +225,9 @@ func (l *Link) offerLocked(x *lane, d *delivery.Delivery, path string, b *endpoi
 	}
 	c := x.buffer.NewCopy(d)
 	c.Path = path
-	c.Paced = true // the other router decides whether its subscribers are active
+	// Always let the copy hold its publisher's credit while it waits. Only the other router knows whether its subscribers are
+	// keeping up.
+	c.Paced = true
 	c.Expires = true
 	before := x.buffer.Len()
 	x.buffer.Add(c, false, b)
@@ -319,7 +326,7 @@ func (l *Link) Resume() {
 func (l *Link) HandOver(successor *Link) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	successor.mu.Lock() // the successor never locks its predecessor
+	successor.mu.Lock() // Holding both locks cannot deadlock, because a successor never locks its predecessor.
 	defer successor.mu.Unlock()
 	l.successor = successor
 	for i, next := range successor.shared {

@@ -10,10 +10,14 @@ import (
 // presettles reports whether a copy of d can be sent settled, because the other router's answer is not needed.
 func presettles(d *delivery.Delivery) bool {
 	if d.OnEnqueue {
-		// The answer is needed only to end pacing, or to give a waiting sender an outcome.
+		// The message is accepted as soon as a copy is queued. The other router's answer is then needed only while no subscriber
+		// has taken the message: to end pacing (the withholding of the publisher's credit), or to give a waiting sender an
+		// outcome.
 		return d.Taken() || (d.IsSettled() && !d.IsPaced())
 	}
-	return d.IsSettled() && d.Balancer() == nil // the other router reports whether a consumer took an anycast copy
+	// A message with a balancer (for a balanced or closest address) always travels unsettled, because the other router must
+	// report whether a consumer took it.
+	return d.IsSettled() && d.Balancer() == nil
 }
 
 // sendLocked sends a copy. done is false if the copy must wait, and true if the copy was sent or discarded.
@@ -22,7 +26,8 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 		return false, false
 	}
 	if d.IsBundle() && !l.takesBundles {
-		// The bundle was buffered before HandOver, and the other router has since been rolled back to a version without bundles.
+		// Offer splits a bundle (several messages in one copy) for a router that cannot take bundles. This bundle was buffered
+		// for an earlier connection, and the other router has since reconnected with an older version, so drop the bundle.
 		l.set.drop(d, delivery.DropNoPath, b)
 		return true, false
 	}
@@ -50,7 +55,8 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 // maxCachedPrefix bounds Link.prefix in bytes, because that buffer is not charged to any budget.
 const maxCachedPrefix = 1024
 
-// prefixLocked returns the label of a copy, followed by head. The result is valid until the next call.
+// prefixLocked returns the label of a copy (the routing information for the other router), followed by the bytes in head. The
+// result is valid until the next call.
 func (l *Link) prefixLocked(d *delivery.Delivery, path string, head []byte) []byte {
 	label := wire.Label{
 		Address: d.Address, Path: path, User: uint64(d.User), Publisher: d.Publisher, Format: d.Content.Format(),
@@ -63,7 +69,8 @@ func (l *Link) prefixLocked(d *delivery.Delivery, path string, head []byte) []by
 	return prefix
 }
 
-// Outcome handles a state change of a copy that was sent unsettled. forward.Inbound is the other end.
+// Outcome handles the other router's answer to a copy that was sent unsettled, or the loss of that copy. At the other router,
+// forward.Inbound sends these answers.
 func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	d := out.Cookie.(*delivery.Delivery)
 	if !out.Final {
@@ -73,8 +80,8 @@ func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		return
 	}
 	defer d.Unpin()
-	// The other router settles without a state if no consumer there took the copy. A lost copy counts as untaken only if it was
-	// never written, because otherwise a consumer may have the message.
+	// untaken means that no consumer at the other router can have the copy. That is certain in two cases: the other router
+	// settled without a state, or the link ended (out.Lost) before the copy was written.
 	untaken := out.State == nil && (!out.Lost || !out.Sent)
 	_, accepted := out.State.(amqp.Accepted)
 	switch {
@@ -88,19 +95,24 @@ func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		d.MarkUnselected()
 		d.Finish(delivery.NoReceiver, nil, b)
 	case d.OnEnqueue && wire.IsBuffered(out.State):
-		d.Finish(delivery.Accepted, nil, b) // No subscriber there has taken the copy, so pacing continues for the other copies.
+		// The other router has queued the copy, but no subscriber there has taken it. So the copy counts as accepted, but does
+		// not end pacing.
+		d.Finish(delivery.Accepted, nil, b)
 	case d.OnEnqueue && untaken && !out.Lost:
-		d.Finish(delivery.NoReceiver, nil, b) // The last subscriber there has just left, which must not fail the publish.
+		// The other router's last subscriber has just left. That must not fail the publish, so the copy counts as having no
+		// receiver rather than as released.
+		d.Finish(delivery.NoReceiver, nil, b)
 	default:
 		if d.OnEnqueue && out.Lost && !out.Aborted {
-			// Another copy may still make the outcome accepted, so only the metric shows this loss.
+			// The copy was lost with the link. Count it as dropped, because another copy may make the outcome accepted, and the
+			// publisher would then see no sign of the loss.
 			l.Dropped(d.Messages())
 		}
 		d.FinishCopy(l, outcomeOf(out), b)
 	}
 }
 
-// received handles the state with which the other router reports progress (3.4.1).
+// received handles the AMQP state "received" (3.4.1), with which the other router reports progress without settling the copy.
 func (l *Link) received(d *delivery.Delivery, b *endpoint.Batch) {
 	switch {
 	case d.Balancer() != nil:
@@ -108,10 +120,12 @@ func (l *Link) received(d *delivery.Delivery, b *endpoint.Batch) {
 		d.Balancer().Placed(l, d, b)
 		d.RevokeIfAbandoned(b)
 	case d.OnEnqueue:
-		// The other router has queued the copy, so the publisher can be answered. The copy's part stays open for pacing.
+		// The other router has queued the copy, so the publisher can be answered. The copy is not finished, because pacing
+		// continues until the other router settles it.
 		d.Record(delivery.Accepted, b)
 	case d.Marker:
-		// The path ahead of the marker is still draining.
+		// d is a flush marker, which waits behind earlier copies on a path (see package multicast). Tell the marker's sender that
+		// those copies are still moving, so that it keeps waiting.
 		d.ReportProgress(b)
 	}
 }
@@ -130,6 +144,6 @@ func outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 // Dropped counts presettled copies that were still unwritten when their AMQP link ended.
 func (l *Link) Dropped(copies int) { l.set.Metrics.Dropped(delivery.DropNoPath, copies) }
 
-// Revoked implements delivery.Receiver. It does nothing: publishers' credit bounds the unsettled copies, so the Link keeps no
-// count.
+// Revoked implements delivery.Receiver. It does nothing, because a Link keeps no count of its unsettled copies. The publishers'
+// credit already bounds their number.
 func (l *Link) Revoked(*endpoint.Batch) {}

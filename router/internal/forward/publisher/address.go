@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// parseTarget parses the address of a message on an anonymous link. It returns an error if clients cannot publish to that
-// address.
+// parseTarget parses the address of a message on an anonymous link (a link without a target, on which each message names its own
+// address). It returns an error if clients cannot publish to that address.
 func parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
 	a, err := naming.ParseAddress(to)
 	if err != nil {
@@ -39,7 +39,8 @@ func messageType(s *amqp.Sections, linkType store.AddressType) store.AddressType
 // HasType reports whether address is a topic or a queue. Temporary, balanced and closest addresses are neither.
 func (mgr *Manager) HasType(address string) bool {
 	if address == "" {
-		return true // an anonymous link's type is the default for its messages
+		// The empty address is that of an anonymous link. Such a link can state a type, which is the default for its messages.
+		return true
 	}
 	if naming.TemporaryOwner(address) != "" {
 		return false
@@ -57,10 +58,11 @@ func ErrNotTopic(address string) *amqp.Error {
 }
 
 // checkReply returns an error for a JMS client's message to a deleted temporary address of this router, because JMS responders
-// expect an InvalidDestinationException. Another client's message to such an address has no receiver, and is released.
+// expect an InvalidDestinationException. Other clients get no error: their message simply has no receiver, and is released.
 func (r *route) checkReply(m *message, s *amqp.Sections) *amqp.Error {
 	isDeleted := r.address.TempOwner == r.p.manager.cfg.Node && !r.address.HasQueue()
-	// A rejection would end the link if m is presettled, and would fail the transaction if m is in a transaction.
+	// Do not reject m if that would do more harm than losing the reply. Rejecting a presettled message ends the link, and
+	// rejecting a message in a transaction fails the transaction.
 	mayReject := !m.IsSettled() && m.posting == nil
 	if !isDeleted || !mayReject {
 		return nil

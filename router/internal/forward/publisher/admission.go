@@ -11,22 +11,26 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// admissionQueue decides which waiting messages go next when the store has room again.
+// admissionQueue decides which waiting messages go next when the store has room again. A message waits in its route (the state
+// for one publisher and one address) until the store admits the message. A turn is one chance for a route to send its waiting
+// messages.
 //
 // Users are served round-robin, and so are the routes of one user. A publisher therefore waits for about one message of each
 // other user, regardless of how many connections and queued messages the other users have. For example, if user A has 100 waiting
 // routes and user B has 1, B's route is served after at most one turn of A, not after 100.
 type admissionQueue struct {
 	routes  syncutil.Set[*route]   // routes with waiting messages
-	commits syncutil.Set[*Posting] // commits that wait for admission
+	commits syncutil.Set[*Posting] // transactions whose commit waits for admission
 
-	// clock is the virtual time of fair queuing, in bytes. A route's next turn is delayed by the bytes that the route has just
-	// sent, and the turn that would end first goes first. So if two routes of a user are equally due, a 1 KiB message goes before
-	// a 1 MiB message. Manager.Run owns clock.
+	// clock is the virtual time of fair queuing, measured in bytes. After a route has sent n bytes, its next turn starts at clock
+	// + n (route.nextTurn). That turn would end after the route's first waiting message (route.turnEnd), and the route with the
+	// earliest end goes first. So if the turns of two routes of a user start together, a 1 KiB message goes before a 1 MiB
+	// message. Only the goroutine of Manager.Run uses clock.
 	clock uint64
 
-	// admittedBytes is the size of the messages that the store has admitted but not yet received. Reader goroutines ask for
-	// admission concurrently, so without a bound the store could promise the same free space to every reader.
+	// admittedBytes is the size of the messages that the store has admitted but not yet received. The reader goroutines of all
+	// connections ask for admission concurrently, so the store could promise the same free space to every reader.
+	// admissionQueue.enter prevents that by bounding admittedBytes.
 	admittedBytes atomic.Int64
 }
 
@@ -37,13 +41,13 @@ const (
 	smallMessage = 4 << 10
 )
 
-// enter reports whether an admitted message may go to the store without waiting for a turn. If so, the caller must call leave
-// later.
+// enter reports whether an admitted message may go to the store without waiting for a turn. If so, the caller must call
+// admissionQueue.leave after passing the message to the store.
 func (q *admissionQueue) enter(size int64) bool {
 	if size <= smallMessage {
 		return true
 	}
-	// The message's own size does not count, so a message of any size can enter alone.
+	// Compare only the other messages' bytes with the bound, so that a message of any size can enter if it is alone.
 	if others := q.admittedBytes.Add(size) - size; others >= delivery.MaxInline/2 {
 		q.admittedBytes.Add(-size)
 		return false
@@ -59,7 +63,8 @@ func (q *admissionQueue) leave(size int64) {
 
 // retry offers each route one turn, and reports whether any route sent a message. Only Manager.Run calls retry.
 func (q *admissionQueue) retry() (again bool) {
-	// Commits go first, oldest first. The window for commits (see Posting.reserve) keeps commits from starving the routes.
+	// Commits go before the routes, oldest first. They cannot starve the routes, because Posting.reserve bounds the bytes that
+	// each user commits at a time.
 	commits := q.commits.List()
 	slices.SortFunc(commits, func(a, b *Posting) int { return a.commit.deadline.Compare(b.commit.deadline) })
 	for _, t := range commits {
@@ -83,8 +88,8 @@ func (q *admissionQueue) retry() (again bool) {
 		}
 		users[i] = append(users[i], r)
 	}
-	// Shuffle, because the first user may get all the room. With a fixed order, such as by last turn, a user's traffic to one
-	// shard would cost that user turns at another shard.
+	// Serve the users in random order, because the first user may get all the room. Putting the most recently served user last
+	// would be unfair: each shard has its own room, so a user's traffic to one shard would keep that user last at another shard.
 	rand.Shuffle(len(users), func(i, j int) { users[i], users[j] = users[j], users[i] })
 	// In each round, every user sends on one route.
 	for len(users) > 0 {
@@ -107,7 +112,7 @@ func (r *route) firstBlockedSize() uint64 {
 	return uint64(r.blocked[0].Content.Size())
 }
 
-// giveTurn gives a turn to the first route that can send, and returns the remaining routes.
+// giveTurn gives a turn to the first route that can send, and returns the routes after that one.
 func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	for i, r := range routes {
 		bytes := r.retry()
@@ -117,7 +122,8 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 			return len(r.blocked) == 0
 		})
 		if bytes > 0 {
-			// The next turn is counted from the clock, so that an idle route cannot save up turns.
+			// Schedule the route's next turn from q.clock rather than from the route's previous turn, so that an idle route
+			// cannot save up turns.
 			q.clock = max(q.clock, r.nextTurn)
 			r.nextTurn = q.clock + uint64(bytes)
 			return routes[i+1:], true
@@ -126,19 +132,20 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	return nil, false
 }
 
-// uplinkWindow bounds the bytes that one user of an edge has in flight at the interior router. The interior router cannot
-// throttle a single client of an edge, so the excess must wait at the edge.
+// uplinkWindow bounds the bytes that one user of an edge has in flight at the interior router. All clients of an edge share the
+// uplink, so the interior router cannot throttle just one of them. The edge therefore makes the excess wait.
 const uplinkWindow = 8 << 20
 
-// usesUplinkWindow reports whether m counts against uplinkWindow. Messages whose outcome a consumer can delay indefinitely do not
-// count.
+// usesUplinkWindow reports whether m counts against uplinkWindow. A message whose outcome comes from a consumer does not count,
+// because the consumer could keep the window occupied indefinitely.
 func (r *route) usesUplinkWindow(m *message) bool {
 	uplink := r.p.manager.uplink
 	return uplink != nil && (m.OnEnqueue || r.isStored()) && !uplink.IsAnycast(r.address.Name)
 }
 
-// uplinkWindowClosed reports whether m must wait for room in uplinkWindow. A route with nothing in flight may send one message
-// until the user has three windows (24 MiB) in flight, so that a slow address does not block the user's other addresses.
+// uplinkWindowClosed reports whether m must wait for room in uplinkWindow. Small messages never wait. A route with nothing in
+// flight may exceed the window by one message, so that a slow address does not block the user's other addresses. That exception
+// ends when the user has three times uplinkWindow (24 MiB) in flight.
 func (r *route) uplinkWindowClosed(m *message) bool {
 	limit := int64(uplinkWindow)
 	switch {
@@ -147,7 +154,9 @@ func (r *route) uplinkWindowClosed(m *message) bool {
 	case r.atUplink.Load() == 0:
 		limit *= 3
 	case m.IsLarge():
-		return true // A large message gets a separate link, and could overtake the earlier messages (G3).
+		// A large message travels on a separate link, so it must wait until the route has nothing in flight. Otherwise it could
+		// overtake the earlier messages (G3).
+		return true
 	}
 	return r.p.memory.AtUplink.Load() >= limit && r.usesUplinkWindow(m)
 }
@@ -174,7 +183,7 @@ func (m *message) leaveUplinkWindow() {
 // block registers a route whose messages wait for admission.
 func (mgr *Manager) block(r *route) {
 	mgr.admission.routes.Add(r)
-	mgr.AdmissionChanged() // admission may have changed since the check
+	mgr.AdmissionChanged() // Retry at once, because the store may have gained room after the caller asked and before r was registered.
 }
 
 // BlockedAddresses returns the addresses for which publishes wait for the store's admission.

@@ -23,8 +23,9 @@ func (mgr *Manager) Announce(address string, payload []byte) (sent bool, err err
 	if admission.MissingQueue {
 		admission = mgr.store.AdmitQueue(store.QueueRequest{Address: address})
 	}
-	// An event never waits for admission. Without a quorum, the event is sent only after being counted as a gap for any durable
-	// subscriptions that may exist.
+	// An event never waits, so it is not sent if the store answers Wait. Without a quorum (Partitioned), the event would bypass
+	// any durable subscriptions of the address. It is then sent only if CountPartitioned has counted it, so that those
+	// subscriptions can report a gap.
 	if admission.Kind == store.Wait || (admission.Kind == store.Direct && admission.Partitioned && !mgr.store.CountPartitioned(address)) {
 		return false, nil
 	}
@@ -47,7 +48,7 @@ func (mgr *Manager) Announce(address string, payload []byte) (sent bool, err err
 		d.Retain()
 		mgr.store.Publish(store.Publish{Address: address, Payload: payload, Receipt: eventReceipt{d}})
 	}
-	// Live subscribers do not wait until the store has the event.
+	// Send the copies for non-durable subscribers now, without waiting for the store's result.
 	mgr.cfg.Table.Distribute(d, a, table.Source{}, nil)
 	return true, nil
 }

@@ -8,12 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// Messages that wait for the consumers of an anycast address (G15).
+// Messages that wait for the consumers of an anycast (balanced or closest) address.
 //
-// These messages are never dropped, and credit does not bound their bytes. Under memory pressure, each further message therefore
-// throttles the publisher's link until a consumer takes the message. A stalled address thus leaves memory for the other traffic
-// of the same users. A waiting message from an edge is charged to the user who published it, so that the edge's other users are
-// not affected.
+// These messages are never dropped, and credit bounds only their number, not their bytes. So when a user is short of memory, each
+// further waiting message throttles the publisher's link until a consumer takes that message. An address with stalled consumers
+// therefore cannot take the memory that the same user's other traffic needs. A waiting message from an edge is charged to the
+// user who published it, so that the edge's other users are not affected (G15).
 
 // payer returns the memory of the user who is charged while the message waits.
 func (m *message) payer() *buffer.UserMemory {
@@ -27,8 +27,8 @@ func (m *message) payer() *buffer.UserMemory {
 // CheckBacklog implements delivery.Payer.
 func (m *message) CheckBacklog() *amqp.Error {
 	p, payer := m.publisher, m.payer()
-	// Each link of an edge still has messages in flight when the link is throttled. If the memory is full, reject such messages,
-	// because blocking the connection would stop all users of the edge.
+	// Throttling an edge's link does not stop the messages that the edge has already sent. If the memory is full, reject those
+	// messages. The alternative, to stop reading the connection, would stop all users of the edge.
 	sharesConnection := p.sender.sharesLink && payer.User() != ""
 	if sharesConnection && (payer.IsFull() || p.memory.IsFull()) {
 		return errNoMemory

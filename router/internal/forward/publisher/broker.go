@@ -7,7 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// brokerOutcome adjusts an outcome other than accepted if the publisher is a bridge, or the address has a broker rule.
+// brokerOutcome adjusts an outcome other than accepted for a message that comes from, or goes to, an external broker. A message
+// from a broker is published by a bridge, for which Sender.needsReceiver is set. A message to a broker has an address with a
+// broker rule.
 func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState) (amqp.DeliveryState, delivery.Kind) {
 	kind := result.Kind
 	if original := wire.UnwrapBrokerOutcome(state); original != nil {
@@ -17,19 +19,22 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 	}
 	switch {
 	case kind == delivery.Rejected && r.p.sender.needsReceiver && !result.Decided:
-		// A rejection by the store or this router sets result.Decided, so this rejection comes from a subscriber.
+		// Tell the bridge that a subscriber rejected the message. A rejection by the store or this router would have set
+		// result.Decided.
 		return markBySubscriber(state), kind
 	case kind == delivery.Rejected:
-		// The rejection already carries an error.
+		// Any other rejection already carries an error, and stays unchanged.
 	case r.p.manager.store.Brokered(r.address.Name) != "":
-		// Reject the message, because some clients, such as go-amqp, report released and modified as success.
+		// The message did not reach the broker, or its outcome was lost. Report that as a rejection, because some clients, such
+		// as go-amqp, treat released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, kind == delivery.Modified)}, delivery.Rejected
 	case kind == delivery.NoReceiver && r.p.sender.needsReceiver && result.Unselected:
-		// The bridge holds a rejected message and retries. A released message would loop through the broker, and use up the
-		// broker's delivery limit.
+		// No selector matched the bridge's message. Reject it, because the bridge then holds the message and retries. If the
+		// message were released, the broker would redeliver it again and again, until the broker's delivery limit is used up.
 		return amqp.Rejected{Error: errUnselected}, delivery.Rejected
 	case kind == delivery.NoReceiver && r.p.sender.needsReceiver:
-		// The broker must keep the message, even if the policy accepts unrouted messages.
+		// The bridge's message has no receiver. Release it so that the broker keeps it, even if the policy says to accept
+		// messages without a receiver.
 		return amqp.Released{}, kind
 	}
 	return state, kind
@@ -50,8 +55,8 @@ func errNoBroker(address string, sent bool) *amqp.Error {
 	return err
 }
 
-// errBrokerTransaction returns the rejection of a transaction's message to a broker. A commit cannot wait for the broker's
-// outcome.
+// errBrokerTransaction returns the rejection of a transaction's message to a broker. Such a message is not supported, because a
+// commit cannot wait for the broker's outcome.
 func errBrokerTransaction(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotImplemented, "a transaction cannot send to %q, whose messages go directly to a broker; "+
 		"send outside the transaction, or feed the broker rule from a queue", address)

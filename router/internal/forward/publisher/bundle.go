@@ -8,12 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxBundleBytes is the size at which a bundle is full. Including the last message and the label, a full bundle still fits into
-// half a read buffer.
+// maxBundleBytes is the size at which a bundle is full. A bundle combines several small, presettled messages of one link into a
+// single delivery (see package delivery). The last message may exceed this size, and a routing label is added, but the total
+// still fits into half of a connection's read buffer.
 const maxBundleBytes = 28 << 10
 
-// openBundle is the bundle that a link's next message may join (see package delivery). The connection's reader goroutine owns it.
-// Bundling adds no delay, because a bundle stays open only if the link's next message has already been read.
+// openBundle is the bundle that a link's next message may join. The connection's reader goroutine owns it. Bundling adds no
+// delay, because a bundle stays open only if the link's next message has already been read.
 type openBundle struct {
 	payload  *endpoint.Message // nil if no bundle is open
 	messages uint8
@@ -24,7 +25,7 @@ type openBundle struct {
 // bundled, joinBundle does nothing and returns false.
 func (p *Publisher) joinBundle(in *endpoint.Delivery, b *endpoint.Batch) bool {
 	bundle, message := &p.bundle, in.Message.Bytes()
-	// A delivery state means that the message may belong to a transaction.
+	// A message with a delivery state (in.State) is not bundled, because it may belong to a transaction.
 	isSimple := in.Settled && in.Stream == nil && in.State == nil && in.Format == wire.FormatAMQP && len(message) <= wire.MaxBundleMessageLen
 	isOpen := bundle.payload != nil
 	if !isSimple || !(isOpen || p.mayBeginBundle(in)) {
@@ -63,8 +64,8 @@ func (p *Publisher) mayBeginBundle(in *endpoint.Delivery) bool {
 		return false
 	}
 	needsOwnDelivery := p.sender.tagsMessages || p.producer != nil || r.dedup.All || r.endToEnd
-	// r.typed excludes temporary and anycast addresses. TakesBundles excludes bundles that this router would split at once, which
-	// would save nothing.
+	// Only topics get bundles, so r.typed must be set: it is false for temporary, balanced and closest addresses. TakesBundles is
+	// false if this router would have to split the bundle at once for its receivers, which would save nothing.
 	return !needsOwnDelivery && r.typed && r.address.Targets().TakesBundles()
 }
 

@@ -23,12 +23,14 @@ import (
 //
 // A connected edge leaves delays to the interior router, which therefore sends the edge a copy as well.
 
-// planCopies sets message.plan for an admitted message that has a delay. It returns an error if the delay cannot be
-// honored.
+// planCopies decides whether the copies of an admitted message with a delay are made now, later or never, and sets m.plan. It
+// returns an error if the delay cannot be honored.
 func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
 	mgr, name := r.p.manager, r.address.Name
 	early := m.delay.Remaining(time.Now().UnixMilli()) > 0
-	m.exclude = nil // A connected edge makes no copies of a delayed message, and so needs a copy from this router.
+	// If m came from an edge, do not exclude that edge from the copies, as is normally done. The edge has not given a delayed
+	// message to its own subscribers.
+	m.exclude = nil
 	refuse := func(reason string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
 	}
@@ -38,21 +40,26 @@ func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
 	case early && (r.address.Balancer() != nil || (mgr.uplink != nil && mgr.uplink.IsAnycast(name))):
 		return refuse("its policy (distribution) gives each message to a live consumer")
 	case m.resent:
-		// An edge has resent the message, so subscribers may already have a copy. route.send makes no copies.
+		// An edge has resent the message, so subscribers may already have a copy. No plan is needed, because route.send makes no
+		// copies of such a message.
 	case mgr.uplink != nil && admission.Kind == store.Durable:
 		// This edge passes the message to the interior router, which sends a copy back when the delay ends.
 		m.plan = copyNever
 	case !early:
 		// The delay has already ended, so the copies are made now.
-	case admission.Kind == store.Direct && mgr.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
+	case admission.Kind == store.Direct && mgr.store.EndToEnd(name):
+		// Ask the store, because only the connection's reader goroutine may read the cached r.endToEnd.
 		return refuse("its policy (settlement) makes the publisher wait for a subscriber's outcome")
 	case !r.address.HasSubscriber(m.Delivery) && !r.address.HasQueue(), admission.Queue && !r.address.Targets().HasWildcards():
-		// No receiver would get a copy, so the message need not be kept. A temporary queue counts as a receiver. If the address
-		// is a stored queue, only wildcard subscribers get copies.
+		// No receiver would get a copy, so the message need not be kept in memory. That is so in two cases:
+		//   - The address has neither a subscriber nor a temporary queue.
+		//   - The address is a stored queue, whose copies go only to wildcard subscribers, and there are none.
 		m.plan = copyNever
 	case !m.IsStream() && r.p.memory.Delayed.Fits(delayedSize(m.Delivery)) && !r.p.memory.IsFull():
 		m.plan = copyLater
-	case admission.Kind == store.Durable: // a non-durable subscriber must not keep a message from being stored (G9)
+	case admission.Kind == store.Durable:
+		// The message cannot wait in memory. Drop the copies but store the message, because a non-durable subscriber must not
+		// keep a message from being stored (G9).
 		m.plan = copyNever
 		mgr.cfg.Copies.Dropped(delivery.DropMemory, 1)
 	case m.IsStream():
@@ -106,12 +113,12 @@ func delayedSize(d *delivery.Delivery) int64 {
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
 
-// add keeps a presettled copy of m until the delay ends. The copy counts as accepted.
+// add keeps a presettled copy of m until the delay ends. For the outcome of m, that copy counts as accepted.
 func (q *delayedMessages) add(m *message, address string, publisher *buffer.UserMemory) {
 	delayed := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
 	delayed.OnEnqueue = true
 	delayed.RetainBuffered(publisher.Budget)
-	delayed.Release() // the buffered reference replaces the distributor's
+	delayed.Release() // Drop the initial reference from NewLocal. The reference from RetainBuffered takes its place.
 	now := time.Now().UnixMilli()
 	due := now + 1 + min(m.delay.Remaining(now), maxDelay.Milliseconds()) // add 1 ms, because now is rounded down
 	a := q.table.Acquire(address)
@@ -133,7 +140,7 @@ func (q *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Du
 		return next, maxDelay
 	}
 	if wait = time.UnixMilli(q.heap[0].due).Sub(now); wait > 0 {
-		return next, min(wait, time.Second) // the wall clock may change
+		return next, min(wait, time.Second) // Check again within a second, because the wall clock may jump.
 	}
 	next = heap.Pop(&q.heap).(delayedMessage)
 	next.publisher.Delayed.Add(-delayedSize(next.delivery))
@@ -181,8 +188,8 @@ func (q *delayedMessages) dropUser(publisher *buffer.UserMemory) {
 	}
 }
 
-// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. A removed user's other messages
-// end with the user's connections, or already belong to the receivers.
+// UsersChanged drops the delayed messages that this router holds in memory for users who have been removed. A removed user's
+// other messages need no cleanup: they end with the user's connections, or already belong to the receivers.
 func (mgr *Manager) UsersChanged() {
 	state := mgr.cfg.Guard.State()
 	if state == nil {

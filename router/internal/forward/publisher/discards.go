@@ -19,8 +19,8 @@ const (
 	discardUserBytes = 32 << 10
 	// maxContainerID is how many bytes of a container ID are kept.
 	maxContainerID = 96
-	// maxReason is how many bytes of a reason are kept. Reasons do not count toward discardUserBytes, and at most double a user's
-	// memory.
+	// maxReason is how many bytes of a refusal's reason are kept. Reasons do not count toward discardUserBytes. Because maxReason
+	// is less than discardOverhead, they at most double a user's memory.
 	maxReason = 300
 	// discardOverhead estimates the bytes of an entry without its address and reason.
 	discardOverhead = 224 + maxContainerID
@@ -41,7 +41,7 @@ type DiscardEntry struct {
 // DiscardLog holds the entries of one router. The zero value is empty. It is safe for concurrent use, and takes no other lock.
 type DiscardLog struct {
 	mu    sync.Mutex
-	users map[string]*discardsOfUser // each user has at least one entry
+	users map[string]*discardsOfUser // a user is removed with the user's last entry
 }
 
 type discardsOfUser struct {

@@ -14,8 +14,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// edgeDedupWindow is the deduplication window for an edge's sequence numbers. The window is sufficient because an edge resends
-// within seconds, and resends only the messages that were outstanding on its links.
+// edgeDedupWindow says how long the store remembers the sequence numbers that an edge gives its messages, in order to recognize a
+// message that the edge resends. Two minutes and 20,000 messages are sufficient, because an edge resends within seconds, and
+// resends only the messages that were outstanding on its links.
 var edgeDedupWindow = store.DedupWindow{Millis: 120_000, Messages: 20_000}
 
 // edgeLink is the additional state of a publisher that is an edge router's link. Package wire describes the
@@ -25,7 +26,9 @@ type edgeLink struct {
 	producer   [16]byte
 	resentUpTo uint64
 	large      bool
-	reported   *atomic.Uint32 // the last store.AdmissionKind that any link has reported for the address, or store.Wait
+	// reported is the store.AdmissionKind that was last reported to the edge for the link's address. All links of the edge to
+	// that address share the variable. The value store.Wait means that a report is due.
+	reported *atomic.Uint32
 
 	// The user of the last message. Owned by the reader goroutine.
 	userHash auth.UserHash
@@ -34,15 +37,17 @@ type edgeLink struct {
 
 // EdgeConn is the connection of an edge router, as seen by that connection's publishers.
 type EdgeConn interface {
-	// Link returns the link to the edge's clients.
+	// Link returns the link on which this router sends copies to the edge, for the edge's clients.
 	Link() *neighbor.Link
-	// Payer returns the user to charge for a publish; see auth.Guard.Payer.
+	// Payer returns the user to charge for a publish that the edge makes in the name of the user with this hash. That is the
+	// anonymous user if the edge may not act for that user (auth.Guard.Payer).
 	Payer(auth.UserHash) string
-	// AddPublisher and RemovePublisher count the edge's links that publish to an address. AddPublisher returns a variable
-	// that those links share.
+	// AddPublisher and RemovePublisher count the edge's links that publish to an address. AddPublisher returns the variable that
+	// those links share as edgeLink.reported.
 	AddPublisher(address string) *atomic.Uint32
 	RemovePublisher(address string)
-	// ReportAdmission sends the store's admission for an address to the edge, if the admission has changed.
+	// ReportAdmission tells the edge whether the store stores, bypasses or rejects the messages of an address, if that has
+	// changed since the last report.
 	ReportAdmission(address string, a store.Admission)
 }
 
@@ -53,12 +58,15 @@ func (e *edgeLink) attached(link *endpoint.Receiver, address string) {
 	if address != "" {
 		e.reported = e.conn.AddPublisher(address)
 	}
-	e.reported.Store(uint32(store.Wait)) // force a report, because the edge may be waiting for a status
+	// Force a new report, because the edge may be waiting for the address's status before it sends on this link.
+	e.reported.Store(uint32(store.Wait))
 	producer, _ := properties[wire.PropEdgeProducer].([]byte)
 	copy(e.producer[:], producer)
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
 	if head, ok := properties[wire.PropEdgeLarge].(uint64); ok {
-		// The edge forwards any number of unfinished messages without buffering. Such messages must not pile up here (G15).
+		// The link carries one large message, which the edge forwards while still receiving it. An edge can have any number of
+		// such links, and their unfinished messages must not pile up in memory here (G15). So when memory is short, handle the
+		// message as a stream once its first head bytes have arrived.
 		e.large = true
 		link.SetStreamHead(head)
 	}
@@ -82,14 +90,14 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 	m.user = e.user
 	m.User = delivery.IDOf(e.user)
 	if m.expects == store.ExistingQueueType {
-		// The edge's client may not create the queue; see route.publishType.
+		// With this type, the edge says that its client expects a queue, but has no permission to create one.
 		m.expects = store.QueueType
 		m.noCreate = true
 	}
-	// An edge makes no copies of a queue's message, so the edge's wildcard subscribers need a copy from this router
-	// (route.distribute).
+	// Normally the edge has already given the message to its own subscribers, so exclude the edge from the copies. A message to a
+	// queue is the exception: the edge makes no copies of it, so the edge's wildcard subscribers need a copy from this router.
 	if !m.toQueue() {
-		m.exclude = e.conn.Link() // the edge has already served its own clients
+		m.exclude = e.conn.Link()
 	}
 	if t.Taken {
 		m.SkipPacing()
@@ -106,14 +114,17 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s has an invalid length of %d bytes", wire.AnnotationDedupKey, len(b))
 		}
 	} else {
-		// Without a named producer, the edge's own numbering lets the store recognize a message that the edge resends.
+		// The client has supplied no deduplication key. Build one from the edge's sequence number, so that the store can
+		// recognize a message that the edge resends.
 		m.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(m.key.ID[8:], number)
 		if e.large {
-			m.key.ID[0] = 1 // Mark the ID as not a sequence number: a large message has a separate link, and is never resent.
+			// Set a high byte, so that the ID does not look like a sequence number. A large message travels on a separate link,
+			// outside the sequence, and is never resent.
+			m.key.ID[0] = 1
 		}
 	}
-	// The edge has wrapped any message whose format is not wire.FormatAMQP.
+	// An edge wraps a message of a nonstandard format in a standard AMQP message. Restore the original.
 	return m.Content.Unwrap(s, e.large)
 }
 
@@ -123,15 +134,22 @@ func outcomeForEdge(m *message, result *delivery.Result) amqp.DeliveryState {
 	state, kind := result.State(), result.Kind
 	switch {
 	case kind == delivery.NoReceiver && m.resent:
-		return amqp.Modified{DeliveryFailed: true} // the outcome of the first attempt is unknown
+		// The edge has resent the message, and a subscriber may have received the first attempt.
+		return amqp.Modified{DeliveryFailed: true}
 	case kind == delivery.NoReceiver:
 		return nil
 	case result.Buffered:
-		// No subscriber has taken the message, so the edge continues pacing for local subscribers.
+		// The message is queued, but no subscriber has taken it. Say so, because the edge must then keep withholding its
+		// publisher's credit while the edge's own subscribers wait for the message.
 		return wire.StateBuffered
 	case kind == delivery.Rejected && !result.Decided:
-		// A rejection by the store, or before any copy is made, is final. This rejection concerns only the direct copies: a
-		// subscriber has rejected a copy, the copy is too large for a subscriber, or route.settle has applied message.noQuorum.
+		// Mark the rejection as not final, so that a subscriber at the edge can still accept the message. It concerns only the
+		// copies for non-durable subscribers, and has one of three causes:
+		//   - A subscriber has rejected a copy.
+		//   - The copy is too large for a subscriber.
+		//   - There is no quorum, and no subscriber got a copy (message.noQuorum).
+		//
+		// A rejection by the store, or before any copy is made, has result.Decided set, and is final.
 		return markBySubscriber(state)
 	}
 	return state
@@ -155,7 +173,9 @@ func markBySubscriber(state amqp.DeliveryState) amqp.DeliveryState {
 // held.
 func (e *edgeLink) reportAdmission(address string, a store.Admission) {
 	if a.MissingQueue {
-		a.Kind = store.Durable // Only a message creates the queue, and the edge may send no message before getting a status.
+		// The policy declares a queue that its first message will create. Report the address as stored already, because the edge
+		// may send no message before getting a status.
+		a.Kind = store.Durable
 	}
 	unchanged := uint32(a.Kind) == e.reported.Load() && a.Kind != store.Reject
 	if unchanged || a.Kind == store.Wait {

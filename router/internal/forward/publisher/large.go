@@ -10,9 +10,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// A message larger than delivery.MaxInline (1 MiB) goes to the store in two pieces. The head has every section that the store
-// must parse. The store reads the tail at its own pace, while the tail is still arriving. The store delivers the message in the
-// same two pieces.
+// A message larger than delivery.MaxInline (1 MiB) goes to the store in two pieces. The head is the start of the message, with
+// every section that the store must parse. The tail is the rest, which the store reads at its own pace, possibly while the tail
+// is still arriving. The store delivers the message in the same two pieces.
 
 // storeBuffer is how many bytes of a streamed message may be buffered ahead of the store, in addition to the store's own buffers.
 const storeBuffer = 256 << 10
@@ -40,7 +40,8 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	r.p.memory.Charge(r.largeHead)
 	r.p.mu.Unlock()
 	tail := m.tailFrom(from)
-	if aborted := m.Origin() == nil; aborted || tail == nil { // aborted while waiting for admission
+	// The sender may have aborted the message while the message waited for admission.
+	if aborted := m.Origin() == nil; aborted || tail == nil {
 		if tail != nil {
 			tail.Close()
 		}
@@ -58,7 +59,7 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	r.p.manager.store.Publish(publish)
 }
 
-// tailFrom returns the bytes of the message that start at the offset from, or nil if the message was aborted. The caller must
+// tailFrom returns the bytes of the message from the given offset to the end, or nil if the message was aborted. The caller must
 // hold a reference.
 func (m *message) tailFrom(from int) store.Tail {
 	if !m.IsStream() {

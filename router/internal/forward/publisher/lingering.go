@@ -14,8 +14,8 @@ import "github.com/posthouse/posthouse/router/common/account"
 // lingeringOverhead estimates the bytes of a Publisher with its route.
 const lingeringOverhead = 3 << 10
 
-// releaseOrLinger releases the memory charges of a link that is gone. If deliveries still refer to p, sweepLingering does so
-// later.
+// releaseOrLinger releases the memory charges of p's link, which is gone. If deliveries still refer to p, p lingers instead, and
+// Manager.sweepLingering releases the charges later.
 func (p *Publisher) releaseOrLinger() {
 	if !p.isReferenced() {
 		p.link.Unpin()
@@ -38,7 +38,8 @@ func (mgr *Manager) sweepLingering() {
 // isReferenced reports whether a potentially long-lived delivery still refers to p, whose link is gone.
 func (p *Publisher) isReferenced() bool {
 	p.mu.Lock()
-	// After this, an anonymous link has only the routes with outstanding messages.
+	// An anonymous link keeps a route in p.relay for each address that it has used. Drop the idle routes first, so that any route
+	// that remains has outstanding messages.
 	p.forgetRoutesLocked()
 	blocked := len(p.relay) > 0 || (p.route != nil && !p.route.idleLocked())
 	p.mu.Unlock()

@@ -25,7 +25,9 @@ type Config struct {
 	Node string // this router
 	// LinkCredit is how many messages a publisher may have without an outcome.
 	LinkCredit int
-	// SubscriberWindow also bounds a publisher's paced bytes, and how long a publisher may pause within a stream.
+	// SubscriberWindow holds the limits of a subscriber's buffer, two of which also apply to publishers. Bytes bounds a
+	// publisher's messages that wait for a subscriber to take them (delivery.Pacer). Timeout bounds how long a publisher may
+	// pause in the middle of a streamed message.
 	SubscriberWindow buffer.Window
 
 	Table       *table.Table
@@ -38,20 +40,23 @@ type Config struct {
 	Registerer  prometheus.Registerer
 }
 
-// Uplink is what the publishers of an edge router need from the uplink beyond store.Store.
+// Uplink is an edge router's connection to its interior router. At an edge, the uplink serves as the store.Store, and this
+// interface has the further methods that publishers need.
 type Uplink interface {
 	// Abandon reports that the publisher has settled a message before the message had an outcome.
 	Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment)
-	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
+	// IsAnycast reports whether an address is closest or balanced. The uplink's Distribution method cannot tell, because it
+	// reports such addresses as store.Queue.
 	IsAnycast(address string) bool
-	// NeedsInterior reports whether an address is or may be durable, or has consumers that compete at the interior router.
+	// NeedsInterior reports whether the messages of an address must pass through the interior router, because the address is or
+	// may be stored, or because its consumers compete for messages there.
 	NeedsInterior(address string) bool
 	// IsDisconnection reports whether err is the edge's own rejection for lack of an interior router.
 	IsDisconnection(err *amqp.Error) bool
 	// RequestStatus asks the interior router whether an address is durable, and does not wait for the answer.
 	RequestStatus(address string)
-	// WasDirect reports whether the interior router's last answer before the edge was disconnected was that the address is not
-	// durable.
+	// WasDirect reports whether the interior router said that the address is not stored, in its last answer before the edge was
+	// disconnected.
 	WasDirect(address string) bool
 	// PublishesTo reports whether the uplink has, or is attaching, a link for a user's messages to address.
 	PublishesTo(address, user string) bool
@@ -70,8 +75,8 @@ type Manager struct {
 	metrics *metrics
 
 	publishers syncutil.Set[*Publisher]
-	relays     syncutil.Set[*Publisher] // the anonymous publishers
-	lingering  syncutil.Set[*Publisher] // see lingering.go
+	relays     syncutil.Set[*Publisher] // the publishers whose link has no target address
+	lingering  syncutil.Set[*Publisher] // closed publishers that deliveries still refer to
 	admission  admissionQueue
 	incoming   incomingStreams
 	delayed    delayedMessages
@@ -105,7 +110,8 @@ func (mgr *Manager) SetStore(s store.Store) { mgr.store = s }
 // AdmissionChanged retries the publishes that wait for the store. It never blocks.
 func (mgr *Manager) AdmissionChanged() { mgr.admissionChanged.Notify() }
 
-// PressureChanged recomputes the credit of all publishers. It never blocks.
+// PressureChanged recomputes the credit of all publishers, after a shortage of memory or disk space has begun, changed or ended.
+// It never blocks.
 func (mgr *Manager) PressureChanged() { mgr.pressureChanged.Notify() }
 
 // PolicyChanged applies the store's new policies to the addresses in use.
@@ -114,12 +120,13 @@ func (mgr *Manager) PolicyChanged() {
 	if !mgr.cfg.Table.Redistribute() {
 		return
 	}
-	// A publisher's credit depends on the consumers of the address's balancer, and the new policy may have added or removed that
-	// balancer.
+	// The new policy may have made an address balanced or closest, or the reverse. The credit of a publisher to such an address
+	// depends on the address's consumers. So register each publisher for changes of those consumers (Publisher.watch), and
+	// recompute its credit.
 	for _, p := range mgr.publishers.List() {
 		p.watch(true)
 		if !mgr.publishers.Contains(p) {
-			p.watch(false) // p has closed meanwhile, perhaps before watch(true)
+			p.watch(false) // p has closed meanwhile. Its own unregistration may have come before the call above, so unregister again.
 		}
 		p.UpdateCredit()
 	}
@@ -137,7 +144,9 @@ func (mgr *Manager) Run(ctx context.Context) {
 			return
 		case <-mgr.admissionChanged:
 			if mgr.admission.retry() {
-				mgr.AdmissionChanged() // the next round includes the routes that have begun to wait meanwhile
+				// A route has sent something, so run another round. That round includes the routes that have begun to wait
+				// meanwhile.
+				mgr.AdmissionChanged()
 			}
 		}
 	}
@@ -145,7 +154,7 @@ func (mgr *Manager) Run(ctx context.Context) {
 
 // Tick applies the timeouts. It must be called every half second.
 func (mgr *Manager) Tick(now time.Time) {
-	mgr.AdmissionChanged() // Admission.Timeout may have passed
+	mgr.AdmissionChanged() // Retry the waiting messages, so that those whose store.Admission.Timeout has passed are rejected.
 	mgr.ticks.Add(1)
 	mgr.boundHeldMessages(now)
 	mgr.incoming.detachStalled(now, mgr.cfg.SubscriberWindow.Timeout)

@@ -15,27 +15,32 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 )
 
-// message is a Delivery plus the state that only the Publisher needs. A message is the delivery.Origin of the Delivery and the
-// store.Receipt of the publish, so it becomes unreachable once both have reported.
+// message is a Delivery plus the state that only the Publisher needs. A message receives two results: the Delivery's, as its
+// delivery.Origin, and the store's, as a store.Receipt. Once both have reported, nothing refers to the message any more, although
+// the Delivery may live on.
 //
-// The connection's reader goroutine fills in the fields. Publisher.mu guards a message that waits for admission. Afterward the
-// distributor owns the message.
+// The connection's reader goroutine fills in the fields. Publisher.mu guards a message that waits for the store to admit it.
+// Afterward the goroutine that makes the copies owns the message.
 type message struct {
 	*delivery.Delivery
 	publisher *Publisher
-	read      uint64      // endpoint.Delivery.Read
-	released  atomic.Bool // see release
+	read      uint64      // the number of the socket read that brought the message
+	released  atomic.Bool // set by the first of the two calls of message.release
 	route     *route      // nil until the address is known and permitted
 
-	refusedAddress string // set if an anonymous link refuses the message before routing; see Refuse
+	// refusedAddress is the address for the log of refusals, if the message is refused before it has a route. It is set only on
+	// an anonymous link, where each message names its own address (message.Refuse).
+	refusedAddress string
 
 	// How the sender is answered.
-	ref          endpoint.DeliveryRef
-	posting      *Posting // the transaction, until the sender has the presumptive outcome; may be nil
-	tag          []byte   // kept only for a presettled message on an anonymous link
-	arrived      int64    // in Manager.ticks
-	settleSecond bool     // the link uses receiver settle mode second
-	posted       bool     // a transaction has answered the sender
+	ref endpoint.DeliveryRef
+	// posting is the message's transaction, or nil. It is cleared once the sender has the provisional outcome that applies if the
+	// commit succeeds.
+	posting      *Posting
+	tag          []byte // the delivery tag; kept only if presettled on an anonymous link
+	arrived      int64  // the value of Manager.ticks on arrival
+	settleSecond bool   // the link uses receiver settle mode second
+	posted       bool   // the message is in a transaction, and the sender has its outcome
 
 	// What the sender has stated about the message.
 	user     string // the publishing user, even if connected to an edge
@@ -43,20 +48,22 @@ type message struct {
 	key      *store.DedupKey // may be nil
 	origin   *model.Origin   // nil unless another cluster forwards the message
 	delay    amqp.Delay
-	expects  store.AddressType // overwritten by message.admitted
+	expects  store.AddressType // queue, topic or any; corrected by message.admitted
 	resent   bool              // resent by an edge, so direct subscribers may already have a copy
 	noCreate bool              // the user may not auto-create a queue
 
 	// What the route has decided.
 	wait           store.OutageWait
 	plan           copyPlan
-	atUplink       bool           // counts against uplinkWindow
-	storedInParts  bool           // see route.storeLarge
-	storedByCommit bool           // passed to the store by the transaction's commit
-	passedThrough  bool           // distributed by the reader, and not stored; only the reader uses this field
-	exclude        *neighbor.Link // see table.Source
-	noQuorum       *amqp.Error    // the rejection to send if no subscriber gets the message
-	blockedAt      time.Time      // when the wait for admission began
+	atUplink       bool // counts toward the user's bytes in flight from this edge (uplinkWindow)
+	storedInParts  bool // large, and so stored as a head and a tail (route.storeLarge)
+	storedByCommit bool // passed to the store by the transaction's commit
+	// passedThrough means that the reader goroutine made the copies itself, and that the message is not stored. Only that
+	// goroutine uses the field.
+	passedThrough bool
+	exclude       *neighbor.Link // the edge that sent the message and needs no copy, or nil
+	noQuorum      *amqp.Error    // without a quorum: the rejection to send if no subscriber gets a copy
+	blockedAt     time.Time      // when the wait for admission began
 }
 
 var messagePool = sync.Pool{New: func() any { return new(message) }}
@@ -75,7 +82,8 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 	m.client = p.client
 	m.expects = p.expects
 	m.noCreate = p.access.noCreate
-	// If the message cannot be routed, the link's error must name its delivery tag (reportRoutingError).
+	// A presettled message has no outcome that could carry an error. If its address is invalid, the anonymous link is detached
+	// with an error that names the delivery tag, so keep the tag (reportRoutingError).
 	if p.relay != nil && in.Settled {
 		m.tag = bytes.Clone(in.Tag)
 	}
@@ -92,8 +100,8 @@ func (m *message) endRead() {
 	}
 }
 
-// release is called once by the reader goroutine and once by Settle, each only if nothing else is known to use m. The second call
-// returns m to the pool.
+// release returns m to the pool on the second call. The two callers, in either order, are message.endRead and message.Settle.
+// Each skips its call if other code may still use m, and m is then left to the garbage collector.
 func (m *message) release() {
 	if m.released.Swap(true) {
 		*m = message{}
@@ -102,7 +110,7 @@ func (m *message) release() {
 }
 
 // isRecent reports whether the message is too young for the sender to have timed out waiting for the outcome. The threshold is 1
-// to 1.5 seconds, because age is measured in ticks.
+// to 1.5 seconds, because age is measured in half-second ticks.
 func (m *message) isRecent() bool {
 	const recentTicks = 3
 	return m.publisher.manager.ticks.Load()-m.arrived < recentTicks
@@ -116,7 +124,7 @@ func (m *message) admitted(queue bool) {
 	m.ToQueue = queue
 	if queue {
 		m.expects = store.QueueType
-	} else if m.toQueue() { // the address became balanced or closest while the message waited
+	} else if m.toQueue() { // The sender expected a queue, but the address became balanced or closest while the message waited.
 		m.expects = store.AnyType
 	}
 }
@@ -126,9 +134,9 @@ func (m *message) rejectMalformed(err error, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
 }
 
-// skipPacingIfStored keeps non-durable subscribers from pacing a message that is about to be stored, because a stored message
-// counts as taken. An edge is the exception: an edge passes every message to its store, the uplink, and learns only from the
-// result whether the message was taken.
+// skipPacingIfStored exempts a message that is about to be stored from pacing, which would withhold the publisher's credit until
+// a non-durable subscriber takes the message. A stored message counts as taken already. An edge does not skip pacing: its "store"
+// is the uplink, which gets every message, so the edge learns only from the result whether the message was taken.
 func (m *message) skipPacingIfStored() {
 	if m.publisher.manager.uplink == nil && !m.IsStream() {
 		m.SkipPacing()

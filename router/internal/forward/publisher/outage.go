@@ -16,35 +16,39 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// Publishers see an outage as backpressure (G16).
+// Publishers see an outage as backpressure (G16). An outage is a period in which the store cannot take messages, for lack of a
+// quorum, an uplink, memory or disk space.
 //
-// To a client, rejected means that the message is invalid (3.4.3), and many clients discard the message. Many also stop
-// permanently when a link ends with an error. The only failure that all clients recover from is a restart. So:
-//  1. If the store cannot take a message because of an outage, the message waits in the route and keeps its credit
-//     (holdForOutage).
+// To a client, rejected means that the message is invalid (AMQP 3.4.3), and many clients discard the message. Many also stop
+// permanently when a link ends with an error. The only failure that all clients recover from is a restart of the server. So:
+//  1. If the store cannot take a message because of an outage, the message waits in its route (the state for one publisher and
+//     address), and keeps its credit (holdForOutage).
 //  2. If the message cannot wait, the router sends no outcome, and closes the connection as in a restart
 //     (closesInsteadOfRejecting).
 //
-// A message cannot wait if the store took the message before detecting the outage and then fails it, because a retry could let
-// later messages overtake (G3). Nor can a message wait if waiting messages use too much memory (boundHeldMessages). For example,
-// with 384 MiB of message memory, the router starts closing connections when more than 128 MiB wait for a long outage to end.
+// A message cannot wait in two cases:
+//   - The store took the message before detecting the outage, and then failed it. Later messages may already have gone to the
+//     store, so a retry could break the order (G3).
+//   - The waiting messages use too much memory (boundHeldMessages). For example, with 384 MiB of message memory, the router
+//     starts closing connections when more than 128 MiB wait for a long outage to end.
 //
-// Some clients do not resend after such a close, so the router takes as few messages from these clients as possible
-// (PauseCredit).
+// Some clients do not resend their unsettled messages after such a close. To limit the loss, the router cuts a link's credit to
+// one message during an outage, where that is safe (endpoint.Receiver.PauseCredit).
 //
-// An edge passes each message's store.OutageWait to the interior router. The interior router does reject a message that cannot
-// wait, and the edge then closes only the affected client's connection.
+// An edge tells the interior router how long each message may wait (store.OutageWait). If a message cannot wait, the interior
+// router rejects it instead of closing the shared uplink, and the edge then closes only the affected client's connection.
 
-// outageDivisor limits the messages that wait through an outage to a third of the message memory. That is below the level at
-// which consumers are slowed down, because consumers' acknowledgments may be what ends the outage.
+// outageDivisor limits the messages that wait through an outage to a third of the message memory. Memory use must stay below the
+// level at which the router slows down consumers, because their acknowledgments may be what ends the outage, for example by
+// freeing a full disk.
 const outageDivisor = 3
 
 // linkOutage is the outage policy and state of a publisher's link.
 type linkOutage struct {
-	waits             bool        // see Options.WaitsInOutage
-	creditIsRevocable bool        // see Options.CreditIsRevocable
+	waits             bool        // the link's messages wait in an outage, unless the policy forbids it
+	creditIsRevocable bool        // the client tolerates the withdrawal of credit
 	lackedQuorum      atomic.Bool // a message of the link was rejected for lack of a quorum
-	closeOnce         sync.Once   // see closeConnection
+	closeOnce         sync.Once   // makes Publisher.closeConnection close only once
 }
 
 // noteLackOfQuorum sets lackedQuorum if the rejection err says that this router cannot reach a quorum. err may be nil.
@@ -77,9 +81,11 @@ func (o *routeOutage) observe(err *amqp.Error, now time.Time) {
 // outlastsFailover reports whether the outage has lasted longer than the loss of one node would explain.
 func (o *routeOutage) outlastsFailover() bool { return o.lastSeen.Sub(o.began) >= store.FailoverTime }
 
-// mayPauseReads reports whether the router may stop reading the connection of a publisher that fills the memory, as for a busy
-// store. A short pause hides a failover (G4). A longer pause would stop direct traffic (G9), and a pause because of a full disk
-// would stop the acknowledgments that free the disk.
+// mayPauseReads reports whether the router may stop reading the connection of a publisher whose waiting messages fill the memory.
+// The router does that when the store is merely busy, and also early in an outage, where a short pause hides a failover (G4). It
+// must keep reading in two cases:
+//   - The outage outlasts a failover. A pause would also stop the connection's direct messages, which need no store (G9).
+//   - The disk is full. A pause would also stop the acknowledgments that free the disk.
 func (o *routeOutage) mayPauseReads() bool {
 	return o.err == nil || (!o.outlastsFailover() && o.err.Info["reason"] != model.ReasonDisk.String())
 }
@@ -93,18 +99,23 @@ func (r *route) policyWait() store.OutageWait {
 	case !r.p.outage.waits || neverStored || st.RejectsInOutage(address):
 		return store.NoWait
 	case r.p.relay != nil:
-		// The credit of an anonymous link also serves other addresses, which may need no store (G9).
+		// An anonymous link uses the same credit for all its addresses. Wait only as long as a failover takes, so that the
+		// waiting messages do not block addresses that need no store (G9).
 		return store.WaitForFailover
 	}
 	return store.WaitForRecovery
 }
 
-// holdForOutage reports whether m must wait for an outage to end, regardless of the admission a. p.mu is held.
+// holdForOutage reports whether m must wait for an outage to end. If so, that overrides the parameter a, which is the store's
+// answer for m. r.p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
-	// If no known subscription needs the message, the rules for partitions apply (admitPartitioned).
+	// A direct message, which no known subscription needs, is not held here. If there is no quorum, route.admitPartitioned
+	// decides what happens to it.
 	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
 	if goesDirect && r.p.manager.uplink == nil {
-		m.wait = store.NoWait // An edge keeps m.wait, because m may still fail to reach a subscriber there; see closesInsteadOfRejecting.
+		// Only an interior router clears m.wait. At a disconnected edge, m may still end up reaching no subscriber, and
+		// closesInsteadOfRejecting then needs m.wait.
+		m.wait = store.NoWait
 	}
 	if goesDirect || !store.IsOutage(a.Err) {
 		r.outage = routeOutage{}
@@ -120,15 +131,15 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	return m.wait != store.NoWait
 }
 
-// awaitsUplink reports whether a direct message waits at a disconnected edge, instead of being rejected for lack of a subscriber.
-// An edge knows only the addresses that local clients have used, so any other address may be a stored address. Manager.Tick
-// retries the message, and so notices a new subscriber.
+// awaitsUplink reports whether an apparently direct message waits at a disconnected edge, instead of being rejected for lack of a
+// subscriber. Such a message may in fact need storing, because an edge knows the status only of the addresses that its clients
+// have used. Manager.Tick retries the message, so a subscriber that attaches in the meantime gets it.
 func (r *route) awaitsUplink(m *message, a store.Admission) bool {
 	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(m.Delivery) && !r.skipsUnselected(m, a)
 }
 
-// skipsUnselected reports whether a disconnected edge settles a message that matches no local subscriber's selector. Waiting
-// would block the later messages that do match (G9).
+// skipsUnselected reports whether a disconnected edge settles m without delivering it, because the address has local subscribers
+// but m matches none of their selectors. If m waited for the uplink, it would block the later messages that do match (G9).
 func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 	isUnselected := func() bool { return r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery) }
 	return r.mayAwaitUplink(m, a) && r.maySkip(m) && isUnselected()
@@ -143,12 +154,14 @@ func (r *route) maySkip(m *message) bool {
 	case m.expects != store.TopicType:
 		return false // m may be for a queue, and would then be lost
 	}
-	// The outcome released would tell the publisher that nothing subscribes, which the edge cannot know.
+	// m is for a topic whose status is unknown. Skip m only if the policy accepts messages without a receiver. Otherwise the
+	// outcome would be released, which tells the publisher that nothing subscribes, and the edge cannot know that.
 	return mgr.store.Unrouted(r.address.Name) == store.UnroutedAccept
 }
 
-// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink took before detecting the disconnection, and never
-// sent. The uplink has counted the message for the gap reports, unless the address needs an interior router.
+// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink took before detecting the disconnection, and then
+// rejected without sending it. Such a message may be skipped only if the uplink has counted it, so that durable subscriptions can
+// later report a gap. The uplink has done so unless Uplink.NeedsInterior is true for the address.
 func (r *route) skipsUnsentAtUplink(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isUnsentAtUplink := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
@@ -167,12 +180,12 @@ func (r *route) prepareForOutage() {
 	switch {
 	case r.wait != store.WaitForRecovery:
 	case mgr.uplink != nil:
-		// A disconnected edge lets a message bypass the store unless the address is known to be stored. Ask now, because the
-		// link's first message may arrive only after the uplink is lost.
+		// Ask the interior router now whether the address is stored. The link's first message may arrive only after the uplink is
+		// lost, and a disconnected edge lets a message bypass the store unless it knows that the address is stored.
 		mgr.uplink.RequestStatus(r.address.Name)
 	case mgr.store.PartitionedFor() > 0 && r.isStored():
-		// The link gets a single credit rather than none. Without credit, no message would wait here, and the client would never
-		// be redirected to another node.
+		// An outage is in progress, so give the link a single credit. With no credit at all, no message would wait here, and only
+		// a client with a waiting message is redirected to another node.
 		r.p.link.PauseCredit()
 	}
 }
@@ -180,7 +193,8 @@ func (r *route) prepareForOutage() {
 // isStored reports whether the address is, or may be, a queue or has a durable subscription.
 func (r *route) isStored() bool {
 	if uplink := r.p.manager.uplink; uplink != nil {
-		return uplink.NeedsInterior(r.address.Name) // the uplink admits direct messages as durable too
+		// At an edge, Admit cannot tell, because it answers Durable for every message that goes to the uplink, stored or not.
+		return uplink.NeedsInterior(r.address.Name)
 	}
 	return r.p.manager.store.Admit(r.address.Name).Kind != store.Direct
 }
@@ -189,10 +203,13 @@ func (r *route) isStored() bool {
 // instead.
 func (r *route) closesInsteadOfRejecting(m *message, result *delivery.Result) bool {
 	if uplink := r.p.manager.uplink; uplink != nil && uplink.IsDisconnection(result.Err) {
-		// The edge has delivered the message to nobody, and cannot tell whether the address is stored.
+		// The edge is disconnected, has delivered the message to nobody, and cannot tell whether the address is stored. So treat
+		// the rejection as caused by an outage.
 		return result.Kind == delivery.Rejected && waitsForRecovery(m)
 	}
-	byStore := result.Kind == delivery.Rejected && result.Decided // a subscriber can state any reason
+	// Only the store's or this router's rejection counts, because a subscriber could put an outage's reason into its own
+	// rejection.
+	byStore := result.Kind == delivery.Rejected && result.Decided
 	return byStore && waitsForRecovery(m) && store.IsOutage(result.Err) && (m.toQueue() || r.isStored())
 }
 
@@ -230,8 +247,9 @@ type heldMessages struct {
 	bytes  int64
 }
 
-// boundHeldMessages keeps the messages that wait for a long outage within the bound of outageDivisor. It closes connections until
-// the rest fit, starting with the largest connection of the user who holds the most (G15).
+// boundHeldMessages keeps the messages that wait for a long outage within a third of the message memory (outageDivisor). It
+// closes connections until the rest fit, starting with the largest connection of the user who holds the most, so that light users
+// are spared (G15). It closes a connection by rejecting the waiting messages; see closesInsteadOfRejecting.
 func (mgr *Manager) boundHeldMessages(now time.Time) {
 	var total int64
 	byUser := map[*endpoint.Budget]int64{}
@@ -241,8 +259,9 @@ func (mgr *Manager) boundHeldMessages(now time.Time) {
 		if bytes == 0 {
 			continue
 		}
-		// Only the first message of a route is offered to the store, so the store's timeouts do not apply to the later messages.
-		// Reject the overdue messages here instead.
+		// The store is asked only about the first waiting message of a route. If that message waits for the end of the outage,
+		// the messages behind it never reach the store's timeouts. So reject here those that may not wait that long, once they
+		// have waited for store.FailoverTime.
 		isOverdue := func(m *message) bool { return !waitsForRecovery(m) && now.Sub(m.blockedAt) >= store.FailoverTime }
 		r.refuseBlocked(delivery.Rejected, cause, isOverdue)
 

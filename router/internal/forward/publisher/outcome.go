@@ -48,17 +48,19 @@ func (m *message) aborted(b *endpoint.Batch) {
 	}
 }
 
-// settle applies the address's policy to the result of a message, and answers the sender.
+// settle applies the address's policy to the result of a message, and answers the sender. The route is the state for the
+// message's publisher and address.
 func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	rejectedByReceiver := result.Kind == delivery.Rejected && !result.Decided
 	if m.noQuorum != nil && result.Kind == delivery.NoReceiver {
-		// Without a quorum, the message was admitted only because of a live subscriber, but no subscriber got a copy
-		// (admitPartitioned).
+		// The store has no quorum, and the message was let through only because the address had a non-durable subscriber
+		// (admitPartitioned). No subscriber got a copy after all, so reject the message.
 		result.Kind = delivery.Rejected
 		result.Err = m.noQuorum
 	}
 	if r.p.sender.mergesOutcomes {
-		// The edge may have local receivers, so the edge decides whether the message is unrouted.
+		// The sender is an edge, which may have receivers of its own. So only the edge can tell whether the message had no
+		// receiver at all, and the edge applies the policy for that case.
 		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
 		return
 	}
@@ -76,19 +78,21 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		for range m.Messages() {
 			r.countUnrouted()
 		}
-		// The policy (unrouted) does not apply to temporary and anycast addresses.
+		// The policy setting "unrouted" can accept a message that has no receiver. It does not apply to temporary, balanced and
+		// closest addresses.
 		if !r.address.IsTemporary() && r.address.Balancer() == nil && r.p.manager.store.Unrouted(r.address.Name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
 		}
 	}
 	if kind != delivery.Accepted {
-		// This changes the outcome only for a bridge, or for an address that an external broker serves.
+		// brokerOutcome changes the outcome only for a message that comes from, or goes to, an external broker.
 		state, kind = r.brokerOutcome(result, state)
 	}
 	if _, isAccepted := state.(amqp.Accepted); isAccepted && kind == delivery.NoReceiver && r.p.sender.reportsDiscards {
 		state = wire.StateDiscarded
 	}
-	// A receiver's rejection is not recorded, because the error comes from the application and may quote the message.
+	// Record a refusal for operators (Manager.Refused), unless a receiver rejected the message. A receiver's error comes from the
+	// application, and may quote the message.
 	if _, err := delivery.KindOf(state); !rejectedByReceiver {
 		r.p.recordRefusal(r.address.Name, err)
 	}
@@ -99,7 +103,7 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 func (p *Publisher) Settled(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
 	p.clientSettled(ref, b)
 	if d := p.open.Find(ref); d != nil {
-		// The outcome may have been sent meanwhile.
+		// d.Origin returns nil if the outcome has been sent since Find, and there is then nothing to abandon.
 		if m, waits := d.Origin().(*message); waits {
 			m.abandon(delivery.AbandonmentOf(state), b)
 		}
@@ -109,8 +113,10 @@ func (p *Publisher) Settled(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 // abandon handles a message that the sender has settled before getting an outcome.
 func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 	p, r := m.publisher, m.route
-	// A client that settles an older message has timed out, so the message counts as canceled. There are two exceptions: a stream
-	// may be settled by its last transfer, long after the first, and an edge has already classified the settlement.
+	// If a client settles a message that is over about a second old, assume that the client has timed out, and cancel the
+	// message. The age says nothing in two cases:
+	//   - A streamed message may be settled by its last transfer, long after its first.
+	//   - An edge (mergesOutcomes) has already decided whether its client timed out.
 	if !m.IsStream() && !p.sender.mergesOutcomes && !m.isRecent() {
 		how = delivery.Canceled
 	}
@@ -119,13 +125,15 @@ func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 		return
 	}
 	if uplink := p.manager.uplink; uplink != nil {
-		// The interior router has the message too, and must settle the copies there.
+		// This router is an edge, and may have passed the message on. Tell the interior router, so that it settles its copies
+		// too.
 		uplink.Abandon(r.address.Name, m.user, m, how)
 	}
 	if how != delivery.Canceled {
 		return
 	}
-	// A canceled message is discarded if it still waits for an anycast consumer or for admission.
+	// A canceled message is discarded if it still waits for a consumer of a balanced or closest address, or for the store to
+	// admit it.
 	if x := r.address.Balancer(); x != nil {
 		x.Discard(m.Delivery, b)
 	}
@@ -144,11 +152,13 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 		sent = m.posting.outcome(state)
 	}
 	if !m.IsSettled() {
-		// In receiver settle mode second, the credit returns when the client settles, so awaitSettlement may defer the refund.
+		// In receiver settle mode second, the client settles after seeing the outcome, and the credit returns only then. So
+		// awaitSettlement may defer the refund. p.awaiting is nil in mode first.
 		refund = (p.awaiting == nil || p.awaitSettlement(m, refund)) && refund
 		p.link.Settle(m.ref, sent, b)
 	}
-	// An edge's link serves all clients of the edge, so a single message must not end the link.
+	// reportRoutingError may detach the link. Skip it for an edge's link, which serves all clients of the edge, and must not end
+	// because of one message.
 	if kind == delivery.Rejected && !p.sender.sharesLink {
 		p.reportRoutingError(m, state)
 	}
@@ -175,13 +185,13 @@ func (p *Publisher) awaitSettlement(m *message, refund bool) bool {
 // credit.
 func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
 	if p.awaiting == nil {
-		return // receiver settle mode first
+		return // In receiver settle mode first, the credit does not depend on the client's settlement.
 	}
 	p.mu.Lock()
 	refund, answered := p.awaiting[ref]
 	delete(p.awaiting, ref)
 	if !answered {
-		p.settledEarly[ref] = struct{}{} // the outcome is still to come
+		p.settledEarly[ref] = struct{}{} // The client settled before the outcome, so awaitSettlement must not wait for the client.
 	}
 	p.mu.Unlock()
 	if refund {

@@ -13,8 +13,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// A link is authorized when it attaches. This file checks what depends on the individual message: the user-id, the address on an
-// anonymous link or between routers, and whether the message would create a queue.
+// A link is authorized when it attaches. This file has the checks that depend on the individual message:
+//   - The user-id property must name a user that the sender may act as.
+//   - The sender must be allowed to publish to the message's address, if each message names its own, as on an anonymous link or
+//     between routers.
+//   - A message may create a queue only if the sender has the permission.
 
 // publisherAccess holds a publisher's permissions. It is owned by the connection's reader goroutine.
 type publisherAccess struct {
@@ -22,7 +25,7 @@ type publisherAccess struct {
 	permissions *auth.Permissions
 	userID      delivery.UserID // the ID of permissions.User
 	noCreate    bool            // the link's address may not be auto-created as a queue
-	mustDeclare bool            // see Options.MustDeclare
+	mustDeclare bool            // no message may auto-create a queue, whatever the permissions
 	denials     DenialLog
 }
 
@@ -38,7 +41,9 @@ func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 // ended instead.
 func (p *Publisher) deny(m *message, reason error, b *endpoint.Batch) {
 	err := p.access.denials.Deny(p.manager.cfg.Guard, p.access.actor, reason)
-	if m.IsSettled() && p.relay == nil && !p.sender.sharesLink { // for an anonymous link, see reportRoutingError
+	// An anonymous link (p.relay) is detached by reportRoutingError instead. An edge's link serves many clients, and is never
+	// detached for one message.
+	if m.IsSettled() && p.relay == nil && !p.sender.sharesLink {
 		defer p.link.Detach(true, err)
 	}
 	m.Refuse(delivery.Rejected, err, b)
@@ -63,9 +68,9 @@ func ErrNotDeclared(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotFound, "no queue %.200q; declare it first, or run `posthouse queue create`", address)
 }
 
-// CheckUserID returns an error if a message names a user (3.2.4) that the sender may not act as. s holds the sections of a
-// message in the standard format, or is nil. Most clients decode other formats too, so a message in another format is checked as
-// far as it can be decoded.
+// CheckUserID returns an error if a message's user-id property (AMQP 3.2.4) names a user that the sender may not act as. s holds
+// the scanned sections of the message, or is nil. A message with a nonstandard message-format is checked too, as far as it can be
+// decoded, because most clients would decode it and see the user-id.
 func CheckUserID(p *auth.Permissions, m *content.Message, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil

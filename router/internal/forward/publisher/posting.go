@@ -15,7 +15,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// maxInlinePosting bounds the bytes that a transaction commits in one piece. The tails of large messages do not count.
+// maxInlinePosting bounds the bytes that a transaction commits in one piece. Of a large message (over delivery.MaxInline), only
+// the head counts. The tail, which is the rest of the message, is uploaded separately.
 const maxInlinePosting = 8 << 20
 
 // connectionShare limits a connection to a quarter of the memory for transactions (buffer.PostingDivisor), so that one connection
@@ -28,28 +29,31 @@ func (mgr *Manager) MaxPostingBytes() int64 {
 	return max(mgr.cfg.Budget.Limit()/buffer.PostingDivisor/connectionShare, maxInlinePosting)
 }
 
-// PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
+// PostingAccount is the memory that the open transactions (see Posting) of one connection use. The zero value is ready to use.
 type PostingAccount struct{ charged atomic.Int64 }
 
-// Posting holds the messages of one transaction (4.4.1) until the transaction ends.
+// Posting holds the messages of one transaction (AMQP 4.4.1) until the transaction ends.
 //
-// An arriving message is checked like any other publish. The publisher then gets the presumptive outcome, and the credit is
-// returned. The store admits the messages only at the commit, because a subscription that is created in the meantime must get the
-// messages (G2). Until the commit it is unknown whether a message will be stored at all, so even a large message stays in memory,
-// and is uploaded by the commit.
+// An arriving message is checked like any other publish. The publisher then gets a presumptive outcome, which applies only if the
+// commit succeeds, and the credit is returned. The store is asked to admit the messages only at the commit, because a
+// subscription that is created in the meantime must get the messages (G2). Until the commit it is unknown whether a message will
+// be stored at all, so even a large message stays in memory, and is uploaded by the commit.
 //
-// The connection's reader goroutine owns a Posting, and then passes ownership to the goroutine that commits.
+// The connection's reader goroutine owns a Posting, and then passes ownership to the goroutine that commits. A commit calls
+// Admit, passes the resulting publishes to the store, and then calls Distribute.
 type Posting struct {
-	manager     *Manager
-	memory      *buffer.UserMemory
-	account     *PostingAccount
-	id          []byte
-	messages    []posted
-	addresses   map[*table.Address]struct{} // acquired from the table, because a link may close before the commit
-	bytes       int64                       // total size of the payloads
-	inlineBytes int64                       // see maxInlinePosting
-	commitBytes int64                       // estimates the memory that the store needs to commit the messages
-	charged     int64                       // added to memory.Posted and to account
+	manager  *Manager
+	memory   *buffer.UserMemory
+	account  *PostingAccount
+	id       []byte
+	messages []posted
+	// addresses holds the Posting's own references to the entries in the address table, because a link may close, and release its
+	// entry, before the commit.
+	addresses   map[*table.Address]struct{}
+	bytes       int64 // total size of the payloads
+	inlineBytes int64 // the bytes that count toward maxInlinePosting
+	commitBytes int64 // estimates the memory that the store needs to commit the messages
+	charged     int64 // added to memory.Posted and to account
 	err         *amqp.Error
 	commit      commitAdmission
 }
@@ -57,7 +61,7 @@ type Posting struct {
 type posted struct {
 	*message
 
-	// Set for a large message; see content.Message.SplitForStore.
+	// Set only for a large message: a copy of its head, and the offset at which the tail begins (content.Message.SplitForStore).
 	head       []byte
 	tailOffset int
 }
@@ -126,9 +130,12 @@ func (t *Posting) check(m *message) *amqp.Error {
 		t.Fail(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"the messages of a transaction may have at most %d MiB; commit more often, or raise the node's memory", share>>20))
 	case m.IsStream():
-		// The connection reads a transaction's message to its end (TransactionReadAhead), unless memory is short.
+		// A message in a transaction must be held whole. The connection normally reads such a message to its end
+		// (endpoint.Config.TransactionReadAhead), so getting an unfinished stream here means that memory is short.
 		t.Fail(errPostingMemory("the node is short of memory for a message of over %d bytes in a transaction; try again later", size))
-	case used > t.charged && used+size > share: // a single transaction may exceed the share by its overhead
+	case used > t.charged && used+size > share:
+		// Apply the connection's share only if the connection has other open transactions. used includes overhead, so a lone
+		// transaction could otherwise fail although its payloads are within the share.
 		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
 	case !t.memory.Posted.Fits(size):
 		t.Fail(errPostingMemory("open transactions use the %d bytes that the node has for them; try again later, or raise its memory", total))
@@ -182,7 +189,7 @@ func (t *Posting) add(r *route, m *message, b *endpoint.Batch) {
 	r.p.sendOutcome(m, amqp.Accepted{}, delivery.Accepted, r.releaseSlot(), b)
 	r.p.retained.Add(1)
 	m.RetainBuffered(t.memory.Budget)
-	m.Release() // the buffered reference replaces the distributor's, and Distribute uses it
+	m.Release() // Drop the delivery's initial reference. The reference from RetainBuffered takes its place until Distribute or Discard.
 	m.Presettle()
 	m.posting = nil
 	m.posted = true
@@ -211,7 +218,8 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	if !t.retry() {
 		t.manager.admission.commits.Add(t)
 		defer t.manager.admission.commits.Remove(t)
-		t.manager.AdmissionChanged() // admission may have changed since the check
+		// Retry at once, because the store may have gained room after t.retry asked and before t was registered.
+		t.manager.AdmissionChanged()
 	}
 	select {
 	case <-c.done:
@@ -224,8 +232,9 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 		c.ended = true
 		c.err = errStoreBusy
 	}
-	// From here on the store decides how long the messages stay, so release the charge to make room for open transactions.
-	// Releasing any earlier would let a client that does not wait for its commits fill the message memory.
+	// Release the memory charge for open transactions, to make room for others: from here on the store, not the client, decides
+	// how long the messages stay. The charge is kept while the commit waits for admission, because a client that does not wait
+	// for its commits could otherwise fill the message memory.
 	t.charge(-t.charged)
 	if c.err != nil {
 		return nil, c.err
@@ -233,7 +242,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	publishes := make([]store.Publish, len(c.stored))
 	for i, m := range c.stored {
 		publishes[i] = m.storePublish()
-		publishes[i].Cancel = nil // a commit is all or nothing, even if a link ends
+		publishes[i].Cancel = nil // A commit is all or nothing, so a message must not be withdrawn when its link ends.
 	}
 	return publishes, nil
 }
@@ -244,7 +253,8 @@ func (m *posted) storePublish() store.Publish {
 		return m.route.storePublish(m.message, m.Content.ForStore())
 	}
 	publish := m.route.storePublish(m.message, m.head)
-	publish.Tail = m.tailFrom(m.tailOffset) // not nil, because a whole message cannot be aborted
+	// The tail is never nil, because the message has arrived completely and cannot be aborted any more.
+	publish.Tail = m.tailFrom(m.tailOffset)
 	return publish
 }
 
@@ -258,7 +268,7 @@ type commitAdmission struct {
 	mu       sync.Mutex
 	next     int // index of the first message that is not admitted yet
 	stored   []*posted
-	reserved int64 // see buffer.UserMemory.ReserveCommit
+	reserved int64 // the bytes that Posting.reserve has reserved
 	ended    bool
 	err      *amqp.Error
 }
@@ -290,14 +300,14 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 		a := m.admit()
 		if a.Kind == store.Wait {
 			if m.blockedAt.IsZero() {
-				// route.admit counts the store's timeout from the first wait.
+				// Record when the wait began, because route.admit measures the store's timeout from m.blockedAt.
 				m.blockedAt = time.Now()
 			}
 			return true, cmp.Or(a.Err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 				"%q is not accepting messages; try again later", r.address.Name))
 		}
 		if a.Kind == store.Durable && !t.reserve() {
-			// The user's other commits fill the window for commits.
+			// The user's other commits already use all the bytes that a user may commit at a time, so wait.
 			return true, errStoreBusy
 		}
 		switch a = r.checkAdmitted(m.message, a); {
@@ -309,7 +319,8 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 			m.storedByCommit = true
 			c.stored = append(c.stored, m)
 		case m.wouldBeReleased():
-			// The publisher already has the outcome accepted, so only a failed commit can report this.
+			// The message has no receiver, and would normally be released. But the publisher already has the presumptive outcome
+			// accepted, so the only way to report this is to fail the commit.
 			return false, amqp.Errorf(amqp.ErrCondPreconditionFailed,
 				"%q has no receiver, and its policy (distribution or unrouted) requires one", r.address.Name)
 		}
@@ -317,9 +328,12 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	return false, nil
 }
 
-// reserve takes room in the user's window for commits, unless the transaction has already done so. The store receives a
-// transaction some time after admission, so the store's own bound would let any number of transactions through at once. Small
-// transactions are exempt, so that a shard without a leader does not block transactions to other shards.
+// reserve reserves the transaction's bytes in the user's window for commits, which bounds the bytes that one user commits at a
+// time. It returns false if there is no room, and reserves only once for each transaction.
+//
+// The store's own limit is not enough, because the store counts a transaction only on receiving it, some time after admitting it,
+// and so could admit any number at once. Small transactions need no reservation, so that they can proceed while commits to a
+// shard without a leader fill the window.
 func (t *Posting) reserve() bool {
 	if t.commit.reserved > 0 || t.commitBytes <= turnBytes {
 		return true
@@ -337,9 +351,9 @@ func (m *posted) admit() store.Admission {
 	return m.route.admit(m.message)
 }
 
-// wouldBeReleased reports whether a direct message has no receiver, at an address whose publishers must learn of that. A
-// temporary address is exempt, because the owner may leave at any time, and a lost reply must not fail the transaction that
-// acknowledges the request.
+// wouldBeReleased reports whether a direct message would get the outcome released outside a transaction, because it has no
+// receiver and the address requires one. A temporary address is exempt, because its owner may leave at any time, and a lost reply
+// must not fail the transaction that acknowledges the request.
 func (m *posted) wouldBeReleased() bool {
 	switch a := m.route.address; {
 	case a.TempOwner != "":
@@ -354,7 +368,8 @@ func (m *posted) wouldBeReleased() bool {
 // Distribute gives the messages of a committed transaction to the direct subscribers.
 func (t *Posting) Distribute(b *endpoint.Batch) {
 	for _, m := range t.messages {
-		// settleCommitted returns this credit.
+		// The message's credit was returned with the presumptive outcome. Withhold one credit again while the copies are
+		// outstanding, until settleCommitted returns it.
 		m.route.p.link.Withhold(1)
 		m.route.distribute(m.message, b)
 	}
@@ -363,7 +378,7 @@ func (t *Posting) Distribute(b *endpoint.Batch) {
 
 // settleCommitted handles the result of a committed message's direct copies, and returns the credit that Distribute withheld. The
 // publisher already has the outcome, but the message holds a credit until this point, because only credit bounds the messages
-// that wait for the consumers of an anycast address.
+// that wait for the consumers of a balanced or closest address.
 func (m *message) settleCommitted(kind delivery.Kind, b *endpoint.Batch) {
 	if kind == delivery.NoReceiver && !m.storedByCommit {
 		m.route.countUnrouted()

@@ -9,7 +9,13 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// noConsumers is the pressure reason of an anycast address without consumers.
+// Pressure is a shortage of memory or disk space, at the level warn, low or full. This file slows publishers down by shrinking
+// each link's credit window. At low, the link keeps a small fraction of the window. At full, the link keeps one credit until a
+// message is rejected, and then none. Manager.watchPressure follows the level, and Publisher.UpdateCredit applies the level to a
+// link.
+//
+// noConsumers is the store.Pressure.Reason for an anycast (balanced or closest) address without consumers. Such an address is
+// treated as being under full pressure.
 const noConsumers = "no-consumers"
 
 // lowShare divides a publisher's credit window at store.PressureLow. The default window of 1,000 shrinks to 15.
@@ -21,7 +27,8 @@ const propPressure amqp.Symbol = "posthouse:pressure"
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not stored: the node is out of memory",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
 
-// memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
+// memoryPollInterval is how often the memory pressure is recomputed. Polling is needed because the memory budget sends no
+// notification when its usage changes.
 const memoryPollInterval = 100 * time.Millisecond
 
 // idleMemoryPollInterval applies while there is no pressure and memory usage does not change. A burst may then be noticed one
@@ -42,7 +49,7 @@ func (mgr *Manager) watchPressure(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-t.C:
-			// Poll signals pressureChanged if the level changes, so the other case updates the credit.
+			// If the level has changed, Poll signals pressureChanged. The next iteration of the loop then updates the credit.
 			mgr.cfg.Memory.Poll()
 			// A burst changes the level many times a second, so a decrease is logged only after pressureLogInterval.
 			level := mgr.cfg.Memory.Level()
@@ -94,24 +101,26 @@ func (p *Publisher) updateCreditLocked() {
 	share := whole
 	if p.route != nil {
 		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
-			// A message would only be released, so the link does not even get the single credit that full pressure allows.
+			// Without consumers, any message would be released back to the publisher. So the link gets no credit at all: setting
+			// rejectedOnce skips the single credit that full pressure normally allows.
 			pressure = store.Pressure{Level: store.PressureFull, Reason: noConsumers}
 			p.rejectedOnce = true
 		}
 	}
-	// Each period of full pressure allows one new message. noteRejection sets rejectedOnce when a message is rejected in that
-	// period.
+	// Under full pressure the link has one credit until a message is rejected, at which point noteRejection sets rejectedOnce.
+	// Clear the flag when full pressure ends, so that the next period of full pressure starts with one credit again.
 	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull
 	switch {
 	case pressure.Level == store.PressureLow:
 		share = max(whole/lowShare, 1)
 	case p.rejectedOnce:
-		// The publisher knows the reason, and further messages would fail too.
+		// Give no credit, because further messages would fail too. The client already knows the reason.
 		share = 0
 	case pressure.Level == store.PressureFull:
 		share = 1 // Allow one message, which either waits or gets a rejection that tells the publisher the reason.
 	}
-	// Messages in flight hold part of the window, so only the difference is applied to the link.
+	// Adjust the link's credit by the change in the window's size. The credit cannot simply be set to the new size, because
+	// messages in flight hold part of the window.
 	before := whole - p.withheld
 	p.withheld = whole - share
 	switch {

@@ -21,13 +21,14 @@ import (
 // The name comes from the link property PropProducer, or from the container-id if the address's policy says so. Only the store
 // deduplicates, so direct subscribers get every copy.
 
-// Link properties: the producer's name, and, in the attach response, the deduplication window.
+// The link properties for deduplication. The client sends the producer's name. The attach response adds the deduplication window,
+// which says for how long and for how many messages the store remembers an ID.
 const (
-	// PropProducer is the only "posthouse:" property that a client's sender may set, apart from the properties of a forwarding
-	// rule (Manager.SenderOf).
+	// PropProducer carries the producer's name. It is the only "posthouse:" property that a client may set on a sending link,
+	// apart from the properties of a forwarding rule (Manager.SenderOf).
 	PropProducer         amqp.Symbol = "posthouse:producer"
-	propProducerWindow   amqp.Symbol = "posthouse:producer-window"   // milliseconds
-	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // messages to the same address
+	propProducerWindow   amqp.Symbol = "posthouse:producer-window"   // the window in milliseconds
+	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // the window in messages to one address
 )
 
 // ProducerID returns the identity of the producer that a link names, or nil if the link names none. The error is
@@ -60,8 +61,9 @@ func (mgr *Manager) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 	return nil, err
 }
 
-// producerDigest scopes a producer's name to the connection's user. The digest includes the user's secret ID, so that other
-// routers cannot forge the digest and make the user's next messages look like duplicates.
+// producerDigest hashes a producer's name together with the connection's user, so that two users can use the same name. The
+// digest includes the user's secret ID, so that other routers cannot forge the digest and make the user's next messages look like
+// duplicates.
 func (mgr *Manager) producerDigest(c *endpoint.Conn, kind, name string) *[16]byte {
 	return new([16]byte(wire.DigestOf(kind, naming.UserOf(c), mgr.cfg.Guard.UserID(naming.UserOf(c)), name)))
 }
@@ -90,7 +92,8 @@ func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
 	return out
 }
 
-// assignKey sets the deduplication key of a message that needs a key. It runs on the connection's reader goroutine.
+// assignKey sets m.key, the deduplication key, if the message may be stored and either the link names a producer or the policy
+// deduplicates all messages. It runs on the connection's reader goroutine.
 func (r *route) assignKey(m *message, s *amqp.Sections) *amqp.Error {
 	p := r.p
 	if p.sender.identifiesMessages() {

@@ -20,51 +20,56 @@ import (
 // Publisher is a link on which a [Sender] publishes, either to a fixed address or, on an anonymous link, to the address in each
 // message. The link has a window of Config.LinkCredit messages, and regains a credit with each outcome.
 type Publisher struct {
-	manager       *Manager
-	link          *endpoint.Receiver
-	route         *route            // nil for an anonymous link
-	relay         map[string]*route // by address; set only for an anonymous link; entries are guarded by mu
-	chargedRoutes int               // idle routes that relay may keep besides the free first route; guarded by mu
+	manager *Manager
+	link    *endpoint.Receiver
+	route   *route            // The route, which carries messages to the link's fixed address in order; nil for an anonymous link.
+	relay   map[string]*route // An anonymous link's routes, by address; nil for other links. The entries are guarded by mu.
+	// The number of routes in relay whose memory the link has been charged for. The first route is free. Guarded by mu.
+	chargedRoutes int
 	sender        Sender
 
 	memory  *buffer.UserMemory
-	expects store.AddressType // from the target's capabilities
+	expects store.AddressType // topic or queue, if the target's capabilities ask for a type
 
-	// withdrawn is the store.Publish.Cancel of the link's messages. Close closes the channel if the messages that wait in the
-	// store must no longer be stored (withdrawsWaitingMessages). It is nil unless the sender redelivers or names a producer.
+	// Closing the channel withdrawn cancels the link's messages that still wait in the store (store.Publish.Cancel).
+	// Publisher.Close does so if withdrawsWaitingMessages is true. The channel is nil unless the sender redelivers or names a
+	// producer.
 	withdrawn chan struct{}
 	outage    linkOutage
 
-	access      publisherAccess
-	calls       *delivery.CallCounter // see Options.Calls
-	orphaned    func(endpoint.Link)   // see Options.Orphaned
-	conn        uint64                // see Options.Conn
-	client      selector.ClientHash   // not used for an edge, which sends a hash with each message
-	containerID string                // cached, because reading it would lock the connection
+	access   publisherAccess
+	calls    *delivery.CallCounter // counts the connection's requests and replies; may be nil
+	orphaned func(endpoint.Link)   // called when the link's temporary address is deleted; may be nil
+	conn     uint64                // the number of the link's connection at this router
+	// A hash of the client's user and container-id. It is not used for an edge, which sends such a hash with each message.
+	client      selector.ClientHash
+	containerID string // cached, because reading it would lock the connection
 
-	producer  *[16]byte // from the link property (producer.go); may be nil
-	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
+	producer  *[16]byte // the producer that the link names for deduplication (producer.go), or nil
+	container *[16]byte // The producer that is derived from the container-id, computed on first use. Owned by the reader goroutine.
 
 	mu            sync.Mutex
 	ended         bool   // the link is gone, or this router is detaching the link
-	closed        bool   // the link is gone; each idle route releases its address
-	withheld      uint32 // credit withheld because of pressure
+	closed        bool   // Close has run, so each route releases its table.Address once idle
+	withheld      uint32 // credit withheld because of pressure (a shortage of memory or disk space)
 	pressure      store.Pressure
 	pressureSince time.Time
 	rejectedOnce  bool // under full pressure, the client has had a rejection and gets no credit
 
-	// Both maps are nil unless the link uses receiver settle mode second. awaiting holds the deliveries that have an outcome but
-	// are not settled, and whether settling returns a credit. settledEarly holds the deliveries that the client settled before
-	// the outcome.
+	// The next two maps are nil unless the link uses receiver settle mode second, in which the client settles first. The map
+	// awaiting holds the deliveries that have an outcome and wait for the client to settle. Its value is true if the link regains
+	// a credit at that point. The map settledEarly holds the deliveries that the client settled before the outcome.
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
-	loggedRefusal atomic.Bool // see recordRefusal
+	loggedRefusal atomic.Bool // a refusal has been logged; only a link's first refusal is logged
 
-	bundle   openBundle
-	open     delivery.Index
-	pacer    delivery.Pacer
-	retained atomic.Int32 // Counts messages in open transactions or anycast backlogs, and streams whose bytes are still needed.
+	bundle openBundle
+	open   delivery.Index
+	pacer  delivery.Pacer
+	// Counts the link's messages that are in an open transaction or wait for an anycast consumer, and the streams (messages that
+	// are forwarded while still arriving) whose bytes are still needed.
+	retained atomic.Int32
 }
 
 // Options describes the link of a new publisher.
@@ -73,11 +78,12 @@ type Options struct {
 	Address string
 	// Expects is the address type that the target's capabilities ask for.
 	Expects store.AddressType
-	// Producer is the result of Manager.ProducerID.
+	// Producer identifies the producer that the link names for deduplication, or is nil. Manager.ProducerID computes the value.
 	Producer *[16]byte
 	// Sender is the kind of sender. The default is an ordinary client.
 	Sender Sender
-	// WaitsInOutage makes the link's messages wait during an outage, unless the policy says otherwise (outage.go).
+	// WaitsInOutage makes the link's messages wait instead of being rejected while the store cannot take messages, for example
+	// for lack of a quorum. The policy can override the option (outage.go).
 	WaitsInOutage bool
 	// CreditIsRevocable is set for a client that is known to tolerate the withdrawal of credit.
 	CreditIsRevocable bool
@@ -85,7 +91,8 @@ type Options struct {
 	MustDeclare bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
-	// Conn is the number of the link's connection at this router, for subscriber.Options.NoLocal.
+	// Conn is the number of the link's connection at this router. A subscriber uses the number to filter out the messages of its
+	// own connection (subscriber.Options.NoLocal).
 	Conn uint64
 	// Calls counts the requests and replies of the link's connection. It may be nil.
 	Calls *delivery.CallCounter
@@ -99,7 +106,7 @@ type Options struct {
 func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	p := &Publisher{manager: mgr, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, sender: opts.Sender}
 	p.memory = mgr.cfg.Memory.Of(link.Conn().Budget())
-	link.Pin() // until releaseOrLinger
+	link.Pin() // releaseOrLinger unpins the link
 	if p.sender.redelivers || opts.Producer != nil {
 		p.withdrawn = make(chan struct{})
 	}
@@ -113,13 +120,16 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	p.client = selector.HashClient(naming.UserOf(link.Conn()), p.containerID)
 	p.sender.attached(link, opts.Address)
 	if !p.sender.validates {
-		link.CheckStreams() // An edge checks its clients' streams, and may then wrap the message; see content.Message.Unwrap.
+		// Check each frame of a streamed message on arrival. An edge's link is exempt, because the edge has checked its clients'
+		// streams, and may then have put the message in a wrapper (content.Message.Unwrap).
+		link.CheckStreams()
 	}
 	link.JoinStreams()
 	pacedBytes := min(mgr.cfg.SubscriberWindow.Bytes, mgr.cfg.Budget.Limit()/32)
 	p.pacer = delivery.Pacer{Link: link, Limit: pacedBytes, MayThrottle: !p.sender.sharesLink}
 	if p.sender.sendsOneMessage() {
-		// The link carries only one message, so only a delayed outcome, and not credit, can pace the edge's client.
+		// An edge has attached this link for a single large message, so withholding credit cannot slow the edge's client down. A
+		// limit of 0 makes the pacer delay the message's outcome instead.
 		p.pacer.Limit = 0
 	}
 	if opts.Address == "" {
@@ -164,7 +174,8 @@ func (p *Publisher) Close(how endpoint.Detached) {
 		name := p.route.address.Name
 		p.watch(false)
 		if p.sender.sharesLink && how.Lost {
-			// The edge's clients may still use the address, and the edge may reconnect.
+			// The connection to an edge was lost, but the edge may reconnect, and its clients may still use the address. So the
+			// link keeps a temporary address alive for a while longer.
 			mgr.cfg.Temporaries.DetachLater(name, p.link)
 		} else {
 			mgr.cfg.Temporaries.Detach(name, p.link)
@@ -186,9 +197,11 @@ func endedByBadMessage(how endpoint.Detached) bool {
 
 // withdrawsWaitingMessages reports whether the messages that wait in the store are withdrawn when the link ends. There are two
 // cases:
-//   - A bridge's messages may wait for room indefinitely, and the external broker redelivers them anyway.
-//   - A producer that disconnects after a rejection for lack of a quorum resends everything from the rejected message on. Later
-//     messages that still waited here would overtake the rejected message when the quorum returns (G3).
+//   - The sender is a bridge from an external broker. The messages could wait for room indefinitely, and the broker redelivers
+//     them anyway.
+//   - The sender is a named producer, and has had a message rejected for lack of a quorum. After reconnecting, the producer
+//     resends everything from the rejected message on. If later messages kept waiting here, they would be stored ahead of the
+//     resent message when the quorum returns, which breaks the order (G3).
 //
 // Other publishers may disconnect without waiting for outcomes, so their messages are kept.
 func (p *Publisher) withdrawsWaitingMessages() bool {
@@ -219,12 +232,15 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 }
 
 // Delivered validates and routes a message, on the connection's reader goroutine. posting is nil unless the message is part of a
-// transaction. Bundled messages bypass the checks here, so a new check must also be added to isPlain.
+// transaction.
+//
+// A small presettled message may instead join a bundle, in which several messages are routed as one. Such a message bypasses the
+// checks below, so any new check must also be added to isPlain, which decides what may be bundled.
 func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
 	if p.joinBundle(in, b) {
 		return
 	}
-	p.sendBundle(b) // this message must not overtake the open bundle
+	p.sendBundle(b) // Send the bundle that is being collected first, so that this message does not overtake the bundled messages.
 	m := p.newMessage(in)
 	m.posting = posting
 	defer m.endRead()
@@ -259,7 +275,7 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 	if err := content.CheckHeadSize(&s); err != nil && !p.sender.acceptedElsewhere {
 		m.Refuse(delivery.Rejected, err, b)
 		if in.Settled {
-			p.link.Detach(true, err) // no outcome can carry the error
+			p.link.Detach(true, err) // a presettled message has no outcome to carry the error
 		}
 		return
 	}
@@ -284,17 +300,20 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 	p.route.delivered(m, &s, b)
 }
 
-// validate returns an error unless a message, or the first part of a stream, is well-formed. Every message format is checked,
-// because most clients ignore the format and would read forged sections in a malformed message.
+// validate returns an error unless a message, or the first part of a stream, is well-formed. A message is checked as AMQP
+// whatever message-format it declares. Most receiving clients ignore the format and parse the message anyway, so they would read
+// forged sections in a malformed message.
 func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	if len(in.Message.Bytes()) == 0 {
-		return errNoSections // a missing body is tolerated, because Proton sends such messages
+		// Only an empty payload is refused. A message that just lacks a body is valid here, because Proton sends such messages.
+		return errNoSections
 	}
 	var err error
-	// An edge validates its clients' messages, but this router trusts that check only if no grant limits the edge.
+	// An edge validates its clients' messages. This router relies on that check only if the edge has unlimited permissions, and
+	// checks again if a grant restricts the edge.
 	checkedBySender := p.sender.validates && p.access.permissions.Unlimited()
 	if in.Stream != nil && !p.sender.validates {
-		// The link checks a client's stream frame by frame; see New.
+		// The link has already checked the stream's first frames, because New called CheckStreams.
 		err = in.Stream.Malformed()
 	} else if !checkedBySender {
 		err = amqp.CheckMessage(in.Message.Bytes(), in.Stream == nil)
@@ -309,16 +328,17 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	if err := content.ScanHead(&s, in.Message.Bytes()); err != nil {
 		return delivery.ErrMalformed(err)
 	}
-	// The router cannot remove reserved annotations from a message in another format, so a message with such annotations is
-	// rejected.
+	// Clients must not set the annotations that Posthouse reserves. The router can strip them only from a message in the standard
+	// AMQP format, so a message in any other format is rejected if it has them.
 	return wire.CheckOpaque(&s)
 }
 
 var errNoSections = amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: the transfer has no payload; send at least one section")
 
-// discardBlocked discards the unsettled messages that wait for admission when the link is gone, because the client will resend
-// them. The exception is a client that closes in an orderly way right after sending, because such a client is pipelining and
-// wants no outcome. That client's messages, like all presettled messages, keep waiting for admission.
+// discardBlocked runs when the link is gone. It discards the messages that still wait for the store's admission (route.blocked),
+// because the client will resend them. Two kinds of messages keep waiting, because nobody will resend them:
+//   - presettled messages;
+//   - messages sent just before an orderly close, which shows that the client is pipelining and wants no outcome.
 func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	var discarded []*message
 	p.mu.Lock()
@@ -326,13 +346,15 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	p.closed = true
 	for r := range p.routesLocked {
 		var remaining []*message
-		// A producer resends from the first message that was not stored. Later messages must not overtake that message (G3).
+		// resends is true once the named producer is known to resend an earlier message: one that was rejected for lack of a
+		// quorum, or is discarded below. The producer then resends all later messages too. They are discarded even if pipelined,
+		// because they would otherwise be stored out of order (G3).
 		resends := p.producer != nil && p.outage.lackedQuorum.Load()
 		for _, m := range r.blocked {
 			pipelined := orderly && !p.sender.sharesLink && !m.IsStream() && m.isRecent()
 			if m.IsSettled() || (pipelined && !resends) {
-				// The router ends a wait for recovery by closing the client's connection. The link is gone, so the message may
-				// wait only for a failover.
+				// Keep the message, but let it wait only for a failover, and not until the cluster recovers. The router ends a
+				// wait for recovery by closing the client's connection, which no longer works once the link is gone.
 				m.wait = min(m.wait, store.WaitForFailover)
 				remaining = append(remaining, m)
 			} else {
@@ -349,7 +371,8 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	}
 }
 
-// watch starts or stops the credit updates from the balancer of an anycast address, which follow changes of consumers.
+// watch registers or unregisters the publisher with the balancer of an anycast address. While registered, the publisher has its
+// credit updated whenever the address's consumers change.
 func (p *Publisher) watch(on bool) {
 	if p.route == nil {
 		return

@@ -8,14 +8,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// CheckNewQueue returns amqp:not-allowed if address is a topic with non-durable subscribers of that exact name, at any reachable
-// router or edge. Creating a queue would make these subscribers compete for messages. The store checks for durable subscriptions.
+// CheckNewQueue checks whether a queue may be created at address. It returns amqp:not-allowed if address is a topic with
+// non-durable subscribers of that exact name, at any reachable router or edge, because a queue would make these subscribers
+// compete for messages. Durable subscriptions are not checked here, but by the store.
 func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 	if mgr.uplink != nil {
 		return nil // an edge does not know the queues, so the interior router checks
 	}
-	// Check the subscribers before the distribution, so that a receiver that is about to join a newly created queue causes no
-	// refusal.
+	// The order of the two checks matters if the queue is being created concurrently. In the opposite order, the address could
+	// still look like a topic in the first check, and a receiver of the new queue could look like a subscriber in the second,
+	// which would cause a false refusal.
 	if !mgr.cfg.Table.HasExactSubscribers(address) || mgr.store.Distribution(address) != store.Multicast {
 		return nil
 	}
@@ -23,8 +25,10 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 		"use it as a topic, detach its subscribers, or set type: queue in the policy", address)
 }
 
-// knowsQueueIsMissing reports whether this router knows that the address has no queue. An edge cannot know, so the interior
-// router decides. Neither can a router without a lease, where the admission waits for the cluster.
+// knowsQueueIsMissing reports whether this router is certain that the address has no queue. The result is false if the router
+// cannot know:
+//   - An edge does not know the queues, and leaves the decision to its interior router.
+//   - A router without a lease may have an outdated list of queues, so the message waits for the cluster's answer.
 func (r *route) knowsQueueIsMissing() bool {
 	mgr := r.p.manager
 	return mgr.uplink == nil && mgr.store.PartitionedFor() == 0 && mgr.store.Distribution(r.address.Name) != store.Queue
@@ -38,18 +42,21 @@ func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
 	}
 	err := ErrNotDeclared(r.address.Name)
 	if r.p.relay == nil {
-		err.Condition = amqp.ErrCondResourceDeleted // The queue existed at the attach. This condition also detaches a presettled link.
+		// The link's queue existed at the attach, so it has been deleted since. If the message is presettled, this error
+		// condition also makes reportRoutingError detach the link.
+		err.Condition = amqp.ErrCondResourceDeleted
 	}
 	m.Refuse(delivery.Rejected, err, b)
 }
 
-// admitToQueue returns the store's admission for a message that needs a queue. The store creates a missing queue on behalf of the
-// publisher. p.mu is held.
+// admitToQueue returns the admission (the store's decision to store, delay or reject) of a message that needs a queue. The store
+// creates a missing queue on behalf of the publisher. p.mu is held.
 func (r *route) admitToQueue(m *message) store.Admission {
 	request := store.QueueRequest{Address: r.address.Name, User: m.user, AutoCreate: m.toQueue() && !m.noCreate}
 	a := r.p.manager.admitQueue(request)
-	// An edge applies a reported refusal to all its publishers, so a refusal that concerns the creation of the queue is not
-	// reported.
+	// If the sender is an edge, report the admission, which the edge then applies to all its publishers to the address. A
+	// rejection is not reported, because it may concern only this message's attempt to create the queue. The exception is an
+	// outage of an existing queue, which affects every publisher.
 	queueHasOutage := store.IsOutage(a.Err) && r.p.manager.store.Distribution(request.Address) == store.Queue
 	if a.Kind != store.Reject || queueHasOutage {
 		r.p.sender.reportAdmission(request.Address, a)
@@ -61,7 +68,7 @@ func (r *route) admitToQueue(m *message) store.Admission {
 func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
 	if request.AutoCreate && mgr.uplink == nil {
 		if a := mgr.store.Admit(request.Address); a.Queue {
-			return a // the usual case must not take the table's lock
+			return a // The queue exists, which is the usual case. Skip CheckNewQueue, which takes the address table's lock.
 		}
 		if err := mgr.CheckNewQueue(request.Address); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
@@ -73,25 +80,26 @@ func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
 // reasonRemoved is the reason in the rejection of a message whose queue has been removed.
 var reasonRemoved = model.ReasonRemoved.String()
 
-// detectsRemovedQueue reports whether route.rejectIfQueueRemoved applies to the link. The check does not apply:
+// detectsRemovedQueue reports whether the link's messages are rejected after its target queue has been removed
+// (route.rejectIfQueueRemoved), so that they are not silently lost on a topic. The check does not apply:
 //   - to an anonymous link;
 //   - to a link from an edge, which serves all the edge's clients;
 //   - at an edge, which does not know the queues;
-//   - to a bridge, whose messages are never accepted without a receiver.
+//   - to a bridge from an external broker, whose messages are never accepted without a receiver.
 func (p *Publisher) detectsRemovedQueue() bool {
 	return p.relay == nil && !p.sender.sharesLink && p.manager.uplink == nil && !p.sender.needsReceiver
 }
 
 // rejectIfQueueRemoved returns a rejection if the link's target was a queue and has become a topic that stores nothing. Otherwise
-// it returns the admission unchanged. The store rejects publishes to a removed queue only for a while, and a publisher can be
-// idle for longer. p.mu is held.
+// it returns the admission unchanged. The route must remember the queue itself, because the store rejects publishes to a removed
+// queue only for a while, and a publisher can be idle for longer. p.mu is held.
 func (r *route) rejectIfQueueRemoved(a store.Admission) store.Admission {
 	if a.Queue {
 		r.wasQueue = r.p.detectsRemovedQueue()
 		return a
 	}
-	// Only store.Direct is rejected, so that the publishers of a topic with a durable subscription survive the removal of a queue
-	// that was created there by mistake.
+	// Reject only if nothing would store the message (store.Direct). Suppose that a queue was created by mistake on a topic with
+	// a durable subscription, and is then removed. The subscription still stores the messages, so the publishers can continue.
 	if a.Kind != store.Direct || !r.wasQueue || r.p.manager.store.Distribution(r.address.Name) != store.Multicast {
 		return a
 	}

@@ -11,15 +11,17 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// Refuse wraps delivery.Delivery.Refuse. On an anonymous link it first reads the message's address for recordRefusal, because the
-// payload is released before the outcome is known. Even a malformed message usually has readable properties.
+// Refuse wraps delivery.Delivery.Refuse. If a message on an anonymous link is rejected before being routed, Refuse first saves
+// the address from the message's properties. recordRefusal needs that address later, when the payload has already been released.
+// Even a malformed message usually has readable properties.
 func (m *message) Refuse(kind delivery.Kind, err *amqp.Error, b *endpoint.Batch) {
 	var s amqp.Sections
 	lacksAddress := kind == delivery.Rejected && m.route == nil && m.publisher.relay != nil
 	if lacksAddress && content.ScanHead(&s, m.Content.Encoded()) == nil {
 		to, _ := s.To() // an unreadable address is empty, and so invalid
 		target, invalid := parseTarget(string(to))
-		// A user who may not send to the address must not be able to overwrite the refusals that the address's owner sees.
+		// Record the address only if the user may send to it. Otherwise any user could overwrite the refusals that are recorded
+		// for someone else's address.
 		permissions := m.publisher.access.permissions
 		if invalid == nil && (permissions.Unlimited() || CheckSend(permissions, target.Name) == nil) {
 			m.refusedAddress = target.Name
@@ -28,14 +30,14 @@ func (m *message) Refuse(kind delivery.Kind, err *amqp.Error, b *endpoint.Batch)
 	m.Delivery.Refuse(kind, err, b)
 }
 
-// recordRefusal records for operators that this router or the store has refused a message. The record is needed because a
-// presettled message has no outcome, and many publishers ignore outcomes. address matters only on an anonymous link, and is empty
-// if unknown. A nil err is ignored.
+// recordRefusal records for operators that this router or the store has refused a message. The refusal could otherwise go
+// unnoticed, because a presettled message has no outcome, and many publishers ignore outcomes. The parameter address is used only
+// on an anonymous link, and is empty if unknown. A nil err is ignored.
 //
 // Only a link's first refusal is logged. Package loglimit bounds the log lines of a client that keeps attaching new links.
 func (p *Publisher) recordRefusal(address string, err *amqp.Error) {
 	if err == nil || p.sender.sharesLink {
-		return // an edge gets the outcome, and records the refusal with the name of its own client
+		return // The sender is an edge, which gets the outcome and records the refusal itself, with the name of its client.
 	}
 	if p.route != nil {
 		address = p.route.address.Name

@@ -14,14 +14,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// On an anonymous link each message names its own address, and each address has a route in Publisher.relay. All routes share the
-// link's credit, so windowShare keeps a stuck address from blocking the link.
+// On an anonymous link (a link without a target address), each message names its own address. For each address, Publisher.relay
+// has a route, which carries the messages to that address in order. All routes share the link's credit window, so one address
+// whose messages get no outcomes could use up the credit and block the others. windowShare prevents that.
 
 // maxRoutes is the number of routes at which an anonymous link drops its idle routes. They are dropped earlier if the link cannot
 // borrow memory for another route.
 const maxRoutes = 256
 
-// routeSize estimates the bytes of a route to an address of the greatest length.
+// routeSize estimates the memory of one route in bytes, assuming the longest allowed address.
 const routeSize = 2 << 10
 
 // relayMessage routes a message to the address in its properties.
@@ -37,7 +38,8 @@ func (p *Publisher) relayMessage(m *message, s *amqp.Sections, b *endpoint.Batch
 		return
 	}
 	address := target.Name
-	// The expected address type comes from the spelling of the address, or else the message's JMS annotation, or else the link.
+	// Whether the publisher expects a queue or a topic is decided by the first of these that specifies a type: the spelling of
+	// the address, the message's JMS annotation, and the capabilities of the link's target.
 	m.expects = cmp.Or(target.Type, messageType(s, p.expects))
 	if target.HasComma && !m.toQueue() && p.manager.store.Distribution(address) != store.Queue {
 		m.Refuse(delivery.Rejected, naming.ErrComma(address), b)
@@ -57,11 +59,13 @@ func (p *Publisher) relayMessage(m *message, s *amqp.Sections, b *endpoint.Batch
 func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *endpoint.Batch) {
 	r, created, taken := p.routeTo(address)
 	if uplink := p.manager.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name, m.user) {
-		p.link.Conn().CountRequest() // the uplink will attach a link
+		// This edge will have to attach a link to its interior router for the new address. Count that work against the client,
+		// like an attach of the client's own.
+		p.link.Conn().CountRequest()
 	}
 	if !taken {
-		// The address is stuck and has used its share of the window (windowShare). A direct message is released. A message that
-		// was to be stored is rejected, so that the publisher gets an error.
+		// The address has stopped producing outcomes, and has used up its share of the window (windowShare). A direct message is
+		// released. A message that was to be stored is rejected, so that the publisher gets an error.
 		p.manager.cfg.Copies.Dropped(delivery.DropShare, 1)
 		if !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct) {
 			m.Refuse(delivery.Released, nil, b)
@@ -82,9 +86,11 @@ func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 		return
 	}
 	if p.relay == nil {
-		// The link's fixed target was checked at the attach, but the queue may have been removed since. If the link stayed
-		// attached, later messages would go to a topic. A bridge's link may stay, because only the store or a subscriber accepts
-		// a bridge's messages.
+		// The link's fixed target was checked at the attach, but the queue may have been removed since. Detach the link in two
+		// cases:
+		//   - The message is presettled, so no outcome can carry the error.
+		//   - The address is now a topic, which would accept later messages without storing them. A bridge from an external
+		//     broker is exempt, because its messages are accepted only if the store or a subscriber takes them.
 		endsLink := m.IsSettled() || (err.Info["reason"] == reasonRemoved && !p.sender.needsReceiver)
 		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)
@@ -109,8 +115,8 @@ func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 	r = p.relay[address]
 	created = r == nil
 	if created {
-		// The first route is free. If the link cannot be charged for another route, the idle routes are dropped, and the new
-		// route is created anyway.
+		// The link is charged for the memory of every route but the first. If the charge fails, the idle routes are dropped to
+		// make room, and the new route is created anyway.
 		if len(p.relay) > p.chargedRoutes && !p.chargeForRouteLocked() {
 			p.forgetRoutesLocked()
 		}
@@ -142,7 +148,7 @@ func (p *Publisher) forgetRoutesLocked() {
 	for name, r := range p.relay {
 		if r.share.outstanding == 0 && r.idleLocked() {
 			delete(p.relay, name)
-			if !r.addressReleased { // closing the link also releases the address
+			if !r.addressReleased { // after Close, the route may have released its address already
 				r.addressReleased = true
 				p.manager.cfg.Table.Release(r.address)
 			}
@@ -167,16 +173,18 @@ type windowShare struct {
 	lastProgress time.Time // time of the last outcome, or of the first message
 	stuck        bool
 
-	waitsForFailover bool // see route.policyWait
+	waitsForFailover bool // the route's messages wait out a failover (route.policyWait)
 }
 
-// stuckTimeout is how long an address may produce no outcome before it counts as stuck. The timeout exceeds the time for which a
-// subscriber that has just stopped can delay outcomes (subscriber.ActiveTicks).
+// stuckTimeout is how long an address may produce no outcome before it counts as stuck. A subscriber that stops reading can delay
+// outcomes for up to 1.5 s (subscriber.ActiveTicks). The timeout is longer, so that such a subscriber does not make the address
+// stuck.
 const stuckTimeout = 2 * time.Second
 
 // take counts a new message. It returns false if the address has used up its share.
 func (s *windowShare) take(quarter int, now time.Time) bool {
-	// One outcome clears stuck. The address stays limited until the refunded messages have finished too.
+	// A single outcome clears s.stuck, so s.refunded is checked too: the address stays limited until every refunded credit has
+	// been matched by an outcome.
 	if s.outstanding >= quarter && (s.stuck || s.refunded > 0) {
 		return false
 	}
@@ -212,13 +220,15 @@ func (s *windowShare) refundIfStuck(quarter int, now time.Time) int {
 	return more
 }
 
-// awaitsFailoverLocked reports whether the route's lack of outcomes may be due to a failover, which must cause no rejection (G8).
+// awaitsFailoverLocked reports whether the route's lack of outcomes may be due to a failover. The address must then not be marked
+// as stuck, because new messages would be rejected, and a failover must cause no rejection (G8).
 func (r *route) awaitsFailoverLocked(now time.Time) bool {
 	s := &r.share
 	if s.outstanding == 0 || !s.waitsForFailover || r.outage.outlastsFailover() {
 		return false
 	}
-	// The creation of a queue counts as an outage, although the address is not yet a stored address.
+	// The route depends on the store if the address is stored, or if the route is waiting for an outage to end. The second case
+	// covers a queue that is still being created, whose address is not yet a stored address.
 	needsStore := r.outage.err != nil || r.isStored()
 	return needsStore && now.Sub(s.lastProgress) < store.FailoverTime
 }
@@ -233,7 +243,7 @@ func (p *Publisher) refundStuck(now time.Time) {
 		}
 	}
 	if len(p.relay) > p.chargedRoutes+1 {
-		p.forgetRoutesLocked() // drop the uncharged routes left over from a burst
+		p.forgetRoutesLocked() // routeTo has created routes that the link could not be charged for. Drop the routes that are idle by now.
 	}
 	p.mu.Unlock()
 	if more > 0 {

@@ -14,33 +14,42 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// route carries one publisher's messages to one address. The route asks the store to admit each message. While the admission is
-// store.Wait, the messages queue in order in blocked, and Manager.Run retries them.
+// route carries one publisher's messages to one address, in order. For each message, the route asks the store for an admission,
+// which is one of these decisions:
+//   - store.Direct: give copies to the connected subscribers, and store nothing.
+//   - store.Durable: store the message, and also give copies to the connected subscribers.
+//   - store.Reject: reject the message.
+//   - store.Wait: the message and all later messages queue in route.blocked. Manager.Run retries them, and gives the waiting
+//     routes turns of up to turnBytes each.
+//
+// A message passes through route.delivered, route.sendOrBlock and route.send.
 type route struct {
 	p       *Publisher
 	address *table.Address
 
-	atUplink          atomic.Int32 // messages that count in buffer.UserMemory.AtUplink
-	awaitingStore     atomic.Int32 // messages whose copies await the store (rule.go)
-	nextTurn, turnEnd uint64       // see admissionQueue.clock
+	atUplink          atomic.Int32 // at an edge, the messages in flight to the interior router (buffer.UserMemory.AtUplink)
+	awaitingStore     atomic.Int32 // Messages of a forwarding rule that subscribers get only after the store's result (rule.go).
+	nextTurn, turnEnd uint64       // The start and end of the route's next turn, in the virtual time of admissionQueue.clock.
 
 	// Guarded by p.mu.
 	blocked  []*message // waiting for admission, in order of arrival
 	since    time.Time  // when blocked became non-empty
 	retrying bool       // a message from blocked is being sent
 	outage   routeOutage
-	// keepsReading means that the connection is read although messages wait, because the store is unavailable or full rather than
-	// just busy.
+	// keepsReading is set if messages wait because the store is unavailable or full, and not just busy. The router then keeps
+	// reading the publisher's connection instead of applying backpressure.
 	keepsReading    bool
-	backlogged      bool // the last argument of Receiver.SetBacklogged
+	backlogged      bool // the link has been told that messages wait for a busy store
 	addressReleased bool
-	wasQueue        bool        // the link's target has been a queue; see rejectIfQueueRemoved
-	large           *message    // a large message that is being stored; later messages wait
-	largeHead       int64       // bytes charged for the copy of large's head
-	share           windowShare // used only on an anonymous link
+	wasQueue        bool     // the link's target has been a queue; see rejectIfQueueRemoved
+	large           *message // a large message that is being stored; later messages wait
+	// The bytes charged for copying the head of that large message, that is, the sections that the store must parse.
+	largeHead int64
+	share     windowShare // the address's share of an anonymous link's credit window
 
-	// lastDirectRead is the message.read of the last message if that message was direct, and otherwise 0; see isAdmitted. Owned
-	// by the reader goroutine.
+	// lastDirectRead identifies the socket read (message.read) that brought the previous message, if that message was admitted as
+	// store.Direct. Otherwise it is 0. Further messages from that read reuse the admission (isAdmitted). Owned by the reader
+	// goroutine.
 	lastDirectRead uint64
 
 	// The address's cached policy. Owned by the reader goroutine.
@@ -48,9 +57,9 @@ type route struct {
 	endToEnd           bool  // publishers wait for subscribers' outcomes
 	priority           uint8 // applies to all messages, unless perMessagePriority
 	perMessagePriority bool
-	typed              bool             // Manager.HasType
-	wait               store.OutageWait // see policyWait
-	policyVersion      uint64           // Manager.policies plus 1 at the time of caching
+	typed              bool             // the address is a topic or a queue (Manager.HasType)
+	wait               store.OutageWait // how long messages wait while the store is unavailable (policyWait)
+	policyVersion      uint64           // the count of policy changes (Manager.policies) when cached, plus 1
 }
 
 // delivered admits and sends a scanned message, or queues the message until admission.
@@ -58,7 +67,8 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	m.route = r
 	r.refreshPolicy()
 	if !r.typed {
-		// A temporary or anycast address is neither a topic nor a queue, so the expected type does not matter.
+		// A temporary, balanced or closest address is neither a topic nor a queue, so the type that the publisher expects does
+		// not matter.
 		m.expects = store.AnyType
 	}
 	m.noCreate = m.noCreate || r.p.access.mustDeclare
@@ -80,7 +90,7 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	m.Priority = r.priorityOf(m)
 	m.OnEnqueue = !r.endToEnd
-	// posting is set for a message in a transaction. Brokered is set if publishers must wait for an external broker.
+	// A message in a transaction (m.posting is set) cannot go to an address whose publishers must wait for an external broker.
 	if m.posting != nil && r.p.manager.store.Brokered(r.address.Name) != "" {
 		m.Refuse(delivery.Rejected, errBrokerTransaction(r.address.Name), b)
 		return
@@ -100,9 +110,9 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	r.sendOrBlock(m, b)
 }
 
-// isAdmitted reports whether a message can reuse the admission of the previous message, because that message was direct and both
-// came with the same read of the socket. Both had then arrived before the admission, so a subscription that was created since
-// need not get the message (G2).
+// isAdmitted reports whether a message can skip asking the store, because the previous message was admitted as store.Direct and
+// came with the same read of the socket. Reusing that admission is safe even if a durable subscription has been created since:
+// both messages had arrived before the admission, and so before the subscription existed (G2).
 func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.lastDirectRead }
 
 // sendOrBlock asks for the admission of a new message, and then sends, queues or rejects the message.
@@ -120,8 +130,9 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 		admission = r.admit(m)
 	}
 	if admission.Kind == store.Durable {
-		// If other reader goroutines are already passing too many bytes to the store, this message waits for a turn
-		// (admissionQueue.admittedBytes).
+		// Reader goroutines ask for admission concurrently, so the store could promise the same free space to each of them. The
+		// bytes that are admitted but not yet passed to the store are therefore bounded (admissionQueue.admittedBytes). Above the
+		// bound, the message waits for a turn.
 		if size := int64(m.Content.Size()); p.manager.admission.enter(size) {
 			defer p.manager.admission.leave(size)
 		} else {
@@ -145,8 +156,8 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 			p.noteRejection()
 			m.Refuse(delivery.Rejected, errNoMemory, b)
 		case !queued:
-			// The first message to wait registers the route for retries. For later messages the route is already registered, or
-			// largeDone will register it.
+			// The first message to wait registers the route with Manager.Run for retries. A later message need not: either the
+			// route is already registered, or a large message is being stored, and largeDone will register the route afterward.
 			p.manager.metrics.blocked.Inc()
 			p.manager.block(r)
 		}
@@ -164,13 +175,15 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 func (r *route) noRoomToWaitLocked() bool {
 	switch {
 	case r.keepsReading:
-		// Pausing reads would also stop the connection's direct traffic (G9).
+		// Reject if the user's memory is full. The alternative, to stop reading the connection, would also stop the connection's
+		// direct messages, which do not need the store (G9).
 		return r.p.memory.IsFull()
 	case !r.p.sender.sharesLink:
-		return false // backpressure on the connection throttles the client instead
+		return false // An ordinary client needs no rejection, because the router stops reading its connection when memory is short.
 	case len(r.blocked) == 0:
-		// Pausing an edge's connection would stop all the edge's users. A route without waiting messages is refused only when the
-		// budget is exhausted, so that busy addresses do not cause rejections at quiet addresses.
+		// The sender is an edge, whose connection is not paused because that would stop all the edge's users. A route's first
+		// waiting message is rejected only when the router's whole memory budget is exhausted, so that busy addresses do not
+		// cause rejections at quiet addresses.
 		return r.p.manager.cfg.Budget.Exhausted()
 	}
 	return r.p.memory.IsFull()
@@ -191,7 +204,8 @@ func (r *route) refreshPolicy() {
 	r.typed = r.p.manager.HasType(r.address.Name)
 	r.endToEnd = r.p.sender.needsReceiver || st.EndToEnd(r.address.Name)
 	r.wait = r.policyWait()
-	// The setting also applies to direct topics, which can gain a durable subscription at any time.
+	// If the link's messages wait out an outage, lack of memory closes the connection instead of rejecting a message. That holds
+	// even for a topic that stores nothing, because the topic can gain a durable subscription at any time.
 	r.p.link.SetCloseWhenOutOfMemory(r.wait == store.WaitForRecovery)
 }
 
@@ -202,19 +216,23 @@ func (r *route) admit(m *message) store.Admission {
 		r.keepsReading = !r.outage.mayPauseReads()
 		return store.Admission{Kind: store.Wait}
 	}
-	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
+	// The store is unavailable or full, and not just busy, if it cannot reach the leader that it needs (Partitioned) or gives an
+	// error. A wait with a timeout also has an error.
 	r.keepsReading = a.Err != nil || a.Partitioned
 	if err := r.p.sender.refusal(&a); err != nil {
 		return store.Admission{Kind: store.Reject, Err: err}
 	}
 	switch {
 	case r.awaitingStore.Load() > 0 && (m.IsStream() || a.Kind == store.Direct):
-		// The copies of m would be made at once, and overtake earlier copies that await the store (G3).
+		// Subscribers would get m at once, ahead of earlier messages whose copies are held back until the store's result. So m
+		// waits, to preserve the order (G3).
 		return store.Admission{Kind: store.Wait}
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(m, a)
 	case a.Reconnecting && !r.address.HasSubscriber(m.Delivery):
-		a.Kind = store.Wait // In the uplink's queue, the message would not survive a disconnection.
+		// This edge has lost its interior router, and no local subscriber needs the message. The message waits here, because in
+		// the uplink's queue it would not survive a disconnection.
+		a.Kind = store.Wait
 	case a.Partitioned && r.address.HasSubscriber(m.Delivery):
 		a.Kind = store.Wait // The store will probably reject the message, and a rejected message must reach no subscriber.
 	}
@@ -226,8 +244,8 @@ func (r *route) admit(m *message) store.Admission {
 	mayTimeOut := a.Kind == store.Wait && a.Timeout > 0 && !m.blockedAt.IsZero()
 	if mayTimeOut && time.Since(m.blockedAt) >= a.Timeout {
 		a.Kind = store.Reject
-		// An edge applies a report to all its publishers, so a refusal that concerns a queue is not reported
-		// (admitToQueue).
+		// An edge applies a reported admission to all its publishers to the address. So the rejection is not reported if m needs
+		// a queue, because the rejection may concern only m's attempt to create the queue.
 		if !m.toQueue() {
 			r.p.sender.reportAdmission(r.address.Name, a)
 		}
@@ -261,20 +279,24 @@ func (r *route) expect(m *message) store.Admission {
 	return r.rejectIfQueueRemoved(a)
 }
 
-// admitPartitioned admits a topic publish while the store cannot tell whether the address has a durable subscription. If there is
-// a live subscriber, the message is delivered and counted, so that a durable subscription later reports a gap. Otherwise the
-// message is rejected, or waits while a.Timeout is set, because the cluster may only be changing its leader.
+// admitPartitioned decides about a message to a topic while the store is cut off from the cluster, and so cannot tell whether the
+// address has a durable subscription.
+//   - If a connected subscriber wants the message, the message is delivered without being stored. The store counts the message,
+//     so that a durable subscription can later report a gap.
+//   - Otherwise the message waits if a.Timeout is set, because the cluster may only be changing its leader.
+//   - Otherwise the message is rejected.
 func (r *route) admitPartitioned(m *message, a store.Admission) store.Admission {
 	isUnselected := r.skipsUnselected(m, a)
 	switch {
-	case m.resent: // subscribers get no second copy of a resent message
+	case m.resent: // An edge has resent the message. route.send makes no copies of such a message, so there is nothing to count.
 	case isUnselected || r.address.HasSubscriber(m.Delivery):
 		if !r.p.manager.store.CountPartitioned(r.address.Name) {
 			// The store cannot count the message yet. An uncounted delivery could cause a loss that no gap reports (G2).
 			return store.Admission{Kind: store.Wait}
 		}
 		if a.Timeout == 0 && !isUnselected {
-			// If no subscriber gets a copy after all, route.settle rejects the message as if there had been no subscriber.
+			// Save the error, because the subscriber may not get its copy after all. route.settle then rejects the message with
+			// this error, as if there had been no subscriber.
 			m.noQuorum = a.Err
 		}
 	case a.Timeout > 0:
@@ -307,8 +329,8 @@ func (r *route) retry() (bytes int) {
 			return bytes
 		}
 		if linkIsEnding := p.ended && !p.closed; linkIsEnding {
-			// An earlier message has caused a detach, and the blocked messages must not overtake that message (G3). See
-			// discardBlocked.
+			// The router is detaching the link because of an earlier message. Sending the blocked messages now would put them
+			// ahead of that message if the client resends it (G3). discardBlocked deals with them once the link is gone.
 			return bytes
 		}
 		admission := r.admit(r.blocked[0])
@@ -319,7 +341,7 @@ func (r *route) retry() (bytes int) {
 		bytes += m.Content.Size() + int(delivery.BufferedOverhead)
 		r.blocked[0] = nil
 		r.blocked = r.blocked[1:]
-		// m is sent without the lock, so retrying keeps new messages from overtaking m.
+		// m is sent without the lock. Meanwhile r.retrying makes new messages queue, so that they cannot overtake m.
 		r.retrying = true
 		p.mu.Unlock()
 		r.send(m, admission, nil)
@@ -365,11 +387,12 @@ func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
 	switch {
 	case admission.Kind == store.Reject:
 		p.outage.noteLackOfQuorum(admission.Err)
-		p.noteRejection() // before the outcome returns the message's credit
+		p.noteRejection() // This may withhold credit, so it must run before the outcome gives the link a new credit.
 		m.Refuse(delivery.Rejected, admission.Err, b)
 	case admission.Kind != store.Durable && m.resent:
-		// Only the store can recognize a duplicate. Direct subscribers may have the message from the edge's first attempt, so no
-		// copies are made, and the outcome modified says that the message may have been seen.
+		// An edge has resent the message, and the address stores nothing, so no store can filter out a duplicate. Subscribers may
+		// have the message from the edge's first attempt, so no copies are made. The outcome "modified" tells the edge that the
+		// message may have been seen.
 		m.Refuse(delivery.Modified, nil, b)
 	case admission.Kind == store.Durable && m.IsLarge():
 		r.storeLarge(m, b)
@@ -394,7 +417,8 @@ func (r *route) storePublish(m *message, payload []byte) store.Publish {
 		Address: r.address.Name, Type: r.publishType(m), Payload: payload, Admitted: true, Wait: m.wait,
 		Key: m.key, Origin: m.origin, Client: m.client, User: m.user,
 	}
-	// A client does not resend a presettled message, so such a message is withdrawn only if the sender redelivers.
+	// Let the end of the link cancel the publish only if the sender will send the message again. That holds for an unsettled
+	// message, and for every message of a sender that redelivers.
 	if r.p.sender.redelivers || !m.IsSettled() {
 		publish.Cancel = r.p.withdrawn
 	}
@@ -424,8 +448,8 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 	if m.plan == copyLater {
 		r.p.manager.delayed.add(m, r.address.Name, r.p.memory)
 	}
-	// Only wildcard subscribers get copies of a queue's message. An edge leaves these copies to the interior router, which may
-	// still refuse the message.
+	// A queue's consumers get the message from the store, so copies go only to subscribers with a matching wildcard pattern. An
+	// edge leaves even these copies to the interior router, because the interior router may still refuse the message.
 	queue := m.toQueue()
 	noCopiesNow := m.resent || m.plan != copyNow
 	if noCopiesNow || (queue && (r.p.manager.uplink != nil || !r.address.Targets().HasWildcards())) {
@@ -436,7 +460,8 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 		m.SkipPacing() // a wildcard subscriber must not slow the queue down
 	}
 	from := table.Source{Edge: m.exclude}
-	// Only reader goroutines pass a batch. The goroutine that retries blocked messages passes nil, and is shared by all users.
+	// Name the user only if this goroutine reads that user's own connection, because the name decides how much time the goroutine
+	// may spend on making copies. A nil b means a goroutine that all users share, such as the one that retries blocked messages.
 	if b != nil && !r.p.sender.sharesLink && !m.posted {
 		from.Reader = r.p.access.actor.User
 	}
@@ -444,7 +469,7 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 	r.p.manager.cfg.Table.Distribute(m.Delivery, r.address, from, b)
 }
 
-// idleLocked reports whether a new message may be sent at once.
+// idleLocked reports whether no earlier message is waiting or being sent, so that a new message may be sent at once.
 func (r *route) idleLocked() bool { return len(r.blocked) == 0 && !r.retrying && r.large == nil }
 
 // releaseAddressLocked releases the address once the link is gone and the route is idle.

@@ -17,26 +17,35 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// ruleLink is the additional state of a publisher whose sender is a forwarding rule, which brings messages from another cluster.
+// ruleLink is the additional state of a publisher whose sender is a forwarding rule. The rule consumes a subscription (the rule's
+// backlog) in another cluster, the source cluster, and publishes the messages here on an anonymous link. Each message names its
+// address and its origin, by which the store detects duplicates. The rule also sends notices, which report the state of its
+// subscription, such as drops.
+//
 // The connection's reader goroutine owns the state. router/internal/bridge/DESIGN.md describes the protocol.
 type ruleLink struct {
-	// A digest of the source cluster and the link's user, so that no other user can make the rule's messages look like
-	// duplicates.
+	// A digest of the source cluster's name and the link's user, which goes into each message's origin. The user is included so
+	// that no other user can make the rule's messages look like duplicates.
 	cluster [16]byte
-	// A digest of the user alone. It scopes the backlog's name, which stays the same if the source cluster is replaced.
+	// A digest of the user alone, from which relayNotice derives the identity of the rule's backlog. The cluster is left out, so
+	// that the identity stays the same if the source cluster is replaced.
 	user            [16]byte
 	pattern         string
-	permitted       []string // model.Origin.Patterns
+	permitted       []string // the parts of pattern that the user may forward to (model.Origin.Patterns)
 	reverseBacklogs []string
 
-	// The source subscription of the last message, and that subscription's cached model.Origin.Source.
+	// A cache: the ID of the subscription that the last message came from, and the model.Origin.Source that was computed from
+	// that ID.
 	subscription uint64
 	source       model.Digest
 
-	watches []func() bool // A store.Store.WatchPattern for each pattern in permitted. Unlike the other fields, guarded by Publisher.mu.
+	// For each pattern in the field permitted, a function that reports whether a queue or durable subscription overlaps the
+	// pattern. Unlike the other fields, guarded by Publisher.mu.
+	watches []func() bool
 }
 
-// These limits bound wire.PropForwardReverseBacklogs, which goes to the store with every message.
+// These limits bound the list of reverse backlogs, which are the subscriptions that forward in the opposite direction and must
+// skip the rule's messages. The list must be small, because it goes to the store with every message.
 const (
 	maxReverseBacklogs      = 32
 	maxReverseBacklogsBytes = 2 << 10
@@ -79,14 +88,15 @@ func (mgr *Manager) SenderOf(l *endpoint.Receiver, target *amqp.Target) (Sender,
 	}), nil
 }
 
-// setPermissions computes permitted, which limits the rule's drop reports to the addresses that the user may forward to (G13).
+// setPermissions computes l.permitted. The store applies the rule's drop reports only to these patterns, so that the user cannot
+// report drops on addresses that the user may not forward to (G13).
 func (l *ruleLink) setPermissions(permissions *auth.Permissions) {
 	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
 }
 
-// watchSubscriptions sets up the watches for isSubscribed, and must follow setPermissions. The rule's messages are refused until
-// a subscription overlaps a watched pattern (see refusal). Only permitted patterns are watched, so that a subscription that the
-// rule may not send to does not count.
+// watchSubscriptions sets l.watches, and must be called after setPermissions. The rule's messages are refused until a queue or
+// durable subscription overlaps a watched pattern (ruleLink.refusal). Only the patterns in l.permitted are watched, so that a
+// subscription that the rule may not send to does not count.
 func (l *ruleLink) watchSubscriptions(st store.Store) {
 	l.watches = nil
 	for _, pattern := range l.permitted {
@@ -115,14 +125,15 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 	return slices.Compact(narrowed)
 }
 
-// refusal returns an error if a message with this admission must stay in the source cluster's backlog. Otherwise the message is
-// treated like any other publish.
+// refusal takes the store's decision about a message, and returns an error if the message must be refused so that it stays in the
+// source cluster's backlog. If the result is nil, the message is treated like any other publish.
 func (l *ruleLink) refusal(a *store.Admission) *amqp.Error {
 	isDirect := a.Kind == store.Direct
 	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
 	switch {
 	case isDirect && a.Partitioned:
-		// The address may have a subscription that this router does not know of.
+		// This router is cut off from the cluster, so the address may have a subscription that the router does not know of.
+		// Delivering the message without storing it would lose the message for that subscription.
 		return a.Err
 	case (isDirect || a.Kind == store.Durable || isRemovedQueue) && !l.isSubscribed():
 		return errNotStored
@@ -180,12 +191,12 @@ func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 }
 
 // copiesAwaitStore reports whether non-durable subscribers get the message only after the store's result. A forwarding rule
-// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream is exempt, because its
-// bytes are not kept that long.
+// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream (a message that is
+// forwarded while still arriving) is exempt, because its bytes are not kept until the store's result.
 func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStream() }
 
-// distributeStored distributes a message that is about to be stored. If the copies await the store, distributeAfter does so
-// later.
+// distributeStored gives subscribers their copies of a message that is about to be stored. If the copies must wait for the
+// store's result, the message is only counted here, and distributeAfter makes the copies later.
 func (r *route) distributeStored(m *message, b *endpoint.Batch) {
 	if m.copiesAwaitStore() {
 		r.awaitingStore.Add(1)
@@ -221,7 +232,8 @@ func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch)
 		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"the user may forward to no address of %q; give it the permissions send and forward", l.pattern), b)
 	case !isSubscribed:
-		// The rule resends a released notice, so the first subscription to be created gets the report.
+		// No subscription could record the report yet. Release the notice, which makes the rule resend it, so that the first
+		// subscription to be created gets the report.
 		m.Refuse(delivery.Released, nil, b)
 	default:
 		origin := m.origin
@@ -230,7 +242,8 @@ func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch)
 	}
 }
 
-// noticeReceipt settles a notice. Notices are idempotent, so an unknown result need not end the link.
+// noticeReceipt settles a notice with the store's result. A notice that is not known to be committed is simply released, and the
+// link stays attached: notices are idempotent, so the rule can safely resend them.
 type noticeReceipt struct{ notice *message }
 
 func (r noticeReceipt) Done(result store.Result) {

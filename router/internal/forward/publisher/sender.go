@@ -7,34 +7,42 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Sender lists the behavior that depends on the kind of sender at the other end of a publisher's link. The zero value is an
-// ordinary client. [EdgeSender], [BridgeSender] and [Manager.SenderOf] return the other kinds. A Sender serves only one link.
+// Sender lists the behavior that depends on the kind of sender at the other end of a publisher's link. A Sender serves only one
+// link. There are four kinds:
+//   - an ordinary client, which is the zero value;
+//   - an edge router ([EdgeSender]);
+//   - a bridge from an external broker ([BridgeSender]);
+//   - a forwarding rule in another cluster ([Manager.SenderOf]).
 //
-// Sender is not an interface, because it is consulted several times per message, and the calls must not cause an escape to the
-// heap.
+// Sender is not an interface, because it is consulted several times per message, and interface calls would make their arguments
+// escape to the heap.
 type Sender struct {
 	// sharesLink says that the link carries the messages of many clients and users. Therefore no single message may detach or
 	// pause the link, each message is charged to its own user, and the clients outlive the link.
 	sharesLink bool
-	// tagsMessages says that each delivery tag gives the message's user, deduplication key and store.OutageWait (edge.go).
+	// tagsMessages says that each delivery tag encodes the message's user, the deduplication key, and how long the message may
+	// wait while the store is unavailable (edge.go).
 	tagsMessages bool
 	// validates says that the sender has already checked that the messages are well-formed.
 	validates bool
-	// mergesOutcomes says that the sender has receivers of its own. The sender therefore decides which outcome the original
-	// publisher gets, and whether that publisher has timed out.
+	// mergesOutcomes says that the sender, an edge, also gives the message to receivers of its own. The sender combines their
+	// outcomes with this router's, so the sender decides which outcome the original publisher gets, and whether that publisher
+	// has timed out.
 	mergesOutcomes bool
-	// acceptedElsewhere exempts messages from the size limit on the head, which applies where a message is first published. The
-	// head may have grown since, for example when the message became a dead letter.
+	// acceptedElsewhere says that the messages were first published at another router or broker. They are exempt from the size
+	// limit on the head (the sections before the body), because the head may have grown since, for example when the message
+	// became a dead letter.
 	acceptedElsewhere bool
 
-	// needsReceiver says that only the store or a subscriber may accept a message, whatever the policy says.
-	// A subscriber's rejection then has wire.InfoBySubscriber.
+	// needsReceiver says that a message counts as accepted only if it was stored or a subscriber accepted it, whatever the policy
+	// says. If a subscriber rejects the message, the error is marked with wire.InfoBySubscriber.
 	needsReceiver bool
 	// redelivers says that the sender keeps every message that has no outcome, and resends the message on the next link.
 	redelivers bool
 	// storeUser, if set, replaces each message's user in the store.
 	storeUser string
-	// discardsUnmatched is model.BrokerRule.DiscardUnmatched.
+	// discardsUnmatched says that a message that no consumer would get is accepted and discarded
+	// (model.BrokerRule.DiscardUnmatched).
 	discardsUnmatched bool
 
 	// namesOrigins says that each message names its address and its origin in another cluster. The origin identifies the message
@@ -93,7 +101,8 @@ func (s *Sender) detached(address string) {
 // sendsOneMessage reports whether the link was attached for a single large message.
 func (s *Sender) sendsOneMessage() bool { return s.edge != nil && s.edge.large }
 
-// followsAdmission reports whether the sender admits messages itself, and so needs reportAdmission.
+// followsAdmission reports whether the sender must be told the store's admission for the address, that is, whether messages are
+// stored, delivered directly, delayed or rejected. An edge needs the admission in order to apply it to its own clients.
 func (s *Sender) followsAdmission() bool { return s.edge != nil }
 
 // reportAdmission sends the store's admission for an address to the sender, if followsAdmission. Publisher.mu must be held.

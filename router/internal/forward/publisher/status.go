@@ -11,8 +11,8 @@ import (
 
 // Status is a snapshot of a publisher.
 type Status struct {
-	Waiting  int    // messages that wait for the store's admission
-	Withheld uint32 // credit that is withheld because of pressure
+	Waiting  int    // messages that wait until the store can take them
+	Withheld uint32 // credit that is withheld because memory or disk space is short
 	Pressure store.PressureLevel
 	// StalledSince and StallReason say since when and why the publisher cannot send freely. Both are zero if the publisher is not
 	// stalled.

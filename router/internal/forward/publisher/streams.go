@@ -9,12 +9,13 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// incomingStreams tracks the progress of the streamed messages that clients are sending.
+// incomingStreams tracks the progress of the streams that clients are sending. A stream is a large message that the router
+// forwards while its bytes still arrive.
 type incomingStreams struct {
 	mu  sync.Mutex
 	all map[*endpoint.Stream]progress
 
-	fullEdges map[*endpoint.Budget]bool // edges that had no memory at the last tick; see freeEdgeMemory
+	fullEdges map[*endpoint.Budget]bool // The memory budgets of the edges that were out of memory at the last call of freeEdgeMemory.
 }
 
 type progress struct {
@@ -50,9 +51,10 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	}
 }
 
-// freeEdgeMemory frees memory for each edge that has been out of memory for two ticks in a row. All users of an edge share one
-// connection, which is not read while the memory is exhausted (G15). The user with the most unfinished messages keeps one
-// message, and the links of that user's other messages are detached.
+// freeEdgeMemory is called once per tick, and aborts streams from each edge whose memory budget at this router has been exhausted
+// for two ticks in a row. The router does not read an edge's connection while that budget is exhausted, so one user's unfinished
+// messages could stop all users of the edge (G15). The user with the most unfinished messages keeps one message, and the links of
+// that user's other messages are detached.
 func (s *incomingStreams) freeEdgeMemory() {
 	type edgeUser struct {
 		edge *endpoint.Budget
@@ -64,7 +66,7 @@ func (s *incomingStreams) freeEdgeMemory() {
 	heaviest := map[*endpoint.Budget]edgeUser{}
 	for in, p := range s.all {
 		if !account.IsUser(p.user) {
-			// Only a message that a logged-in user has sent through an edge has a user here.
+			// Skip the stream unless a logged-in user has sent it through an edge.
 			continue
 		}
 		link := in.Receiver()
@@ -77,7 +79,9 @@ func (s *incomingStreams) freeEdgeMemory() {
 	wasFull := s.fullEdges
 	s.fullEdges = map[*endpoint.Budget]bool{}
 	for edge, key := range heaviest {
-		const margin = 2 // In percent. The margin is needed because the reader resumes briefly whenever a little memory is freed.
+		// An edge counts as out of memory unless this percentage of its budget is free. Without a margin the edge would seem to
+		// recover whenever a little memory is freed, although reading resumes only briefly.
+		const margin = 2
 		if edge.HasRoom(margin) {
 			continue
 		}

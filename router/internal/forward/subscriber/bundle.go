@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// TakesBundles reports whether the client gets every message of a bundle, settled and unchanged. The result never changes.
+// TakesBundles reports whether the subscriber can be given a whole bundle, which is a batch of small presettled messages that is
+// routed as one delivery. That requires a client that gets every message, settled and unchanged. The result never changes.
 func (s *Subscriber) TakesBundles() bool { return s.takesBundles }
 
 func takesBundles(s *Subscriber) bool {
@@ -38,16 +39,19 @@ func (s *Subscriber) sendBundleLocked(c *buffer.Copy, b *endpoint.Batch) (done b
 	c.Messages -= uint8(sent)
 	s.set.Metrics.Sent.Add(float64(sent))
 	s.touchLocked()
-	if c.Sent == d.BundleLen { // the buffer may have dropped the last messages
+	// Mark the bundle as taken only if all its messages were sent. c.Messages == 0 would not show that, because the buffer may
+	// have dropped the last messages.
+	if c.Sent == d.BundleLen {
 		s.markTaken(d, b)
 	}
 	return c.Messages == 0
 }
 
-// sendWithGapLocked sends one message of a bundle with the gap report attached. It returns false if nothing was sent.
+// sendWithGapLocked sends one message of a bundle, annotated with the gap report (the count of the messages that the client has
+// missed). It returns false if nothing was sent.
 func (s *Subscriber) sendWithGapLocked(bundle *endpoint.Message, message []byte, b *endpoint.Batch) bool {
 	if s.Link.Credit() == 0 {
-		return false // without credit, encoding the head would be wasted work
+		return false // without credit, encoding the report would be wasted work
 	}
 	out := endpoint.Outgoing{Message: bundle, Settled: true}
 	head, tail := content.BundledMessageWithGap(message, s.gap.annotation(s.opts.Source.Address, s.dropped))

@@ -11,15 +11,15 @@ import (
 // visitWork is the minimum estimated time to apply one subscriber's filters.
 const visitWork = 100 * time.Nanosecond
 
-// messageFilter applies the filters of several clients to one message, and scans the message at most once. The caller holds a
-// reference to the message, and must call release.
+// messageFilter applies the filters (selector and no-local) of several clients to one message, and parses the message at most
+// once. The caller holds a reference to the message, and must call messageFilter.release when done.
 type messageFilter struct {
 	d       *delivery.Delivery
 	message *selector.Message // nil until a client has a selector
 }
 
-// selectorMessages pools selector.Message values, so that a message that meets no selector avoids the cost of zeroing such a
-// value.
+// selectorMessages pools selector.Message values. If messageFilter embedded the value instead, every message would pay for
+// zeroing it, even when no client has a selector.
 var selectorMessages = sync.Pool{New: func() any { return new(selector.Message) }}
 
 // passes reports whether the message passes a client's filters, and estimates how long the check took.
@@ -28,7 +28,8 @@ func (f *messageFilter) passes(s *Subscriber) (passes bool, work time.Duration) 
 		return false, visitWork
 	}
 	if f.d.IsBundle() && !s.takesBundles {
-		// The bundle would have been split for this client, so the client must have attached after the bundle's messages arrived.
+		// A bundle (a batch of small messages) is split beforehand if any subscriber cannot take bundles. This bundle was not
+		// split, so the client attached after the messages arrived, and need not get them.
 		return false, visitWork
 	}
 	if !s.HasSelector() {

@@ -16,8 +16,8 @@ import (
 type gap struct {
 	messages uint64
 	causes   map[delivery.Cause]uint64
-	// knownLost is how many of the messages are known to be accepted and not received. If knownLost is less than messages, the
-	// gap is reported as an upper bound.
+	// knownLost is how many of the dropped messages are certain to be lost: the publisher was told "accepted", and this client
+	// should have received them. If knownLost is less than gap.messages, the report is marked as an upper bound.
 	knownLost uint64
 }
 
@@ -39,8 +39,9 @@ func (s *Subscriber) hasGapLocked() bool {
 	return s.gap.messages > 0
 }
 
-// countGroupDropsLocked adds to the gap the messages that the worker has dropped for the whole group. The worker only increments
-// Group.dropped, because updating each member would take too long.
+// countGroupDropsLocked adds to the gap the messages that were dropped for the subscriber's whole Group. The user's worker, which
+// makes copies in the background (worker.go), drops messages when overloaded. The worker only increments Group.dropped, because
+// updating each subscriber would take too long.
 func (s *Subscriber) countGroupDropsLocked() {
 	if s.group == nil {
 		return
@@ -53,16 +54,17 @@ func (s *Subscriber) countGroupDropsLocked() {
 // annotateLocked attaches the gap report to out, a copy of d. If it returns false, the report waits for a later message.
 func (s *Subscriber) annotateLocked(out *endpoint.Outgoing, d *delivery.Delivery) bool {
 	if d.IsStream() {
-		return false // a stream may be aborted, which would lose the report
+		return false // A stream (a message that is still arriving) may be aborted, which would lose the report.
 	}
 	if s.Link.Credit() == 0 {
-		return false // without credit, encoding the head would be wasted work
+		return false // without credit, encoding the report would be wasted work
 	}
 	head, tail := d.Content.WithGap(out.Prefix, s.gap.annotation(s.opts.Source.Address, s.dropped))
 	return s.replaceHead(out, head, tail)
 }
 
-// annotation is like store.GapReport.Annotation. Direct messages have neither a shard nor sequence numbers.
+// annotation encodes the gap report. The format is that of store.GapReport.Annotation, without the shard and the sequence
+// numbers, which direct messages do not have. total counts all drops on the link so far.
 func (g *gap) annotation(address string, total uint64) amqp.Map {
 	var causes amqp.Map
 	for _, cause := range slices.Sorted(maps.Keys(g.causes)) {

@@ -17,10 +17,12 @@ import (
 // Evaluating selectors and making copies is cheapest on the distributor, the goroutine that read the message. But the distributor
 // belongs to the publisher, or to a connection between routers that all users share, so a user with many subscribers could delay
 // other users. The distributor therefore spends only an allowance of time on the subscribers of each user, and leaves the
-// remaining subscribers to that user's worker (worker.go). These rules apply:
-//   - The work of copies is estimated from the number of copies, and the work of selectors from the evaluation steps (filter.go).
-//   - While a worker has a message for a group, later messages from the same connection also go to the worker, which preserves
-//     the order. All copies from other routers count as one connection, because their paths can change.
+// remaining subscribers to that user's worker, a background goroutine (worker.go). These rules apply:
+//   - Time ("work") is estimated and not measured: from the number of copies, and from the evaluation steps of selectors
+//     (filter.go).
+//   - One user's subscribers to one address form a Group. While a worker has a message for a group, later messages from the same
+//     connection also go to the worker, which preserves the order. All copies from other routers count as one connection, because
+//     a publisher's messages can switch to another path between routers.
 //   - A subscriber gets no message that was distributed before the subscriber attached.
 //
 // For example, user A publishes to a topic where user B has 2,000 subscribers without selectors. A copy counts as 1 µs and the
@@ -28,9 +30,10 @@ import (
 // That message took 2 ms in total (Group.lastWork), which exceeds the allowance, so the worker serves all 2,000 subscribers for
 // later messages.
 //
-// Limiting the subscribers of an address instead would refuse large audiences that do no harm.
+// Limiting the number of subscribers of an address would also bound the work, but would refuse large audiences that do no harm.
 
-// The estimated times to give one subscriber a copy, and each further message of a bundle.
+// copyWork is the estimated time to give one subscriber a copy. For a bundle (a batch of small messages), each message after the
+// first adds bundleMessageWork.
 const (
 	copyWork          = time.Microsecond
 	bundleMessageWork = copyWork / 10
@@ -38,16 +41,17 @@ const (
 
 // Allowances: how much time a distributor may spend on the subscribers of one user.
 const (
-	sameUserAllowance  = 10 * time.Millisecond  // per message, on the same user's connection
-	otherUserAllowance = 500 * time.Microsecond // per message, on another user's connection; enough for 250 plain selectors
-	sharedAllowance    = TickInterval / 5       // per tick, on all goroutines that serve several users
-	unmeteredAllowance = 8 * copyWork           // per message; work up to this amount is not recorded
+	sameUserAllowance = 10 * time.Millisecond // per message, if the distributor reads that user's own connection
+	// Per message, if the distributor reads another user's connection. This is enough for 250 plain selectors.
+	otherUserAllowance = 500 * time.Microsecond
+	sharedAllowance    = TickInterval / 5 // per tick, in total for all distributors that serve several users
+	unmeteredAllowance = 8 * copyWork     // per message; work up to this amount is not recorded
 )
 
 // User holds the state that the subscribers of one user share.
 type User struct {
-	// Background is held by each goroutine that dispatches for the user's temporary queues, so that together the queues use at
-	// most one processor.
+	// Background is locked by a temporary queue's goroutine while it dispatches to the user's consumers, so that all these
+	// goroutines together use at most one processor.
 	Background sync.Mutex
 
 	name   string
@@ -64,27 +68,27 @@ func (u *User) RenewAllowance() { u.meter.shared.Store(0) }
 // Group holds one user's subscribers to one address or pattern. Calls of Add and Remove must not be concurrent.
 type Group struct {
 	user             *User
-	exemptFromPacing bool // see Subscriber.exemptFromPacing
+	exemptFromPacing bool // The pattern begins with a wildcard, so publishers never wait for the members.
 	wildcard         bool
 
 	lastJoined uint64
-	members    atomic.Pointer[[]*Subscriber] // ordered by membership.joined
-	activity   Activity                      // combined for all members
+	members    atomic.Pointer[[]*Subscriber] // the subscribers, in the order in which they joined
+	activity   Activity                      // when any member last took or settled a message
 	// lastWork is the work that a recent message caused for the group, as a time.Duration. A distributor records only a costly
 	// message (at least otherUserAllowance), and the worker records every message that it finishes.
 	lastWork atomic.Int64
-	servedAt atomic.Int64  // Set.ticks when the worker last finished a job
+	servedAt atomic.Int64  // Set.ticks when the worker last finished a message for the group
 	dropped  atomic.Uint64 // messages that the worker has dropped
 
-	jobs       atomic.Int32   // the group's unfinished jobs at the worker
-	jobsByConn map[uint64]int // by delivery.Envelope.Conn; guarded by worker.mu
+	jobs       atomic.Int32   // the messages (jobs) that the worker still has for the group
+	jobsByConn map[uint64]int // those jobs, counted by publishing connection; guarded by worker.mu
 }
 
-// membership is a subscriber's place in its group.
+// membership is a subscriber's place in its group. The field joined is a serial number, which increases with each Group.Add.
 type membership struct {
 	group        *Group
 	joined       uint64
-	groupDropped uint64 // Group.dropped at the join, or at the last countGroupDropsLocked
+	groupDropped uint64 // the part of Group.dropped that predates the join or is already in the subscriber's gap
 }
 
 // NewGroup returns an empty group for an address or pattern.
@@ -97,10 +101,10 @@ func (u *User) NewGroup(address string) *Group {
 // Add adds a new subscriber.
 func (g *Group) Add(s *Subscriber) {
 	g.lastJoined++
-	s.mu.Lock() // No message has reached s yet, so this cannot invert the lock order.
+	s.mu.Lock() // The caller holds the address table's lock. Taking s.mu as well cannot deadlock, because no message has reached s yet.
 	s.membership = membership{group: g, joined: g.lastJoined, groupDropped: g.dropped.Load()}
 	s.mu.Unlock()
-	members := append(g.list(), s) // earlier snapshots end before the new element
+	members := append(g.list(), s) // Appending in place is safe for concurrent readers, whose slices end before the new element.
 	g.members.Store(&members)
 }
 
@@ -114,12 +118,12 @@ func (g *Group) Remove(s *Subscriber) (empty bool) {
 // User returns the user of a subscriber that has been added to a group.
 func (s *Subscriber) User() *User { return s.group.user }
 
-// Name returns the argument of NewUser.
+// Name returns the user's name.
 func (u *User) Name() string { return u.name }
 
 func (g *Group) list() []*Subscriber { return *g.members.Load() }
 
-// between returns the members whose membership.joined is from first to last.
+// between returns the members whose serial number (membership.joined) is in the range [first, last].
 func (g *Group) between(first, last uint64) []*Subscriber {
 	all := g.list()
 	start := sort.Search(len(all), func(i int) bool { return all[i].joined >= first })
@@ -132,8 +136,8 @@ type Fanout struct {
 	Delivery *delivery.Delivery
 	// Reader is the user whose connection the distributor reads. It is empty if the distributor serves several users.
 	Reader string
-	// Spent adds up the work for each user, so that a user's groups share one allowance. Spent must start as an empty map if a
-	// user can have several of the groups, and may otherwise be nil.
+	// Spent adds up the work for each user, so that a user's groups share one allowance. If the message may be offered to several
+	// groups of one user, the caller must set Spent to an empty map. Otherwise Spent may be nil.
 	Spent map[*User]time.Duration
 }
 
@@ -172,8 +176,8 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 	var offered, unselected bool
 	for left = all; len(left) > 0; left = left[1:] {
 		s := left[0]
-		// The work of a selector is known only afterward, and a single selector can far exceed unmeteredAllowance. So with that
-		// little allowance, no selector is evaluated.
+		// The cost of a selector is known only after evaluating it, and a single selector can far exceed unmeteredAllowance. So
+		// if no more than that is allowed, stop at the first subscriber with a selector.
 		mayOverrun := s.HasSelector() && allowed <= unmeteredAllowance
 		if work >= allowed || mayOverrun {
 			break
@@ -188,7 +192,8 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 			unselected = true
 		}
 	}
-	// MarkTaken has already accepted a message that a subscriber has just taken.
+	// A message that is accepted on enqueue (d.OnEnqueue) counts as accepted once any subscriber has been offered a copy. Skip
+	// recording that if a subscriber has just taken the message, because Delivery.MarkTaken has then accepted it already.
 	if justTaken := d.Taken() && !wasTaken; offered && d.OnEnqueue && !justTaken {
 		d.Record(delivery.Accepted, b)
 	}
@@ -198,7 +203,8 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 	return left, work
 }
 
-// Selects reports whether d passes the filters of any member. If the user's sharedAllowance runs out first, the result is true.
+// Selects reports whether d passes the filters of any member. If the user's sharedAllowance runs out before all members are
+// checked, Selects assumes that a member matches.
 func (g *Group) Selects(d *delivery.Delivery) bool {
 	filter := messageFilter{d: d}
 	defer filter.release()
@@ -222,7 +228,8 @@ func (u *User) allowance(reader string) time.Duration {
 		// The user has used up sharedAllowance for this tick.
 		return unmeteredAllowance
 	case reader == "" || reader == u.name:
-		// The meter bounds the work on a shared goroutine. On the user's own connection, the work delays only that user.
+		// Two cases get the large allowance. On a goroutine that users share (reader is empty), sharedAllowance already bounds
+		// the total per tick. On the user's own connection, the work delays only that user.
 		return sameUserAllowance
 	}
 	return otherUserAllowance
@@ -231,11 +238,12 @@ func (u *User) allowance(reader string) time.Duration {
 // workMeter adds up the work that is done for one user's subscribers.
 type workMeter struct {
 	shared    atomic.Int64 // on shared goroutines, since the last tick
-	unflushed atomic.Int64 // since a batch was last flushed
+	unflushed atomic.Int64 // since the meter last flushed an endpoint.Batch
 }
 
-// flushAfter is the work after which a batch is flushed. A connection in the batch writes nothing until the flush, and may be a
-// connection between routers, which all users share.
+// flushAfter is the amount of work after which the endpoint.Batch, which defers the writes to connections, is flushed early.
+// Otherwise a long fan-out would stall every connection in the batch, including connections between routers, which all users
+// share.
 const flushAfter = 50 * time.Millisecond
 
 func (m *workMeter) exhausted() bool { return time.Duration(m.shared.Load()) >= sharedAllowance }

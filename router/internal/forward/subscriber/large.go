@@ -9,13 +9,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// A link carries one message at a time, so a stream that arrives slowly blocks every later message on the subscriber's link. Most
-// messages are not streamed, because the publisher's router reads ahead and forwards complete messages.
+// A stream is a large message that is forwarded while its bytes still arrive from the publisher. A link carries one message at a
+// time, so a stream that arrives slowly blocks every later message on the subscriber's link. Most messages are not streamed,
+// because the publisher's router reads ahead and forwards complete messages.
 //
-// A stream may keep another user's messages waiting for maxSlowTicks, about 2 s (G15). Then the subscriber's copy is aborted and
-// counted as dropped, and the stream's user is in cooldown for Window.Timeout, 10 s by default. Time counts only while the
-// subscriber has received all bytes that have arrived, so a subscriber that is itself the bottleneck loses nothing. Nothing is
-// aborted either if all waiting messages come from the stream's own user.
+// A stream may keep messages that another user has published waiting for maxSlowTicks, about 2 s (G15). Then the subscriber's
+// copy is aborted and counted as dropped. The user who published the stream enters a cooldown of Window.Timeout, 10 s by default,
+// during which this subscriber drops that user's unfinished streams.
+//
+// The 2 s run only while the subscriber has received all bytes that have arrived, so a subscriber that is itself the bottleneck
+// loses nothing. Nothing is aborted either if all waiting messages come from the stream's own user.
 //
 // The publisher is not detached, because the message may also go to the store and to other subscribers.
 
@@ -24,7 +27,7 @@ const maxSlowTicks = 4
 
 // slowStreams is a subscriber's record of the publishers whose streams arrive slowly.
 type slowStreams struct {
-	ticks int // ticks that other users have waited behind a stream with nothing to send
+	ticks int // Counts the ticks in which other users' messages have waited behind a stream that had no new bytes.
 	// cooldownUntil holds the users whose stream was aborted, and the end of each cooldown. During the cooldown the user's
 	// unfinished streams are dropped, because each stream would block the other users again.
 	cooldownUntil map[delivery.UserID]time.Time
@@ -44,8 +47,8 @@ func (s *Subscriber) checkLargeLocked(now time.Time) {
 	streams := s.writer.Streams()
 	waitsForPublisher := len(streams) > 0 && streams[0].Tap.Lag() == 0
 	if progressed || waitsForPublisher {
-		// Reading one message can take longer than ActiveTicks. Keep the subscriber active, so that publishers wait instead of
-		// overflowing the buffer.
+		// Publishers wait only for an active subscriber, which is one that has taken a message within ActiveTicks. Reading one
+		// large message can take longer than that, so keep the subscriber active. Otherwise publishers would overflow the buffer.
 		s.touchLocked()
 	}
 	if progressed && len(streams) == 0 {
@@ -66,8 +69,8 @@ func (s *Subscriber) checkLargeLocked(now time.Time) {
 // streams of that stream's user.
 func (s *Subscriber) abortIfSlowLocked(streams []delivery.StreamCopy, now time.Time) {
 	s.slow.ticks++
-	// Publishers do not wait for every subscriber, so the buffer could overflow before maxSlowTicks. Abort early if the buffer is
-	// a quarter full.
+	// Abort early if the buffer is a quarter full. Publishers keep sending as long as any other subscriber takes their messages,
+	// so the buffer could overflow before maxSlowTicks.
 	bufferIsFilling := !s.buffer.Fits(&buffer.Copy{Messages: 1}, 4)
 	if s.slow.ticks < maxSlowTicks && !bufferIsFilling {
 		return

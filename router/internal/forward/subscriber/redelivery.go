@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// maxRedeliveryFailures is how often a topic subscriber may fail one message. A non-durable subscriber has no max-deliveries, so
-// a poison message that the client always rolls back would otherwise block the subscriber.
+// maxRedeliveryFailures is the number of failed deliveries after which a topic subscriber's copy is dropped. A non-durable
+// subscriber has no max-deliveries, so a poison message that the client always rolls back would otherwise block the subscriber.
 const maxRedeliveryFailures = 10
 
 // EnableRedelivery makes the subscriber redeliver the topic messages that the client releases or modifies after this call.
@@ -20,8 +20,8 @@ func (s *Subscriber) EnableRedelivery() {
 	s.redelivers = true
 }
 
-// sendOwnLocked calls sendLocked for a topic's copy. With redelivery enabled, a copy that the client gives back returns to the
-// subscriber's own buffer.
+// sendOwnLocked sends a copy of a topic message, and reports whether the copy no longer needs to wait. If redelivery is enabled,
+// the subscriber keeps an unsettled copy, and puts it back into the buffer if the client releases or modifies it.
 func (s *Subscriber) sendOwnLocked(c *buffer.Copy, b *endpoint.Batch) bool {
 	if !s.redelivers || !c.Delivery.OnEnqueue || c.Delivery.IsBundle() {
 		done, _ := s.sendLocked(c, nil, b)
@@ -35,7 +35,8 @@ func (s *Subscriber) sendOwnLocked(c *buffer.Copy, b *endpoint.Batch) bool {
 	return done
 }
 
-// redelivery is the Receipt of a topic message that may be redelivered.
+// redelivery is a Receipt: it gets the client's outcome for one copy of a topic message, and requeues the copy if the client
+// gives it back.
 type redelivery struct {
 	subscriber *Subscriber
 	copy       buffer.Unsettled // guarded by the subscriber's lock

@@ -14,7 +14,7 @@ type Receipt interface {
 	Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Batch)
 }
 
-// TrySend implements delivery.Receiver.
+// TrySend sends d only if the client can take d at once, and never buffers d. It implements delivery.Receiver.
 func (s *Subscriber) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, unsettled bool) {
 	if s.opts.Calls.Refuses(d.CallPart) || !s.buffer.Memory.MayHold(d.Content.Buffer()) {
 		return false, false
@@ -48,7 +48,8 @@ func (s *Subscriber) presettles(d *delivery.Delivery) bool {
 	return s.mode == amqp.SenderSettled || (s.mode == amqp.SenderMixed && d.Presettled)
 }
 
-// sendLocked sends a copy. done is false if the copy must wait, and true if the copy was sent, dropped or withdrawn.
+// sendLocked sends a copy. done is false if the copy must wait. done is true if the copy was sent or dropped, or no longer needs
+// to be sent (delivery.Withdrawn). unsettled reports that an outcome will follow.
 func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (done, unsettled bool) {
 	d := c.Delivery
 	if d.IsBundle() {
@@ -84,7 +85,7 @@ func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Bat
 		s.gap = gap{}
 	}
 	if c.Returns == 0 {
-		s.opts.Calls.Received(d.CallPart) // a redelivery has been counted already
+		s.opts.Calls.Received(d.CallPart) // count a request or reply only on its first delivery
 	}
 	if d.IsLarge() {
 		s.readsLarge = true
@@ -116,8 +117,8 @@ func (s *Subscriber) setPayload(out *endpoint.Outgoing, c *buffer.Copy) {
 	s.replaceHead(out, head, tail)
 }
 
-// replaceHead gives a copy a private head instead of the shared prefix. It returns false if head is nil, or would make the
-// message too large for the client.
+// replaceHead gives a copy its own head (the encoded sections before the body) instead of the prefix that all copies share. tail
+// is the rest of the message. It returns false if head is nil, or would make the message too large for the client.
 func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool {
 	limit := s.Link.MaxMessageSize()
 	isTooLarge := limit != 0 && uint64(len(head)+len(tail)) > limit
@@ -130,15 +131,18 @@ func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool
 	return true
 }
 
-// maxPrefetch is how many unsettled copies in a row count as taken, for pacing, as soon as they are sent. Until the client's next
-// outcome, further copies count as taken only when settled.
+// maxPrefetch keeps a client that only prefetches from setting the publishers' pace. A message holds its publisher's credit until
+// a subscriber has "taken" the message, which is called pacing. Normally a message counts as taken when a copy is sent. But once
+// a client has been sent maxPrefetch unsettled copies since its last outcome, further copies count as taken only when settled.
 const maxPrefetch = 250
 
-// setCookieLocked sets the cookie that Outcome gets back for an unsettled copy: the receipt, the Delivery or nothing. A client
-// may never settle, so a copy whose cookie keeps the Delivery in memory is charged for the Delivery.
+// setCookieLocked chooses the cookie of an unsettled copy, which the link hands back to Subscriber.Outcome: the receipt, the
+// Delivery or nothing. A cookie keeps the Delivery in memory until the client settles, which may never happen, so the cookie is
+// charged to the client's memory budget (CookieSize).
 func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Delivery, receipt Receipt) {
-	// A client that has settled nothing for 4*maxPrefetch copies is not the fastest subscriber, so further copies are not
-	// tracked.
+	// Beyond maxPrefetch, a copy counts as taken when settled, so Outcome needs the Delivery as the cookie. Beyond 4*maxPrefetch
+	// copies without an outcome, the client is evidently not the fastest subscriber, which sets the pace, so that cookie is
+	// omitted.
 	prefetches := s.sinceOutcome >= maxPrefetch && s.sinceOutcome < 4*maxPrefetch
 	switch {
 	case receipt != nil:
@@ -176,7 +180,8 @@ func (s *Subscriber) tooManyUnsettledLocked() bool {
 
 func (s *Subscriber) addUnsettledLocked(n int) {
 	s.unsettled += n
-	// Other subscribers that share the bound notice the change at their next outcome, or at the next tick.
+	// The bound may be shared by several subscribers of one user. The others are not woken, and notice the change at their next
+	// outcome or at the next tick.
 	s.opts.UnsettledBound.Add(int64(n))
 }
 
@@ -201,7 +206,9 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 
 	switch receipt, _ := out.Cookie.(Receipt); {
 	case receipt != nil && out.Aborted:
-		// Either the publisher has aborted the stream, or the drop has already been counted. A stream cannot be redelivered.
+		// The copy was a stream (a message forwarded while still arriving), and was aborted. A stream cannot be redelivered, so
+		// report the copy as rejected. No drop is counted here: either the publisher aborted the message, or the router counted
+		// the drop when it aborted the copy.
 		receipt.Settled(amqp.Rejected{}, true, b)
 	case receipt != nil:
 		receipt.Settled(s.outcomeOf(out), out.Lost, b)
@@ -214,7 +221,7 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		d.Unpin()
 	}
 	if wasStopped {
-		s.Flush(b) // no flow frame announces that the client is below the bound again
+		s.Flush(b) // The client may be below its limit of unsettled copies again. No flow frame will trigger sending, so resume here.
 	}
 }
 
@@ -223,7 +230,8 @@ func (s *Subscriber) Retire(cookie any, outcome amqp.DeliveryState) {
 	s.Outcome(&endpoint.Outcome{Cookie: cookie, State: outcome, Final: true, Sent: true}, nil)
 }
 
-// Revoked implements delivery.Receiver.
+// Revoked reports that an unsettled copy will get no outcome, because the publisher has settled the message. The copy no longer
+// counts as unsettled, so sending may resume. Revoked implements delivery.Receiver.
 func (s *Subscriber) Revoked(b *endpoint.Batch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -14,7 +14,8 @@ import (
 // TickInterval is how often Set.Tick must be called.
 const TickInterval = 500 * time.Millisecond
 
-// ActiveTicks is how many ticks a subscriber stays active after taking a message: between 1 and 1.5 seconds.
+// ActiveTicks is how many ticks a subscriber counts as active after taking a message: between 1 and 1.5 seconds. After that the
+// subscriber is idle, and publishers no longer wait for it.
 const ActiveTicks = 3
 
 // Set holds the state that the subscribers of one router share. The exported fields are required, and must not change.
@@ -25,7 +26,8 @@ type Set struct {
 	Metrics     *delivery.Metrics
 
 	ticks atomic.Int64 // a coarse clock: counts calls of Tick
-	// Subscribers with buffered or large copies, which Tick visits. The set's lock is taken after Subscriber.mu.
+	// The subscribers that Tick must visit, because they have buffered copies or are sending a large message. In the lock order,
+	// this field's internal lock comes after Subscriber.mu.
 	watched syncutil.Set[*Subscriber]
 	workers sync.WaitGroup
 }
@@ -38,7 +40,7 @@ func (set *Set) Tick(now time.Time) {
 	}
 }
 
-// Go runs work for subscribers on a new goroutine. f must return soon after these subscribers have closed.
+// Go runs f on a new goroutine, which Wait waits for. f must return soon after the subscribers that f serves have closed.
 func (set *Set) Go(f func()) { set.workers.Go(f) }
 
 // Wait waits for all functions that were passed to Go.
@@ -57,7 +59,8 @@ func (set *Set) Touch(a *Activity) {
 // IsActive reports whether a receiver was touched within the last ActiveTicks. Publishers wait only for active receivers.
 func (set *Set) IsActive(a *Activity) bool { return set.ticks.Load() < a.until.Load() }
 
-// Each unsettled copy costs memory, so a client with this many is treated as having no credit.
+// A client with maxUnsettled unsettled copies is treated as having no credit, because each such copy costs memory.
+// maxUnsettledLowMemory applies instead while the client's user is low on memory.
 const (
 	maxUnsettled          = 16384
 	maxUnsettledLowMemory = 1024

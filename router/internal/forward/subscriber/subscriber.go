@@ -20,9 +20,10 @@ type Options struct {
 	Source *amqp.Source
 	// Selector may be nil. The client does not count as a receiver of a message that the selector does not match.
 	Selector *selector.Selector
-	// NoLocal, unless 0, is the delivery.Envelope.Conn whose messages are filtered out as if by Selector.
+	// NoLocal, unless 0, is the number of a connection (delivery.Envelope.Conn). Messages published on that connection are
+	// filtered out as if by Selector.
 	NoLocal uint64
-	// UnsettledBound is shared by the receivers of an edge's client. It may be nil.
+	// UnsettledBound limits the unsettled deliveries that one user has on the links of one edge. It may be nil.
 	UnsettledBound *store.UnsettledBound
 	// Calls counts the requests and replies of the client's connection. It may be nil.
 	Calls *delivery.CallCounter
@@ -33,11 +34,13 @@ type Options struct {
 type Subscriber struct {
 	Link *endpoint.Sender
 
-	set              *Set
-	opts             Options
-	mode             amqp.SenderSettleMode
-	wildcard         bool // the client has subscribed to a pattern, so each copy names its address
-	exemptFromPacing bool // the pattern begins with a wildcard, so the client does not affect pacing
+	set      *Set
+	opts     Options
+	mode     amqp.SenderSettleMode
+	wildcard bool // the client has subscribed to a pattern, so each copy names its address
+	// The pattern begins with a wildcard, so the client takes no part in pacing, which slows a publisher to the speed of the
+	// fastest subscriber.
+	exemptFromPacing bool
 	takesBundles     bool
 	activity         Activity
 
@@ -47,10 +50,10 @@ type Subscriber struct {
 	writer       delivery.Writer
 	slow         slowStreams
 	gap          gap
-	dropped      uint64 // all copies dropped so far, including the unreported gap
+	dropped      uint64 // all copies dropped so far, whether or not reported to the client
 	unsettled    int    // copies sent and without an outcome
 	sinceOutcome int    // unsettled copies sent since the client's last outcome
-	redelivers   bool   // see EnableRedelivery
+	redelivers   bool   // copies that the client gives back are sent again (EnableRedelivery)
 	readsLarge   bool   // the link may still be writing a large message
 	watched      bool   // the subscriber is in Set.watched
 	closed       bool
@@ -99,13 +102,16 @@ func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
 	}
 	d := c.Delivery
 	active := s.set.IsActive(&s.activity)
-	idle := !active && d.OnEnqueue // end-to-end messages do not make a subscriber active
+	// Only a message that is accepted on enqueue makes a subscriber active. So for an end-to-end message, whose publisher waits
+	// for the client's outcome, inactivity does not show that the client is idle.
+	idle := !active && d.OnEnqueue
 	switch {
 	case idle && s.buffer.Memory.UnderPressure():
 		// An idle subscriber stops buffering early, which leaves the memory to active subscribers.
 		s.drop(d, int(c.Messages), delivery.DropMemory, b)
 	case idle && d.IsStream() && !s.buffer.IsMoving(time.Now()):
-		// The client has taken nothing for Window.Timeout. Each buffered stream would block its publisher for another timeout.
+		// The client has taken nothing for Window.Timeout, so drop the stream (a message that is still arriving) at once. In the
+		// buffer, the stream would block its publisher until the timeout had passed again.
 		s.drop(d, 1, delivery.DropTime, b)
 	default:
 		c.Paced = active && !s.exemptFromPacing
@@ -122,9 +128,12 @@ func (s *Subscriber) Flush(b *endpoint.Batch) {
 	s.flushLocked(b)
 }
 
-// unpaceWindowDivisor lets buffer.Buffer.UnpaceOldest fill half of the window. The other half is for the copies of messages that
-// another subscriber takes first. A subscriber with a selector can be first for some messages even if this subscriber is the
-// fastest for all others.
+// unpaceWindowDivisor limits how far a subscriber lets publishers run ahead: to half of the buffer's window (its capacity).
+//
+// A paced copy holds its publisher's credit, and does not count against the window. As the client consumes,
+// buffer.Buffer.UnpaceOldest moves paced copies into the window, which frees the credit. The other half of the window stays free
+// for the copies that stop being paced because another subscriber takes the message first. Even the fastest subscriber needs that
+// room, because a subscriber with a selector can be first for some messages.
 const unpaceWindowDivisor = 2
 
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {
@@ -138,8 +147,8 @@ func (s *Subscriber) flushLocked(b *endpoint.Batch) {
 			return
 		}
 		s.buffer.Remove(0, b)
-		// The copy has freed room in the window. Normally the outcome moves a paced copy into that room, but a settled copy has
-		// no outcome.
+		// Sending the copy has freed room in the window, so a paced copy can move in. Normally Subscriber.Outcome does that, but
+		// a copy that is sent settled gets no outcome.
 		if !c.Paced && s.presettles(c.Delivery) {
 			s.buffer.UnpaceOldest(unpaceWindowDivisor, b)
 		}
@@ -169,7 +178,7 @@ func (s *Subscriber) tick(now time.Time) {
 		s.checkLargeLocked(now)
 	}
 	s.sweepLocked(now, nil)
-	s.flushLocked(nil) // copies may have been waiting for memory, which sends no notification
+	s.flushLocked(nil) // Retry the copies that waited for memory, because nothing signals when memory becomes free.
 	s.buffer.Shrink()
 	if s.buffer.Len() == 0 && !s.readsLarge {
 		s.watched = false
@@ -189,7 +198,8 @@ func (s *Subscriber) Close(b *endpoint.Batch) {
 	s.buffer.Shrink()
 }
 
-// finish ends a copy's part in the outcome of d. A copy of a message that is accepted on enqueue has no part.
+// finish reports a copy's result to d, whose outcome depends on the results of its copies. It does nothing if d is accepted on
+// enqueue, because the outcome then does not wait for the copies.
 func finish(d *delivery.Delivery, kind delivery.Kind, err *amqp.Error, b *endpoint.Batch) {
 	if !d.OnEnqueue {
 		d.Finish(kind, err, b)
@@ -201,8 +211,8 @@ func (s *Subscriber) drop(d *delivery.Delivery, messages int, cause delivery.Cau
 	finish(d, delivery.Released, nil, b)
 }
 
-// countUnsent counts dropped messages of d. The messages are known to be lost unless d is end-to-end, in which case d may still
-// be returned to the publisher.
+// countUnsent counts dropped messages of d, for the metrics and the client's gap report. The messages count as certainly lost
+// only if d is accepted on enqueue. Otherwise the publisher may still get an outcome that makes it resend d.
 func (s *Subscriber) countUnsent(d *delivery.Delivery, messages int, cause delivery.Cause) {
 	if d.Balancer() != nil {
 		// An anycast message goes to another consumer or back to the publisher, so there is no gap.

@@ -11,11 +11,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// worker serves the subscribers of one user that exceed a distributor's allowance (group.go). The worker has one goroutine while
-// there are jobs.
+// worker makes copies in the background for the subscribers of one user. The distributor (the goroutine that read a message) may
+// spend only a limited time on each user, and leaves the remaining subscribers to the worker as a job (group.go). The worker has
+// one goroutine while there are jobs.
 //
-// To a publisher, the worker's backlog behaves like a subscriber's buffer. A queued message is accepted, and paces the publisher
-// while the subscribers are active. If the message does not fit or waits too long, it is dropped for these subscribers only.
+// To a publisher, the worker's backlog behaves like a subscriber's buffer. A queued message is accepted. While the subscribers
+// are consuming, the message also "paces" the publisher, that is, holds one unit of the publisher's credit. If the message does
+// not fit or waits too long, it is dropped for these subscribers only.
 type worker struct {
 	set *Set
 
@@ -25,21 +27,23 @@ type worker struct {
 	running  bool
 }
 
-// fanoutJob is a message that still has to be offered to some members of a group. The job holds a reference to the delivery.
+// fanoutJob is a message that still has to be offered to some members of a Group (one user's subscribers to one address). The job
+// holds a reference to the delivery.
 type fanoutJob struct {
-	d           *delivery.Delivery
-	group       *Group
-	first, last uint64 // see Group.between; a list would keep detached links in memory
+	d     *delivery.Delivery
+	group *Group
+	// The range of the members' serial numbers (Group.between). A list of the members would keep detached links in memory.
+	first, last uint64
 	size        int64
 	budget      *endpoint.Budget // the budget of the group's user
-	added       int64            // in Set.ticks
-	paced       bool             // the job has called Delivery.AddWaiter
+	added       int64            // when the job was queued, in Set.ticks
+	paced       bool             // the job paces the publisher (Delivery.AddWaiter)
 	work        time.Duration    // the work done so far
 }
 
 const (
-	// workerMemoryShare divides the memory budget to bound one worker's backlog. Messages that hold their publisher's credit may
-	// use twice as much: a quarter of the budget instead of an eighth.
+	// workerMemoryShare bounds one worker's backlog to an eighth of the router's memory budget. A message that holds its
+	// publisher's credit is queued until the backlog reaches twice that, a quarter.
 	workerMemoryShare = 8
 	// jobOverhead is the bytes that a job holds besides the payload.
 	jobOverhead = delivery.BufferedOverhead + int64(unsafe.Sizeof(fanoutJob{}))
@@ -57,22 +61,23 @@ func (w *worker) hasJobFrom(g *Group, conn uint64) bool {
 	return g.jobsByConn[conn] > 0
 }
 
-// add queues a job for left, the members that d's distributor has not served. work is the time that the distributor has already
-// spent. Only the distributor may call add.
+// add queues a job that offers d to the members in the parameter left, which d's distributor has not served. work is the time
+// that the distributor has already spent. Only the distributor may call add.
 func (w *worker) add(g *Group, left []*Subscriber, work time.Duration, d *delivery.Delivery, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
 		size: int64(d.Content.Size()) + jobOverhead, added: w.set.ticks.Load(), work: work,
 	}
 	if g.wildcard {
-		// Encode the head here, so that workers only need to read the content.
+		// A wildcard subscriber's copy must name its address. Add the address here, on the distributor, so that workers never
+		// modify the content that they share.
 		job.size += int64(d.Content.AddAddress(d.Address))
 	}
 	job.budget = left[0].buffer.Memory.Budget
 	d.RetainBuffered(job.budget)
 	job.budget.Hold(d.Content.Buffer())
 	if d.OnEnqueue {
-		// For the outcome and for pacing, the job counts as one buffered copy.
+		// Treat the job like a copy in a subscriber's buffer: the message is accepted now, and may pace the publisher.
 		d.Record(delivery.Accepted, b)
 		job.paced = job.mayPace(job.added) && d.AddWaiter()
 	} else {
@@ -163,7 +168,8 @@ func (w *worker) run() {
 		job.group.servedAt.Store(swept)
 		job.group.lastWork.Store(int64(job.work))
 		w.remove(job)
-		job.finish(delivery.NoReceiver, &batch) // the copies have outcomes of their own
+		// The job itself adds nothing to the message's outcome, because each copy reports its own result.
+		job.finish(delivery.NoReceiver, &batch)
 		jobs[0] = nil
 		jobs = jobs[1:]
 	}
@@ -197,7 +203,8 @@ func (w *worker) drop(job *fanoutJob, cause delivery.Cause, b *endpoint.Batch) {
 func (job *fanoutJob) mayPace(now int64) bool {
 	g := job.group
 	set := g.user.worker.set
-	// A worker that finishes no job for the group is like an idle subscriber, which must not block a publisher (G9).
+	// Stop pacing if the worker has finished no job for the group within ActiveTicks. Such a worker is like a subscriber that has
+	// stopped consuming, which must not block a publisher (G9).
 	stuck := now-max(job.added, g.servedAt.Load()) >= set.ActiveTicks
 	if g.exemptFromPacing || stuck {
 		return false
@@ -205,8 +212,8 @@ func (job *fanoutJob) mayPace(now int64) bool {
 	if set.IsActive(&g.activity) {
 		return true
 	}
-	// Subscribers whose cheap selectors rarely match look idle, but must not lose their few messages in a flood of other
-	// messages.
+	// No member has taken a message recently, but that may only be because their selectors rarely match. Keep pacing if the group
+	// is cheap to serve. Otherwise a flood of other messages would overflow the worker, and drop the few messages that do match.
 	return time.Duration(g.lastWork.Load()) < otherUserAllowance
 }
 
@@ -217,7 +224,8 @@ func (job *fanoutJob) unpace(b *endpoint.Batch) {
 	}
 }
 
-// finish releases the job's memory charge, reference, pacing and part of the delivery.
+// finish ends a job. It releases the memory charge and the reference to the message, stops pacing, and reports kind as the job's
+// contribution to the message's outcome.
 func (job *fanoutJob) finish(kind delivery.Kind, b *endpoint.Batch) {
 	job.budget.Unhold(job.d.Content.Buffer())
 	job.d.Release()

@@ -13,25 +13,27 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 )
 
-// Balancer gives each message of an anycast address to one consumer. Package anycast implements Balancer. Callers hold no lock.
+// Balancer gives each message of an anycast (balanced or closest) address to one consumer. Package anycast implements Balancer.
+// Callers hold no lock.
 type Balancer interface {
 	// Distribution returns Closest or Balanced. It takes no lock.
 	Distribution() store.Distribution
 
-	// Offer takes a message from a local publisher, and ends the distributor's part of d.
+	// Offer takes a message from a local publisher. The balancer takes over the caller's duty to call d.Distributed or d.Refuse.
 	Offer(d *delivery.Delivery, b *endpoint.Batch)
 	// OfferRemote is like Offer for a message from another router, which goes to a local consumer only.
 	OfferRemote(node string, d *delivery.Delivery, b *endpoint.Batch)
 	// Discard removes d if d still waits for a consumer.
 	Discard(d *delivery.Delivery, b *endpoint.Batch)
 
-	// ConsumerLeft precedes ConsumersChanged when a local consumer has left.
+	// ConsumerLeft reports that a local consumer has detached. A call of ConsumersChanged follows.
 	ConsumerLeft(*subscriber.Subscriber)
 	// ConsumersChanged reports that a consumer has attached or detached.
 	ConsumersChanged()
 	// Watch adds or removes a publisher whose credit the balancer updates when the consumers change.
 	Watch(p Publisher, on bool)
-	// Close releases the waiting messages because the distribution has changed.
+	// Close is called when the balancer is replaced because the address's distribution has changed. The waiting messages get the
+	// outcome released.
 	Close()
 }
 
@@ -69,7 +71,9 @@ func (a *Address) notifyBalancer() {
 func (t *Table) Redistribute() (changed bool) {
 	var replaced []Balancer
 	t.mu.Lock()
-	t.wildcards.invalidate() // An edge has no balancers, but patterns must not match anycast addresses at an edge either.
+	// Wildcard patterns must not match anycast addresses, so their cached matches may be outdated. Invalidate them even if no
+	// balancer changes below, because an edge has no balancers.
+	t.wildcards.invalidate()
 	for _, a := range t.addresses {
 		before := a.Balancer()
 		if a.TempOwner != "" || a.pattern {
@@ -94,7 +98,8 @@ func (t *Table) Redistribute() (changed bool) {
 	return changed
 }
 
-// interestLeaving is what a router that is drained or stopping announces instead of its number of anycast consumers.
+// Each router announces to the network how many consumers it has for an anycast address. interestLeaving is announced instead of
+// that number by a router that is drained or stopping.
 const interestLeaving = math.MaxUint32
 
 // anycastInterest returns the value that a router announces for an anycast address. consumers is the number of local consumers,

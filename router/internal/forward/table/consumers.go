@@ -17,8 +17,9 @@ type user struct {
 	interest userInterest
 }
 
-// Subscribe adds a user's subscriber to an address, and returns the address. The error is amqp:resource-limit-exceeded if the
-// user may not add to the network's interest (interest.go).
+// Subscribe adds a user's subscriber to an address, and returns the address. Routers announce the addresses that have subscribers
+// (their "interest") to the whole network, which costs memory at every interior router. The error is amqp:resource-limit-exceeded
+// if the user may add no more interest (interest.go).
 func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Address, *amqp.Error) {
 	t.mu.Lock()
 	a := t.acquireLocked(name)
@@ -30,11 +31,13 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 	}
 	a.count(s, 1)
 	if !s.TakesBundles() && a.withoutBundles == 1 {
-		// Stop bundling before the subscriber joins the group, or the subscriber could get one message and then miss a bundle.
+		// s is the address's first subscriber that cannot take bundles (batches of small messages). Recompute the targets before
+		// s joins, so that bundles are split from now on. Otherwise s could get one message and then miss an unsplit bundle.
 		t.routeLocked(a)
 	}
 	g.Add(s)
-	a.subscribers = append(a.subscribers, s) // earlier snapshots end before the new element
+	// Appending in place is safe for concurrent readers, whose slices end before the new element.
+	a.subscribers = append(a.subscribers, s)
 	t.consumersChangedLocked(a)
 	t.mu.Unlock()
 	a.notifyBalancer()
@@ -51,15 +54,17 @@ func (a *Address) count(s *subscriber.Subscriber, delta int) {
 	}
 }
 
-// interestSelective is the value that a router announces for a topic or pattern instead of 1, if a receiver may take only some
-// messages. Publishers then form no bundles. A partly taken bundle keeps all its credit, so a slow subscriber could otherwise set
-// the pace for a fast subscriber that has a selector (G9).
+// A router normally announces the value 1 for a topic or pattern that has local receivers. It announces interestSelective instead
+// if a receiver may take only some messages, and publishers then form no bundles.
+//
+// The reason is that a bundle holds its publisher's credit until all its messages are taken. A fast subscriber with a selector
+// takes only some of them, so the publisher, and with it that subscriber, would have to wait for a slow subscriber (G9).
 const interestSelective = 2
 
 // hasSelectiveRouter reports whether another router has announced interestSelective for a topic or pattern. Table.mu is held.
 func (a *Address) hasSelectiveRouter() bool { return len(a.remoteConsumers) > 0 }
 
-// groupLocked returns a user's group at an address, and creates the group if necessary.
+// groupLocked returns the group that holds a user's subscribers to an address, and creates the group if necessary.
 func (t *Table) groupLocked(a *Address, userName string) (*subscriber.Group, error) {
 	u := t.users[userName]
 	if u == nil {
@@ -130,10 +135,11 @@ func (t *Table) consumersChangedLocked(a *Address) {
 	consumers := uint64(min(a.localConsumers(), 1))
 	switch {
 	case a.TempOwner == t.cfg.Node:
-		consumers = 0 // other routers route a temporary address by its name
+		// Announce nothing for this router's own temporary address, because other routers find this router in the address's name.
+		consumers = 0
 	case a.balancer != nil && consumers > 0:
 		consumers = anycastInterest(a.localConsumers(), t.leaving)
-	case !a.IsTemporary() && a.selective+len(a.edges) > 0: // an edge does not say whether its clients have selectors
+	case !a.IsTemporary() && a.selective+len(a.edges) > 0: // an edge counts as selective, because its clients may have selectors
 		consumers = interestSelective
 	}
 	if consumers != a.announced {
@@ -142,14 +148,16 @@ func (t *Table) consumersChangedLocked(a *Address) {
 	}
 }
 
-// SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes that router's
-// interest. Any other value is 1 or interestSelective, unless the address is anycast (anycastInterest).
+// SetRemoteInterest records the value that another router has announced for an address. The parameter consumers is:
+//   - 0 if the router no longer has consumers;
+//   - the result of anycastInterest, normally the approximate number of consumers, for a balanced or closest address;
+//   - 1 or interestSelective for any other address.
 func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	interested := consumers > 0
 	t.mu.Lock()
 	a := t.addresses[name]
 	had := a != nil && slices.Contains(a.remote.Nodes(), node)
-	// remoteConsumers has no entry for a count of 1.
+	// An announced value of 1 is not stored in remoteConsumers, so a missing entry counts as 1.
 	unchanged := had == interested && (!had || max(a.remoteConsumers[node], 1) == consumers)
 	if unchanged {
 		t.mu.Unlock()

@@ -14,7 +14,8 @@ import (
 
 // Queue takes the messages of a temporary address at the router that created the address.
 type Queue interface {
-	// Offer takes a message that is accepted on enqueue. It returns false if each local subscriber must get a copy instead.
+	// Offer takes a message that is accepted on enqueue, which means that the publisher does not wait for a consumer's outcome.
+	// Offer returns false if each local subscriber must get a copy instead, as for a temporary topic.
 	Offer(d *delivery.Delivery, b *endpoint.Batch) bool
 }
 
@@ -31,19 +32,21 @@ func (a *Address) HasQueue() bool { return a.exact.Load().queue != nil }
 
 // Source says how a message has reached this router. The zero value is for a message that the router has generated or delayed.
 type Source struct {
-	// Reader becomes subscriber.Fanout.Reader.
+	// Reader is the user whose connection the calling goroutine reads, or "" if the goroutine serves several users. Reader
+	// decides how much time the goroutine may spend on making copies (subscriber.Fanout).
 	Reader string
 	// Edge, if not nil, is the edge that sent the message. That edge has already served its own clients, and gets no copy.
 	Edge *neighbor.Link
 }
 
-// Distribute gives a message that was published at this router to the address's receivers at all routers. It ends the
-// distributor's part of d.
+// Distribute gives a message that was published at this router to the address's receivers at all routers. Distribute takes over
+// the caller's duty to call d.Distributed or d.Refuse.
 func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *endpoint.Batch) {
 	d.Address = a.Name
-	targets := a.Targets().of(d) // one snapshot, because the policy may change concurrently
+	targets := a.Targets().of(d) // Load the targets only once, because a policy change may replace them concurrently.
 	if targets.balancer != nil && d.IsBundle() {
-		// The address has become anycast since the bundle was started.
+		// A bundle (a batch of small messages) is formed only for a topic, but the address has become balanced or closest since.
+		// Split the bundle, so that each message is balanced separately.
 		d.Split(b, func(m *delivery.Delivery) { targets.balancer.Offer(m, b) })
 		d.Distributed(b)
 		return
@@ -67,15 +70,18 @@ func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *end
 // Arrival says how a copy from another router has reached this one.
 type Arrival struct {
 	Router string // the sending router; empty for this edge's interior router
-	Path   string // wire.Label.Path
-	Bulk   bool   // the copy came on a lane for large messages, which a path switch does not flush
+	Path   string // the routers that the copy must still reach, encoded as in wire.Label.Path
+	// The copy came on a link reserved for large messages. Such a link is not flushed when the path changes, so the copy is
+	// exempt from the check for late arrivals.
+	Bulk bool
 }
 
 // DistributeCopy gives another router's copy to the local receivers, and forwards the copy along its path. Interior routers that
-// are not on the path get no copy, because the originating router has served them (G5). DistributeCopy ends the distributor's
-// part of d.
+// are not on the path get no copy from here, because the originating router reaches them by other paths, and they would get a
+// duplicate (G5). Like Distribute, DistributeCopy takes over the duty to call d.Distributed or d.Refuse.
 func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.Batch) {
-	// Between interior routers, only a copy to an anycast or temporary address has no path.
+	// Between interior routers, a copy without a path is for either an anycast (balanced or closest) address or a temporary
+	// address. This address is not temporary, so the copy goes to the balancer.
 	if from.Router != "" && from.Path == wire.NoPath && naming.TemporaryOwner(d.Address) == "" {
 		if x := t.Find(d.Address).Balancer(); x != nil {
 			x.OfferRemote(from.Router, d, b)
@@ -86,7 +92,9 @@ func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.B
 		return
 	}
 	if !d.IsSettled() {
-		d.Pace(nil) // the sender learns from the copy's settlement when pacing has ended here
+		// Delay settling the copy until a subscriber takes the message or no active subscriber waits for it. The sending router
+		// uses the settlement to slow the publisher down.
+		d.Pace(nil)
 	}
 	defer d.Distributed(b)
 	if d.IsStream() {
@@ -119,8 +127,9 @@ func (t *Table) localTargets(address string) *Targets {
 	return t.withMatches(address, noTargets)
 }
 
-// of returns the targets that apply to d. Only wildcard subscribers get copies of a queue's message. A receiver of the exact
-// address that has not joined the queue yet would otherwise process the message twice.
+// The method of returns the targets that apply to d. The result is t, unless d goes to a queue. A queue's consumers get d from
+// the store, so only wildcard subscribers get copies. A receiver of the exact address may be about to join the queue, and would
+// process the message twice if it got a copy too.
 func (t *Targets) of(d *delivery.Delivery) *Targets {
 	switch {
 	case !d.ToQueue:
@@ -133,13 +142,14 @@ func (t *Targets) of(d *delivery.Delivery) *Targets {
 
 func (t *Targets) hasLocal() bool { return len(t.Subscribers)+len(t.Edges)+len(t.patterns()) > 0 }
 
-// TakesBundles reports whether all local receivers take a bundle unsplit, and no other router has announced interestSelective.
+// TakesBundles reports whether messages to the address may travel as bundles: all local receivers take a bundle unsplit, and no
+// other router has announced a receiver that may take only some messages (interestSelective).
 func (t *Targets) TakesBundles() bool {
 	isTopic := t.balancer == nil && t.queue == nil
 	return isTopic && !t.avoidsBundles && len(t.Edges)+len(t.patterns()) == 0
 }
 
-// all yields t, and then the targets of each matching pattern.
+// The method all yields t, and then the targets of each matching pattern.
 func (t *Targets) all(yield func(*Targets) bool) {
 	if !yield(t) {
 		return
@@ -160,12 +170,14 @@ func (t *Targets) offerLocally(d *delivery.Delivery, from Source, b *endpoint.Ba
 		})
 		return
 	}
-	// A temporary queue does not take an end-to-end message, because the publisher waits for a consumer's outcome.
+	// A temporary queue takes only a message that is accepted on enqueue. If the publisher waits for a consumer's outcome, the
+	// message bypasses the queue, and is offered to the subscribers below.
 	queued := t.queue != nil && d.OnEnqueue && t.queue.Offer(d, b)
 	fanout := subscriber.Fanout{Delivery: d, Reader: from.Reader}
 	var served map[*neighbor.Link]bool
 	if len(t.patterns()) > 0 {
-		// A user or an edge can appear under several patterns. The user gets one allowance, and the edge gets one copy (G5).
+		// A user or an edge can appear under several matching patterns. Track both across the patterns, so that the user's
+		// subscribers share one time allowance for making copies, and the edge gets only one copy (G5).
 		fanout.Spent = map[*subscriber.User]time.Duration{}
 		served = map[*neighbor.Link]bool{}
 	}

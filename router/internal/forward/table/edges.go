@@ -7,13 +7,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 )
 
-// parent is an interior router's claim that an edge is attached to that router.
+// parent is an interior router's claim that an edge is attached to that router. Several routers can claim one edge, because after
+// a failover the previous router may not have noticed yet that the edge has left. The claim with the latest attach time wins.
 type parent struct {
 	node  string
-	since uint64 // The attach time, by the edge's clock. Routers with earlier claims have not noticed yet that the edge has left.
+	since uint64 // the attach time, by the edge's clock
 }
 
-// SetParent records that an edge attached to the router node at the time since. A since of 0 removes that router's claim.
+// SetParent records the claim of the interior router named node that edge is attached there. The parameter since is the attach
+// time, or 0 to remove the claim.
 func (t *Table) SetParent(edge, node string, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -33,8 +35,9 @@ func (t *Table) setParentLocked(edge, node string, since uint64) {
 	}
 }
 
-// SetEdgeLink records that an edge attached to this router at the time since. A since of 0 removes this router's claim, and also
-// removes link unless a newer link has been registered for the edge.
+// SetEdgeLink records that an edge is attached to this router through link. The parameter since is the attach time, or 0 if the
+// edge has detached. A detach removes this router's claim, and also removes link unless a newer link has been registered for the
+// edge.
 func (t *Table) SetEdgeLink(edge string, link *neighbor.Link, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -114,7 +117,8 @@ func (t *Table) parentLocked(edge string) string {
 // EdgeLink returns the link to an attached edge, or nil.
 func (t *Table) EdgeLink(edge string) *neighbor.Link {
 	if edge == "" {
-		return nil // an ordinary address has no owner, and must not cost a lock
+		// Callers pass the owner of a temporary address, which is empty for an ordinary address. That common case skips the lock.
+		return nil
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -10,19 +10,21 @@ import (
 // Bounds on interest (G15).
 //
 // A router's interest is the set of addresses and patterns that the router's clients receive from. Every interior router holds
-// the interest of the whole network. A router cannot discard another router's interest, because subscribers would then silently
-// miss messages. So the bound is enforced by refusing a client's attach. The client's router holds the same interest as all other
-// routers, and therefore knows when the total is too large.
+// the interest of the whole network, so the total memory must be bounded (Config.AddressMemory). A router cannot discard another
+// router's interest, because subscribers would then silently miss messages. So the bound is enforced by refusing a client's
+// attach. The client's router holds the same interest as all other routers, and therefore knows when the total is too large.
 //
-// Interest does not name users, so a router cannot tell which user holds the most. Instead, the last tenth of the bound is a
-// reserve, which is divided by the number of routers and edges. Once the rest is full, a user may add interest at a router only
-// up to that allowance. For example, with the default bound of 16 MiB and 8 routers, the allowance applies from 14.4 MiB on, and
-// is about 205 KiB. An edge gets the allowance from its interior router.
+// Announced interest does not name users, so a router cannot tell which user holds the most in the network. Instead, the last
+// tenth of the bound is a reserve. The reserve divided by the number of routers and edges is the allowance. Once the first nine
+// tenths are full, a user may add interest at a router only while the user's interest at that router stays within the allowance.
+// For example, with the default bound of 16 MiB and 8 routers, the allowance applies from 14.4 MiB on, and is about 205 KiB. An
+// edge gets the allowance from its interior router.
 
-// minInterestAllowance leaves each user about 30 addresses at each router of a very large network.
+// minInterestAllowance is the smallest allowance, in bytes. Even in a very large network, each user can then receive from about
+// 30 addresses at each router.
 const minInterestAllowance = 16 << 10
 
-// Estimates of memory in bytes, without the name.
+// Estimates of the memory that interest takes, in bytes, not counting the address's name.
 const (
 	addressOverhead = 450 // an Address with its Targets
 	patternOverhead = 300 // a pattern's nodes in the index
@@ -85,8 +87,8 @@ func (t *Table) ImposeInterestAllowance(bytes int64) {
 // userInterest is the interest that one user holds at this router.
 type userInterest struct {
 	bytes int64
-	// The shapes of the user's patterns (length and wildcard positions) bound the time that any router needs to match an address
-	// against these patterns.
+	// The shapes of the user's patterns. A shape is a pattern's length and the positions of its wildcards. The time that any
+	// router needs to match an address grows with the distinct shapes, so userInterest.take limits them for each user.
 	shapes model.ShapeSet
 }
 

@@ -17,7 +17,8 @@ import (
 // Config configures a table. All fields are required.
 type Config struct {
 	Node string // this router
-	// AddressMemory bounds the network's interest, in bytes (interest.go).
+	// AddressMemory bounds, in bytes, the memory for the network's interest: the addresses and patterns for which any router has
+	// consumers (interest.go).
 	AddressMemory int64
 	Paths         *multicast.Paths
 	Subscribers   *subscriber.Set
@@ -33,7 +34,7 @@ type Hooks struct {
 	NewBalancer func(*Address) Balancer
 	// IsMatchable reports whether the policy lets patterns match an address.
 	IsMatchable func(address string) bool
-	// Defer is multicast.Network.Defer.
+	// Defer schedules a function to run later on the routing protocol's goroutine (multicast.Network.Defer).
 	Defer func(func())
 }
 
@@ -42,26 +43,29 @@ type Table struct {
 	cfg   Config
 	hooks Hooks
 
-	// streamOrder is held while a stream is distributed, so that all links of this router queue streams in the same order. If two
-	// links had two streams in opposite orders, each stream would wait for the other to end. There is no such order between
-	// routers, where only a timeout breaks the deadlock. That is one reason to stream only messages that are too large to hold in
-	// memory.
+	// streamOrder is held while a stream (a large message that is forwarded while still arriving) is distributed, so that all
+	// links of this router queue streams in the same order. If two links had two streams in opposite orders, each stream would
+	// wait for the other to end. There is no such order between routers, where only a timeout breaks the deadlock. That is one
+	// reason to stream only messages that are too large to hold in memory.
 	streamOrder sync.Mutex
 
-	// indexMu lets the message path read addresses and wildcards.patterns without waiting for mu, which every attach takes. A
-	// writer of either field holds mu, and takes indexMu only for the change itself.
+	// indexMu lets the message path read the fields Table.addresses and wildcards.patterns without waiting for mu, which every
+	// attach takes. A writer of either field holds mu, and takes indexMu only for the change itself.
 	indexMu sync.RWMutex
 
-	mu         sync.Mutex
-	addresses  map[string]*Address
-	peerLinked map[*Address]struct{}     // the addresses to reroute individually; see usesPeerLinks
-	stale      []*Address                // anycast addresses that refresh has yet to reroute
+	mu        sync.Mutex
+	addresses map[string]*Address
+	// The addresses whose Targets hold links to specific routers, and must be recomputed when the topology changes
+	// (usesPeerLinks).
+	peerLinked map[*Address]struct{}
+	stale      []*Address                // Anycast (balanced or closest) addresses that Table.refresh has yet to recompute.
 	edges      map[string]*neighbor.Link // the edges attached to this router, by name
-	parents    map[string][]parent       // by edge name; the most recent is last
-	users      map[string]*user
-	wildcards  wildcards
-	interest   networkInterest
-	leaving    bool // see SetLeaving
+	// For each edge, the interior routers that claim to have the edge attached. The latest attach is last.
+	parents   map[string][]parent
+	users     map[string]*user
+	wildcards wildcards
+	interest  networkInterest
+	leaving   bool // this router is drained or stopping (SetLeaving)
 }
 
 // Address is an entry of the table.
@@ -72,13 +76,13 @@ type Address struct {
 
 	table   *Table
 	pattern bool                    // Name has wildcards (wildcard.go)
-	exact   atomic.Pointer[Targets] // the targets without matching patterns
-	matched atomic.Pointer[Targets] // the targets with matching patterns; may be nil or stale
+	exact   atomic.Pointer[Targets] // the targets, leaving out the consumers of matching patterns
+	matched atomic.Pointer[Targets] // a cache of the targets including those consumers; may be nil or stale
 
 	// Guarded by Table.mu.
 	refs            int // publishers, consumers and interested routers
 	subscribers     []*subscriber.Subscriber
-	withoutBundles  int // subscribers that take no bundles
+	withoutBundles  int // subscribers that cannot take bundles (batches of small messages)
 	selective       int // subscribers with a selector
 	groups          []*subscriber.Group
 	edges           []*neighbor.Link
@@ -86,7 +90,7 @@ type Address struct {
 	queue           Queue
 	interest        int64              // this address's part of networkInterest.bytes
 	remote          multicast.Audience // interested routers
-	remoteConsumers map[string]uint64  // by router, the announcements other than 1; see anycastInterest
+	remoteConsumers map[string]uint64  // The value that each interested router has announced, unless the value is 1 (SetRemoteInterest).
 	announced       uint64             // the last value passed to Hooks.SetInterest
 }
 
@@ -96,19 +100,19 @@ type Targets struct {
 	Edges       []*neighbor.Link
 	// Peers holds the other routers with consumers of an anycast or temporary address. For anycast, the nearest is first.
 	Peers []*neighbor.Link
-	// Locations is parallel to Peers, for an anycast address.
+	// Locations gives the path cost and the number of consumers for each element of Peers, for an anycast address.
 	Locations []Location
-	// SkipLocal is set if the local consumers of an anycast address get nothing, because this router is leaving and a staying
-	// router has consumers.
+	// SkipLocal is set if the local consumers of an anycast address get nothing, because this router is drained or stopping, and
+	// a router in normal operation has consumers.
 	SkipLocal bool
 
 	balancer Balancer            // nil for multicast
 	queue    Queue               // set for a temporary address of this router
-	groups   []*subscriber.Group // Subscribers, by user
+	groups   []*subscriber.Group // the elements of Subscribers, grouped by user
 	audience multicast.Audience  // the other routers, for multicast
-	matches  *matches            // nil in Address.exact
+	matches  *matches            // what matching patterns add; nil in Address.exact
 
-	avoidsBundles bool // a subscriber takes no bundles, or another router has announced interestSelective
+	avoidsBundles bool // A local subscriber cannot take bundles, or a receiver at another router may take only some messages.
 }
 
 // New returns an empty table. Connect must be called next.
@@ -122,7 +126,8 @@ func New(cfg Config) *Table {
 // Connect sets the hooks, which cannot be part of Config because the components behind them are built on top of t.
 func (t *Table) Connect(h Hooks) { t.hooks = h }
 
-// Tick renews the users' fan-out allowances and discards stale state. It must be called every subscriber.TickInterval.
+// Tick renews the time that may be spent on making copies for each user's subscribers (the fan-out allowance), and discards stale
+// state. It must be called every subscriber.TickInterval.
 func (t *Table) Tick() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -168,7 +173,8 @@ func (t *Table) acquireLocked(name string) *Address {
 		if a.TempOwner == "" && !a.pattern {
 			a.balancer = t.hooks.NewBalancer(a)
 		}
-		t.routeLocked(a) // before the address is visible, because readers expect targets
+		// Compute the targets before the address becomes visible to Find, because readers assume that a.exact is not nil.
+		t.routeLocked(a)
 		t.indexMu.Lock()
 		t.addresses[name] = a
 		if a.pattern {
@@ -225,14 +231,15 @@ func (t *Table) routeLocked(a *Address) {
 	}
 }
 
-// usesPeerLinks reports whether messages go end to end on the link to each router, instead of along a multicast tree. These links
-// must be looked up again when the topology changes. Table.mu is held.
+// usesPeerLinks reports whether the address's messages are sent on a separate link to each destination router, instead of along a
+// multicast tree. These links must be looked up again when the topology changes. Table.mu is held.
 func (a *Address) usesPeerLinks() bool {
 	return a.IsTemporary() || (a.balancer != nil && !a.remote.IsEmpty())
 }
 
 func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
-	// The owner announces no interest, because the address contains the owner's name.
+	// The router that created the address (the owner) is always a target. It is found from the address's name, and so announces
+	// no interest.
 	switch owner := t.linkLocked(a.TempOwner); {
 	case owner == nil:
 	case owner.Edge:
@@ -241,8 +248,8 @@ func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
 		targets.Peers = append(targets.Peers, owner)
 	}
 	for _, link := range t.interestedPeers(a) {
-		// If the owner is an edge, the edge's parent may also have consumers. The parent gets one copy for itself and the edge
-		// (G5).
+		// If the owner is an edge that is attached elsewhere, Peers already holds the link to the edge's interior router. That
+		// router may also have consumers of its own, but must get only one copy (G5).
 		if !slices.Contains(targets.Peers, link) {
 			targets.Peers = append(targets.Peers, link)
 		}
@@ -276,8 +283,9 @@ func (t *Table) Reroute() {
 func (t *Table) rerouteAddresses() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.wildcards.invalidate() // the grants may have changed
-	// If addresses are still stale, a call of refresh is already scheduled, and will work through the new list.
+	t.wildcards.invalidate() // The routers' grants may have changed, and they decide whose patterns count as matches.
+	// If t.stale is not empty, a call of Table.refresh is already scheduled, and will work through the list that is rebuilt
+	// below.
 	scheduled := len(t.stale) > 0
 	t.stale = t.stale[:0]
 	for a := range t.peerLinked {
@@ -292,8 +300,9 @@ func (t *Table) rerouteAddresses() {
 	}
 }
 
-// refresh reroutes the stale anycast addresses in small batches, because other goroutines need Table.mu, and the routing protocol
-// needs this goroutine. Until an address is refreshed, messages use the old links, and wait if the old links are closed.
+// refresh recomputes the targets of one small batch of the addresses in t.stale, and schedules itself again for the rest. Doing
+// all at once would hold Table.mu too long, and would block the routing protocol, on whose goroutine refresh runs. Until an
+// address is refreshed, messages use the old links, and wait if the old links are closed.
 func (t *Table) refresh() {
 	const batchSize = 50
 	t.mu.Lock()

@@ -9,10 +9,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// A pattern is an entry of the Table like any address: a pattern has local consumers and interested routers, and is announced by
-// name. Nothing is published to a pattern. Instead, the Targets of an address refer to the matching patterns. The audience is the
-// union of the audiences of the address and these patterns. So a router that is interested in both orders.* and orders.# gets one
-// copy of a message to orders.eu (G5).
+// A pattern is an entry of the Table like any address: a pattern has local consumers, and is announced by name to the other
+// routers. Nothing is published to a pattern. Instead, the Targets of an address refer to the matching patterns. A message's
+// audience (the other routers that get a copy) is the union of the routers that have consumers of the address or of these
+// patterns. So a router that has consumers of both orders.* and orders.# gets one copy of a message to orders.eu (G5).
 //
 // Patterns are matched lazily. A change to any pattern only increments wildcards.version, and Address.Targets matches again when
 // the address's snapshot has an older version. Updating the matching addresses at once would make each attach take time
@@ -26,7 +26,7 @@ const maxCachedMatches = 16
 // wildcards indexes the patterns of a Table.
 type wildcards struct {
 	version  atomic.Uint64              // incremented when the matches of any address may have changed; 0 before the first pattern
-	patterns model.PatternMap[*Address] // see Table.indexMu
+	patterns model.PatternMap[*Address] // read under Table.indexMu; written under both Table.mu and indexMu
 	matched  syncutil.Set[*Address]     // the addresses that have cached a matching pattern
 	swept    uint64                     // the version at the last sweep; guarded by Table.mu
 }
@@ -54,7 +54,7 @@ func (w *wildcards) sweep() {
 // matches is what the patterns contribute to the targets of an address.
 type matches struct {
 	version  uint64
-	exact    *Targets           // the exact targets that the matches extend
+	exact    *Targets           // the address's own targets (Address.exact) at the time of matching
 	patterns []*Address         // the matching patterns with local consumers
 	audience multicast.Audience // the routers that are interested in any matching pattern
 }
@@ -96,10 +96,11 @@ func (a *Address) Targets() *Targets {
 	return t
 }
 
-// withMatches returns an address's exact targets, extended by the matching patterns. The cost of matching depends on the shapes
-// of the patterns, and not on the number of patterns.
+// withMatches returns the targets in the parameter exact, extended by the patterns that match address. The cost of matching
+// depends on the distinct shapes of the patterns (their lengths and wildcard positions), and not on the number of patterns.
 func (t *Table) withMatches(address string, exact *Targets) *Targets {
-	// Read the version first, so that a concurrent change leaves the result stale.
+	// Read the version before matching. If a pattern changes meanwhile, the result then carries the old version, and
+	// Address.Targets matches again.
 	m := &matches{exact: exact, version: t.wildcards.version.Load()}
 	var nodes []string
 	avoidsBundles := exact.avoidsBundles
@@ -135,17 +136,19 @@ func (t *Table) match(found []*Address, address string) []*Address {
 		return true
 	})
 	t.indexMu.RUnlock()
-	// Only a flush marker has an empty address. The policy is consulted only after a match, which saves that cost for most
-	// addresses.
+	// Discard the matches if the address is empty (a flush marker, which routers exchange internally), is itself a pattern, or is
+	// hidden from patterns by the policy. These checks come after the matching, so that the many addresses without a match skip
+	// the policy lookup.
 	if len(found) > 0 && (address == "" || model.IsPattern(address) || !t.hooks.IsMatchable(address)) {
 		return nil
 	}
 	return found
 }
 
-// changesMatches reports whether a pattern's new targets invalidate the cached matches. An address reads a pattern's local
-// consumers for each message, so of these consumers only the first to attach and the last to detach matter. old is nil for a new
-// pattern, which has no consumers yet.
+// changesMatches reports whether the change of a pattern's targets from old to next invalidates the matches that addresses have
+// cached. The cache records only whether a pattern has local consumers, because the consumers themselves are looked up for each
+// message. So only the first local attach and the last local detach matter. old is nil for a new pattern, which has no consumers
+// yet.
 func changesMatches(old, next *Targets) bool {
 	if old == nil {
 		return false

@@ -47,17 +47,18 @@ type Queue struct {
 	activity    subscriber.Activity // combined for all consumers
 
 	mu        sync.Mutex
-	messages  buffer.Buffer      // charged to the queue's creator
-	postponed []buffer.Unsettled // see maxImmediateRetries
-	skipped   uint64             // the newest buffer.Copy.Seq that a consumer has skipped
-	returns   uint64             // counts the messages that have returned to the list
+	messages  buffer.Buffer      // charged to the memory budget of the queue's creator
+	postponed []buffer.Unsettled // messages that were given back too often, and wait for the next tick
+	skipped   uint64             // the highest serial number (buffer.Copy.Seq) that any consumer has skipped
+	returns   uint64             // counts the times that a message was put back into the list
 	dropped   uint64
 	consumers []*Consumer
-	selective int  // the number of selective consumers
-	turn      int  // the index of the consumer that is served next
-	unserved  int  // how many consumers in a row must take nothing before the dispatcher stops
-	running   bool // the queue's goroutine is the dispatcher
-	closed    bool
+	selective int // the number of consumers that may skip messages (Consumer.selective)
+	turn      int // the index of the consumer that is served next
+	// The turns left before the dispatcher stops. Reset to the number of consumers whenever a consumer takes or skips a message.
+	unserved int
+	running  bool // the queue's goroutine is the dispatcher
+	closed   bool
 }
 
 // Consumer is a subscriber's place in a queue.
@@ -70,7 +71,8 @@ type Consumer struct {
 	selective   bool   // the consumer has a selector, or has skipped a message that was too large
 	returns     uint64 // Queue.returns when skippedUpTo was last reset
 	draining    bool
-	flows       uint32 // endpoint.Sender.Flows at the drain request
+	// The link's count of flow frames when the client asked to drain, so that the answer is not applied to a later request.
+	flows uint32
 }
 
 func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endpoint.Budget) *Queue {
@@ -81,7 +83,7 @@ func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endp
 }
 
 func (q *Queue) dropLocked(_ *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
-	q.countDroppedLocked(cause) // a queue holds no bundles, so a copy is one message
+	q.countDroppedLocked(cause) // a queue never batches messages into bundles, so each drop is one message
 }
 
 func (q *Queue) countDroppedLocked(cause delivery.Cause) {
@@ -89,11 +91,13 @@ func (q *Queue) countDroppedLocked(cause delivery.Cause) {
 	q.subscribers.Metrics.Dropped(cause, 1)
 }
 
-// Offer implements table.Queue.
+// Offer gives a published message to a consumer, or buffers or drops the message. It implements table.Queue, and always returns
+// true.
 func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	// A stream cannot wait for a consumer to attach, because the stream's publisher would have to wait too.
+	// Do not buffer a stream (a large message that is still arriving) if there is no consumer, because the stream's publisher
+	// would be blocked until a consumer attaches.
 	if q.closed || (d.IsStream() && len(q.consumers) == 0) {
 		return true
 	}
@@ -119,20 +123,23 @@ func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	active := q.subscribers.IsActive(&q.activity)
 	if !active && q.dispatchesInlineLocked() && q.messages.Memory.UnderPressure() {
-		// No consumer takes messages, so the memory is left to active receivers.
+		// Memory is short and no consumer is taking messages. Drop the message, to leave the memory to receivers that are
+		// consuming.
 		q.countDroppedLocked(delivery.DropMemory)
 		return
 	}
 	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) && !slices.ContainsFunc(q.consumers, (*Consumer).hasCredit) {
-		// The consumers have taken nothing for Window.Timeout. Each buffered stream would block its publisher for another
-		// timeout.
+		// The consumers have taken nothing for Window.Timeout, so drop the stream at once. In the list, the stream would block
+		// its publisher until the timeout had passed again.
 		q.countDroppedLocked(delivery.DropTime)
 		return
 	}
 	if q.messages.NeedsSweep() {
 		q.sweepLocked(time.Now(), b)
 	}
-	// A responder publishes to many temporary queues, so a single queue paces the responder only when that queue is half full.
+	// A paced message holds its publisher's credit until a consumer takes the message, which slows the publisher down. Pace only
+	// once the queue is half full, because the publisher is typically a server that replies to many temporary queues, and one
+	// queue should not delay the replies to the others.
 	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2)
 	m.Expires = m.Delivery.IsStream()
 	// If the queue is full, evict old messages that a consumer has skipped, rather than drop the new message. A typical example
@@ -165,7 +172,8 @@ func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 }
 
 func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
-	// Publishers wait only for the messages that an active consumer may still take (G9).
+	// Publishers must wait only for messages that an active (recently consuming) consumer may still take (G9). So stop pacing the
+	// messages that every active consumer has skipped, or all messages if no consumer is active.
 	rules := buffer.Rules{UnpaceUpTo: math.MaxUint64}
 	for _, c := range q.consumers {
 		if c.subscriber.IsActive() {
@@ -173,8 +181,8 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		}
 	}
 	if betweenConsumers := rules.UnpaceUpTo == math.MaxUint64 && q.subscribers.IsActive(&q.activity); betweenConsumers {
-		// No attached consumer is active, but the queue was active just now. An application may attach a new consumer for each
-		// message, so only the skipped messages stop pacing.
+		// No attached consumer is active, but a consumer was active just now. The application may be attaching a new consumer for
+		// each message, so keep pacing, except for the messages that were skipped.
 		rules.UnpaceUpTo = q.skipped
 	}
 	q.messages.Sweep(now, rules, b)
@@ -193,7 +201,7 @@ func (q *Queue) tick(now time.Time) {
 	}
 	if q.messages.Len() > 0 && !q.forwardIfOnlyRemoteLocked(nil) {
 		q.sweepLocked(now, nil)
-		q.dispatchLocked(nil) // a consumer may have been waiting for memory, which sends no notification
+		q.dispatchLocked(nil) // Retry the consumers that waited for memory, because nothing signals when memory becomes free.
 	}
 	q.messages.Shrink()
 }
@@ -231,8 +239,8 @@ func (q *Queue) Attach(s *subscriber.Subscriber) *Consumer {
 	if s.HasSelector() {
 		c.markSelectiveLocked()
 	}
-	// An application may attach a new consumer for each message, and release the prefetched messages each time. The new consumer
-	// must not have to wait for the next tick to get these messages.
+	// Put the postponed messages back now, so that the new consumer need not wait for the next tick. An application may attach a
+	// new consumer for each message, and release the prefetched messages each time, which soon gets them postponed.
 	q.returnPostponedLocked()
 	return c
 }
@@ -329,7 +337,7 @@ func (q *Queue) serveNextLocked(b *endpoint.Batch) {
 func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 	q := c.queue
 	if c.returns != q.returns {
-		// A message may have returned behind the consumer's position.
+		// A message has been put back into the list, possibly before the consumer's position. Rescan from the start.
 		c.returns = q.returns
 		c.skippedUpTo = 0
 	}
@@ -367,7 +375,8 @@ func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 	q.skipped = max(q.skipped, m.Seq)
 	mayTake := func(other *Consumer) bool { return other.skippedUpTo < m.Seq }
 	if m.Delivery.IsStream() && !slices.ContainsFunc(q.consumers, mayTake) {
-		// No consumer wants the stream, and the publisher must not wait for another consumer to attach.
+		// Every attached consumer has skipped the stream. Drop it, because its publisher would otherwise be blocked until another
+		// consumer attaches.
 		q.countDroppedLocked(delivery.DropWindow)
 		q.messages.Remove(i, b)
 	}
@@ -407,7 +416,8 @@ func (c *Consumer) sendLocked(m buffer.Copy, b *endpoint.Batch) bool {
 	return sent
 }
 
-// receipt implements subscriber.Receipt.
+// receipt gets a consumer's outcome for one message, and requeues the message if the consumer gives it back. It implements
+// subscriber.Receipt.
 type receipt struct {
 	queue   *Queue
 	message buffer.Unsettled // guarded by Queue.mu
@@ -418,7 +428,8 @@ func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Bat
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
-		// The queue usually has no other consumer, so keeping the message would only fill the queue.
+		// The consumer does not want this message again. The queue usually has no other consumer, so the message is dropped
+		// (m.Settle does not report it as given back) instead of filling the queue.
 		q.countDroppedLocked(delivery.DropFailures)
 	}
 	switch givenBack := m.Settle(outcome); {

@@ -12,11 +12,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// Upstream sends local state to the peers of an interior router, or to the interior router of an edge. The methods are called
-// under the registry's lock, and must not block.
+// Upstream carries the registry's notifications to other routers: from an interior router to the other interior routers, and from
+// an edge to its interior router. The methods are called under the registry's lock, and must not block.
 type Upstream interface {
 	// SetTemporaryLinked tells owner, the router that created a temporary address, whether this router has links to the address.
-	// If owner is an edge that is attached to this router, the method returns true instead.
+	// If owner is an edge that is attached to this router, the method sends nothing and returns true, and the registry records
+	// the links itself.
 	SetTemporaryLinked(owner, address string, linked bool) (localEdge bool)
 	// TemporaryDeleted tells a router that has links to a temporary address that the address is gone.
 	TemporaryDeleted(node, address string)
@@ -53,7 +54,7 @@ type Registry struct {
 	mu       sync.Mutex
 	all      map[string]*entry
 	remote   map[string]map[endpoint.Link]struct{}
-	anyStale bool // some entry.nodes may have an unconfirmed router
+	anyStale bool // MarkStale has marked a router's links, so Registry.expire may have work to do
 }
 
 // NewRegistry returns the empty registry of the named router. Connect must be called next.
@@ -82,15 +83,17 @@ func (r *Registry) Close() {
 	}
 }
 
-// entry is a temporary address of this router. An entry can also be a proxy for the address of an attached edge, for as long as
-// routers have links to that address.
+// entry is a temporary address that this router owns. An entry can also be a proxy for an address that an attached edge owns. A
+// proxy collects the reports of all routers on the edge's behalf, and exists for as long as any router has links to the address.
 type entry struct {
 	creator endpoint.Link
 	address *table.Address // nil for a proxy
 	queue   *Queue         // nil for a proxy or a topic
-	noLinks bool           // deleted with the last link, and not with creator (AMQP 3.5.11, 3.5.13)
+	// The address is deleted when its last link detaches, and not when the creating link does (AMQP 3.5.11, 3.5.13).
+	noLinks bool
 	links   map[endpoint.Link]struct{}
-	// The routers that have links to the address, and since when the links are unconfirmed. Zero means confirmed.
+	// The routers that have links to the address. The time is normally zero. MarkStale sets the time when a router's report can
+	// no longer be trusted, and the links are then "unconfirmed" until the router reports them again.
 	nodes map[string]time.Time
 }
 
@@ -140,7 +143,8 @@ func (r *Registry) Create(l endpoint.Link, address string, requested map[amqp.Sy
 }
 
 // lifetime returns the descriptor code of a lifetime policy, or 0 if v is not a lifetime policy. Buffered messages do not keep an
-// address alive, so the two policies that mention messages behave like the other two.
+// address alive. So delete-on-no-messages behaves like delete-on-close, and delete-on-no-links-or-messages like
+// delete-on-no-links.
 func lifetime(v any) uint64 {
 	d, ok := v.(amqp.Described)
 	for code, name := range map[uint64]amqp.Symbol{
@@ -260,7 +264,8 @@ func (r *Registry) Delete(name string) {
 // deleteLocked deletes an address if force is set, or if the address has no links left and belongs to no connection. It returns
 // the links that must be detached.
 func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.Link]struct{} {
-	// noLinks needs no check: a delete-on-close address counts its creator as a link until Detach forces the deletion.
+	// An address without links can be deleted whatever its lifetime policy (x.noLinks). A delete-on-close address never gets here
+	// without links unless force is set, because its creator counts as a link until Detach forces the deletion.
 	hasLinks := len(x.links)+len(x.nodes) > 0
 	ownedByConnection := x.creator != nil && naming.IsExclusive(name)
 	if !force && (hasLinks || ownedByConnection) {
@@ -304,14 +309,14 @@ func (r *Registry) SetRemoteLinked(node, name string, linked bool) {
 	detachDeleted(name, orphans)
 }
 
-// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. node is this router
-// itself for local links to the address of an attached edge (notifyLinkedLocked).
+// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. The parameter node can also name
+// this router, when notifyLinkedLocked reports this router's own links to the address of an attached edge.
 func (r *Registry) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
 	x := r.all[name]
 	switch edge := naming.TemporaryOwner(name); {
 	case x == nil && linked && edge != r.node:
-		// This is the first link to an edge's address. A proxy collects the links of all routers on the edge's behalf. If the
-		// edge has moved, the routers report their links to the edge's new parent instead.
+		// This is the first link to an edge's address, so create a proxy. No proxy is needed if the edge is no longer attached
+		// here, because the routers will report their links to the edge's new interior router.
 		if r.edges.SetTemporaryLinked(edge, name, true) {
 			r.all[name] = &entry{noLinks: true, nodes: map[string]time.Time{node: {}}}
 		}
@@ -445,8 +450,8 @@ func (r *Registry) EdgeAttached(edge string) {
 	}
 }
 
-// EdgeDetached drops the proxies for the addresses of an edge that has left. Other routers report their links to the edge's next
-// parent.
+// EdgeDetached drops the proxies for the addresses of an edge that has left. Other routers report their links again to the
+// interior router that the edge attaches to next.
 func (r *Registry) EdgeDetached(edge string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

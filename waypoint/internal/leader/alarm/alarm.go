@@ -1,7 +1,7 @@
 // Package alarm emits the events and log lines about limits, dropped messages and stalls.
 //
-// Each occurrence of a condition is reported once, and one check emits a bounded number of events. A new leader may repeat an
-// event, but loses no event about a limit. All methods must be called on the leader's loop.
+// Each time that a problem occurs, it is reported once. The alarms are checked periodically, and one check emits a bounded number
+// of events. A new leader may repeat an event, but loses no event about a limit. All methods must be called on the leader's loop.
 //
 // # Terms
 //
@@ -45,14 +45,16 @@ const (
 
 // Config is what the alarms of one epoch need. All fields are required.
 type Config struct {
-	Shard         uint32
-	Machine       *shard.Machine
-	Raft          clustertime.Clock
-	Now           func() time.Time // the loop's time
-	Events        func(rpc.Event)  // must not block
-	Log           *slog.Logger
-	Metrics       *metrics.Metrics
-	Counted       func(*shard.Cursor) (counted shard.Totals, isExact bool) // see limiter.Limiter.Counted
+	Shard   uint32
+	Machine *shard.Machine
+	Raft    clustertime.Clock
+	Now     func() time.Time // the loop's time
+	Events  func(rpc.Event)  // must not block
+	Log     *slog.Logger
+	Metrics *metrics.Metrics
+	// Counted returns the part of a backlog that counts toward the size limits. If isExact is false, the number of messages may
+	// be too high.
+	Counted       func(*shard.Cursor) (counted shard.Totals, isExact bool)
 	HasSubscriber func(sub uint64) bool
 }
 
@@ -63,7 +65,7 @@ type Alarms struct {
 	size limitAlarm // max-messages and max-bytes
 	age  limitAlarm // max-age
 
-	nearLimit map[uint64]struct{} // the queues for which this leader has emitted rpc.EventLimitNear
+	nearLimit map[uint64]struct{} // the queues that this leader has reported as nearly full; see near.go
 
 	grown   map[uint64]struct{}               // feeds with new messages since the last check
 	dropped map[uint64]map[model.Cause]uint64 // the dropped messages that are not yet reported, by subscription and cause
@@ -76,7 +78,7 @@ type Alarms struct {
 type limitAlarm struct {
 	raised     map[uint64]alarmState
 	unreported []uint64        // subscriptions whose alarm is raised but has had no event yet
-	unsaved    map[uint64]bool // flags for the next batch to persist
+	unsaved    map[uint64]bool // by subscription, whether the next batch persists the alarm as raised or cleared
 
 	flag     func(*shard.SubscriptionStatus) *bool
 	cleared  func(sub uint64, limits model.Limits, backlog shard.Totals, lastRaised time.Time) bool
@@ -85,7 +87,7 @@ type limitAlarm struct {
 
 type alarmState struct {
 	reported   bool
-	wasBelow   bool // the backlog was below the limit since lastRaised, however briefly
+	wasBelow   bool // the backlog has been below the limit since lastRaised, however briefly
 	lastRaised time.Time
 }
 
@@ -100,7 +102,8 @@ func New(cfg Config) *Alarms {
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
-			// Thousands of abandoned subscriptions may be full, and copying their cursors in every tick would be slow.
+			// This is a shortcut for a full subscription without a subscriber. There may be thousands of those, and copying their
+			// cursors for the exact test below in every check would be slow.
 			if shard.AboveLowMark(limits, backlog) && !cfg.HasSubscriber(sub) {
 				return false
 			}
@@ -113,9 +116,9 @@ func New(cfg Config) *Alarms {
 			return name, limit, used, cur.Limits.Overflow.String()
 		},
 	}
-	// The age alarm clears after a tenth of max-age without a drop, but no sooner than minAgeAlarmClearDelay: after 2.4 h for a
-	// max-age of 24 h, and after 10 min for 1 h. The age of the oldest message would be a poor signal, because with little
-	// traffic, every message may be dropped although the next message is still young.
+	// The age alarm clears after a tenth of max-age without a drop, but no sooner than minAgeAlarmClearDelay. For example, it
+	// clears after 2.4 h if max-age is 24 h, and after 10 min if max-age is 1 h. The alarm does not clear as soon as the oldest
+	// message is young, because with little traffic that is so after every drop, even if every message is eventually dropped.
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
@@ -144,7 +147,7 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 	if !ok {
 		la.unreported = append(la.unreported, sub)
 	}
-	// This also resets wasBelow.
+	// The new state has wasBelow unset, because the backlog is at the limit again.
 	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
 }
 
@@ -156,7 +159,8 @@ func (a *Alarms) LimitReached(sub uint64) {
 	}
 }
 
-// RaiseIfFull calls LimitReached if a subscription of t is suspended or has no room for another message.
+// RaiseIfFull calls LimitReached if cur, which is a subscription of the feed t, is suspended or has no room for another message
+// of the feed's average size.
 func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Feed) {
 	counted, isExact := a.cfg.Counted(cur)
 	over := shard.Excess(cur.SizeLimits(), counted.Add(t.AverageMessage()))
@@ -211,7 +215,6 @@ func (a *Alarms) Tick() {
 	a.forgetDrainedQueues()
 	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
 		if t, ok := a.cfg.Machine.Feed(id); ok {
-			// This warning applies only to a drop-oldest queue.
 			if budget > 0 && a.warnNearLimit(&t) {
 				budget--
 			}
@@ -263,15 +266,15 @@ func (a *Alarms) reportRaised(la *limitAlarm, budget int) int {
 func (a *Alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
 		backlog, limits, exists := a.cfg.Machine.Usage(sub)
-		// An alarm stays raised while the cause lasts, or until there is budget for the event. The alarm of a deleted
-		// subscription needs no event, and always ends.
+		// Keep the alarm if its cause persists, or if this check has no budget left for the event that announces its end. The
+		// alarm of a deleted subscription needs no event, and always ends.
 		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
 			continue
 		}
 		delete(la.raised, sub)
 		cur, exists := a.cfg.Machine.Cursor(sub)
 		if !exists || !state.reported {
-			// No event announced this alarm, or no subscription is left to report on.
+			// Emit nothing if the subscription is gone, or if no event announced the alarm in the first place.
 			continue
 		}
 		la.unsaved[sub] = false
@@ -311,7 +314,8 @@ func (a *Alarms) reportDropped() {
 			a.cfg.Log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
 				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 				"messages", e.Messages, "causes", e.Causes, "total", e.TotalDropped)
-			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
+			// The log line counts the messages that the subscriber itself has rejected, but the event leaves them out, as a gap
+			// report does.
 			e.Causes = maps.Clone(e.Causes)
 			delete(e.Causes, model.CauseRejected.String())
 			e.Messages -= a.dropped[sub][model.CauseRejected]
@@ -323,7 +327,7 @@ func (a *Alarms) reportDropped() {
 	}
 }
 
-// Collect adds status changes to the batch that persist which alarms have been reported.
+// Collect adds operations to the batch that record, in each subscription's status, which alarms have been reported or cleared.
 func (a *Alarms) Collect(b *batch.Batch) {
 	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
 		for sub, raised := range la.unsaved {
@@ -342,7 +346,8 @@ func (c *Config) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
 }
 
 // Reportable reports whether events may be emitted for a subscription. Removed subscriptions and subscriptions to system
-// addresses are excluded. A full subscription to the events would otherwise cause events forever.
+// addresses (which start with "$") are excluded. Events are themselves published to a system address, so a full subscription to
+// that address would otherwise cause events forever.
 func Reportable(cur *shard.Cursor) bool {
 	return !cur.Status.Removed && !strings.HasPrefix(cur.Address, "$")
 }
@@ -354,7 +359,8 @@ func (a *Alarms) nearestLimit(cur *shard.Cursor) (name string, limit, used uint6
 	backlog, _ := a.cfg.Counted(cur)
 	nearest, _, _ := cur.NearestSizeLimit(backlog)
 	messagesAreNearer := nearest == model.CauseMaxMessages
-	// Prefer the limit that caused more drops, because the backlog may have drained since then.
+	// Prefer the limit that caused more of the unreported drops. The backlog may have shrunk since those drops, so its current
+	// size can point to the wrong limit.
 	drops := a.dropped[cur.Sub]
 	if byMessages, byBytes := drops[model.CauseMaxMessages], drops[cur.BytesCause()]; byMessages != byBytes {
 		messagesAreNearer = byMessages > byBytes

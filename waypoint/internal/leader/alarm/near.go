@@ -11,7 +11,8 @@ import (
 // max-messages 10,000, the warning comes at 8,000 messages, and can come again once the backlog has fallen to 7,000.
 const (
 	nearLimitFill = 0.8 // the fraction of max-messages or max-bytes that causes the warning
-	// rearmFill is the fraction at which the warning is rearmed, so that a queue that hovers near nearLimitFill warns only once.
+	// rearmFill is the fraction to which the backlog must fall before the queue can be warned about again. It is below
+	// nearLimitFill, so that a queue that hovers around nearLimitFill causes only one warning.
 	rearmFill = 0.7
 )
 
@@ -19,7 +20,7 @@ const (
 // whether an event was emitted.
 func (a *Alarms) warnNearLimit(t *shard.Feed) bool {
 	if t.View != shard.Unfiltered(t.Address) {
-		return false // a queue has no selector
+		return false // a queue's feed has no selector, so this feed has no queue
 	}
 	sub, _ := a.cfg.Machine.QueueOn(t.Address)
 	if _, warned := a.nearLimit[sub]; warned {

@@ -18,8 +18,12 @@ const (
 	stallAlarmInterval = 5 * time.Second
 )
 
-// Stalls alerts operators to the two ways in which a consumer with credit can get no messages for a long time: a failing message
-// blocks its message group, or the DispatchBudget stops the cursor's scan. Each occurrence is reported once per leader.
+// Stalls alerts operators to the two ways in which a consumer with credit can get no messages for a long time:
+//   - A failing message blocks its message group.
+//   - The cursor has used up its share of the memory for tracking messages (the DispatchBudget), and so cannot scan further into
+//     its backlog.
+//
+// Each occurrence is reported once per leader.
 type Stalls struct {
 	cfg Config
 
@@ -46,7 +50,7 @@ type DispatchState struct {
 // NewStalls returns a Stalls with no alarm raised.
 func NewStalls(cfg Config) *Stalls { return &Stalls{cfg: cfg} }
 
-// Tick emits the events that are due. It iterates over cursors only when a check is due.
+// Tick emits the events that are due. It iterates over the parameter cursors only once per stallAlarmInterval.
 func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 	if !loop.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
 		return
@@ -70,7 +74,8 @@ func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 		if h := c.Hold; h.Waiting > 0 && clustertime.Age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
 			raise(stallAlarm{c.Sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
 		}
-		// WaitsForMemory turns false whenever the consumers run out of credit, although the shortage lasts.
+		// WaitsForMemory turns false whenever the consumers run out of credit, even if memory is still short. So keep an existing
+		// alarm until the cursor may grow again, or the same shortage would be reported repeatedly.
 		_, hadMemoryAlarm := a.raised[stallAlarm{sub: c.Sub}]
 		if c.WaitsForMemory || (hadMemoryAlarm && !c.MayGrow) {
 			raise(stallAlarm{sub: c.Sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })

@@ -28,8 +28,8 @@ import (
 )
 
 // Batch is a command that is being built or is in flight, together with what the components must know about each other's
-// operations. Only one batch exists at a time, so each component tracks its own operations in fields whose names start with
-// "proposed".
+// operations. Batch does not record which component added an operation. Only one batch exists at a time, so each component keeps
+// that in its own fields, whose names start with "proposed".
 type Batch struct {
 	Cmd  shard.Command
 	Size int // approximate encoded size of Cmd
@@ -39,7 +39,9 @@ type Batch struct {
 	Searches message.SearchCache
 
 	ChangesDiskLimits bool
-	CompletesFork     bool // the batch copies a fork's last records, so a publish would leave the fork incomplete
+	// CompletesFork is set if the batch finishes a fork, which is the private copy of a subscription's messages that a change of
+	// address or selector needs. The batch must then take no publishes, because the copy would miss them.
+	CompletesFork bool
 
 	// NeedsClock asks for a command even if the batch is empty, so that the state machine's time advances to the present.
 	NeedsClock bool
@@ -51,7 +53,7 @@ type Change struct {
 	Outcomes uint64        // how many messages of Settled leave by a consumer's outcome
 	Dropped  []shard.Range // dropped without an outcome
 	unsorted bool          // Dropped may be out of order
-	Evicts   bool          // Dropped includes messages that dispatch has not withheld
+	Evicts   bool          // Dropped includes messages that could still be sent, so dispatch must pause
 }
 
 // Drop records that the batch drops x.
@@ -60,7 +62,8 @@ func (c *Change) Drop(x shard.Range) {
 	c.Settled = c.Settled.Add(x.Totals())
 }
 
-// Exclude records that x is not in the backlog after the batch. Unlike Drop, Exclude does not add x to Settled.
+// Exclude records that x is not in the backlog after the batch. Unlike Drop, Exclude does not add x to Settled, so
+// Batch.Remaining does not subtract x from the backlog.
 func (c *Change) Exclude(x shard.Range) {
 	if n := len(c.Dropped); n > 0 && c.Dropped[n-1].From > x.From {
 		c.unsorted = true
@@ -136,8 +139,8 @@ func (b *Batch) Status(cur *shard.Cursor) shard.SubscriptionStatus {
 	return cur.Status
 }
 
-// EditStatus returns the status that the batch writes for a subscription. The caller must make changes at once, because the next
-// call may invalidate the pointer.
+// EditStatus returns the status that the batch writes for a subscription, for the caller to modify. The pointer is valid only
+// until the next call of EditStatus.
 func (b *Batch) EditStatus(cur *shard.Cursor) *shard.SubscriptionStatus {
 	i, ok := b.statuses[cur.Sub]
 	if !ok {
@@ -167,7 +170,8 @@ func (b *Batch) EditDrops(op shard.EditDrops) {
 	b.Size += RangesBytes(len(op.Ranges))
 }
 
-// ChangesSubscriptions reports whether the batch creates, deletes or moves a cursor or changes limits.
+// ChangesSubscriptions reports whether the batch creates, deletes, seeks or rebinds a cursor, completes a fork, or changes
+// limits. Such a batch takes no publishes.
 func (b *Batch) ChangesSubscriptions() bool {
 	changes := len(b.Cmd.CreateCursor) + len(b.Cmd.DeleteCursor) + len(b.Cmd.SetLimits) + len(b.Cmd.Seek) + len(b.Cmd.Rebind)
 	return b.ChangesDiskLimits || b.CompletesFork || changes > 0
@@ -193,8 +197,8 @@ func CompareRanges(a, b shard.Range) int { return cmp.Compare(a.From, b.From) }
 // SortRanges sorts ranges by their first seq.
 func SortRanges(ranges []shard.Range) { slices.SortFunc(ranges, CompareRanges) }
 
-// ScanBudget limits a scan over many subscriptions to loop.MaxScan and an eighth of the command, which is 10 ms and 128 KiB by
-// default. Each kind of scan has a separate budget, so that no scan starves another.
+// ScanBudget limits how much a scan over many subscriptions may do for one batch: it may run for loop.MaxScan (10 ms), and fill
+// an eighth of the command (128 KiB by default). Each kind of scan has a separate budget, so that no scan starves another.
 type ScanBudget struct {
 	stopwatch func() time.Time
 	start     time.Time

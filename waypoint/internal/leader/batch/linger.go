@@ -3,13 +3,13 @@ package batch
 import "time"
 
 const (
-	// An idle Go process sleeps for at least a millisecond, so lingering after a commit faster than minSlowCommit would be a net
-	// loss.
+	// minSlowCommit is the shortest commit after which the leader lingers (delays the next batch; see Linger). An idle Go process
+	// sleeps for at least a millisecond, so after a faster commit the delay would cost more than it saves.
 	minSlowCommit = 2 * time.Millisecond
-	// A commit that takes longer than maxUsualCommit counts as a stall, and the work that was queued behind the stall does not
-	// linger.
+	// maxUsualCommit is the longest commit after which the leader lingers. A longer commit is an anomaly, and the work that has
+	// queued up behind it should not be delayed further.
 	maxUsualCommit = 40 * time.Millisecond
-	// maxLingerBackoff is the maximum number of batches that skip the wait between two attempts.
+	// maxLingerBackoff is the maximum number of consecutive batches that do not linger because earlier waits were futile.
 	maxLingerBackoff = 64
 )
 
@@ -20,9 +20,9 @@ const (
 // at half the possible rate.
 //
 // The leader cannot tell which publishers are synchronous, so it probes: after acknowledging n publishes, the leader waits for n
-// new publishes, for at most half the duration of the commit. A sole publisher thus ends the wait with its own message.
-// Publishers that send at a steady rate produce only n/2 publishes in that time, and the leader then backs off exponentially. A
-// fixed delay would add latency to every batch in both cases.
+// new publishes, for at most half the duration of the commit. A sole synchronous publisher thus ends the wait with its next
+// message. Publishers that send at a steady rate, regardless of outcomes, produce only n/2 publishes in that time, and the leader
+// then backs off exponentially. A fixed delay would instead add latency to every batch, for both kinds of publisher.
 //
 // For example, after a commit of 30 publishes that took 8 ms, the leader waits up to 4 ms for 30 new publishes. The wait is
 // futile if at most two thirds (20) arrive. After consecutive futile waits, the next 0, 1, 3, 7, ... batches skip the wait, up to
@@ -34,7 +34,7 @@ type Linger struct {
 	answered int       // the number of publishes in the previous batch
 	arrived  int       // the number of publishes that have arrived since the previous batch was applied
 
-	skip    int // batches until the next attempt
+	skip    int // the number of batches that skip the wait before the leader tries again
 	backoff int // the value of skip after the next futile wait
 }
 
@@ -71,7 +71,8 @@ func (l *Linger) Remaining(now time.Time) time.Duration {
 	if enoughArrived := 3*l.arrived > 2*l.answered; enoughArrived {
 		l.backoff = 0
 	} else {
-		// The first futile wait causes no skipping, because a brief pause of one router is enough to make a wait futile.
+		// l.backoff starts at 0, so the first futile wait makes no batch skip its wait. A single futile wait means little,
+		// because a brief pause of one router can cause it.
 		l.skip = l.backoff
 		l.backoff = min(2*l.backoff+1, maxLingerBackoff)
 	}

@@ -46,7 +46,7 @@ type Budget struct {
 
 	mu       sync.Mutex
 	machines []*shard.Machine
-	tracked  int64 // bytes tracked by all machines, as of the last Refresh
+	tracked  int64 // The tracked bytes (see Terms) of all state machines, as of the last Refresh.
 	entries  int64 // bytes of the entries of all cursors
 	users    map[string]userCharge
 }
@@ -59,9 +59,11 @@ type userCharge struct {
 
 // Charge is a cursor's state in the Budget.
 type Charge struct {
-	Tracked     int64 // the cursor's Machine.TrackedBytes; the dispatcher keeps it up to date
-	MayGrow     bool  // the cursor's scan may continue
-	MayOvertake bool  // the cursor may send urgent messages ahead of its scan, or index new last-value keys
+	// Tracked is the state machine's memory for this cursor (Machine.TrackedBytes). The dispatcher keeps the field up to date.
+	Tracked int64
+	MayGrow bool // the cursor's scan may continue
+	// MayOvertake allows the cursor to send high-priority messages ahead of its scan, or a last-value index to add new keys.
+	MayOvertake bool
 
 	Total   int64 // bytes, as last charged; read-only
 	entries int64 // the part of Total that the entries of the dispatch.Cursor use
@@ -128,15 +130,16 @@ func (b *Budget) Update(c *Charge, payer string, entries int64) {
 		// Between three quarters and seven eighths of the limit are in use.
 		c.MayGrow = c.Total < share-share/4
 	case used >= b.limit && isLargeUser:
-		// Shedding has not kept usage within the limit. Of this user's cursors, only the small cursors may still grow.
+		// Usage has reached the limit despite shedding, and this user is large. Only the user's small cursors may still grow.
 		c.MayGrow = c.Total < share/32 && used < b.limit+b.limit/8
 	default:
-		// The budget is nearly full. A very small user is exempt from the bound on total usage, because other users can exceed
-		// that bound.
+		// The budget is nearly full. Growth also stops when total usage is 1/4 above the limit, except for a very small user.
+		// Otherwise other users, who can push usage beyond that bound, would block the small user.
 		c.MayGrow = c.Total < share/4 && (isSmallUser || used < b.limit+b.limit/4)
 	}
-	// An urgent message leaves a settled range, which is freed only when the earlier messages are settled. Overtaking therefore
-	// stops well before the scan does, so that the earlier messages can be sent at full speed.
+	// A message that overtakes the scan leaves a settled range behind, whose memory is freed only when all earlier messages are
+	// settled. Overtaking must therefore stop well before the scan does. Otherwise these ranges would use up the memory that the
+	// scan needs to send the earlier messages at full speed.
 	c.MayOvertake = c.MayGrow && (used < b.limit/2 || c.Total < share/8)
 }
 
@@ -160,8 +163,9 @@ func (b *Budget) Excess(c *Charge, payer string) int64 {
 	defer b.mu.Unlock()
 	share := b.shareLocked(b.users[payer])
 	if c.Tracked >= share/32 {
-		// Shedding could deadlock the cursor: the settled ranges alone could keep the scan from returning to the shed messages,
-		// and the ranges are freed only when the shed messages are settled.
+		// A cursor with this many tracked bytes must not shed, because it could deadlock. The cursor's settled ranges alone could
+		// exceed the size at which the scan stops, so the scan would never return to the shed messages. But the ranges are freed
+		// only when the shed messages are settled.
 		return 0
 	}
 	return c.Total - (share - share/8)
@@ -180,7 +184,8 @@ func (b *Budget) chargeLocked(c *Charge, payer string, entries, total int64) use
 	if total == c.Total && entries == c.entries {
 		return user
 	}
-	// Only cursors that hold memory are counted, so that idle cursors do not shrink the user's other shares.
+	// Only cursors that hold memory are counted, so that a user's idle cursors do not shrink the shares of the user's busy
+	// cursors.
 	if c.Total == 0 {
 		user.cursors++
 	}

@@ -39,7 +39,8 @@ const (
 	// One batch sets or removes at most maxDiskLimitChanges disk limits, and logs at most maxDiskLimitLogs of the changes.
 	maxDiskLimitChanges = 1024
 	maxDiskLimitLogs    = 10
-	// volumeWarningInterval is the minimum time between two warnings about a limit that exceeds the volume.
+	// volumeWarningInterval is the minimum time between two warnings that a subscription's max-bytes is larger than the disk
+	// volume.
 	volumeWarningInterval = 10 * time.Second
 )
 
@@ -65,8 +66,8 @@ type LimitsConfig struct {
 type Limits struct {
 	cfg LimitsConfig
 
-	limited  map[uint64]uint64 // the feed of each subscription that has a disk limit
-	feeds    map[uint64]int    // the number of such subscriptions, by feed
+	limited  map[uint64]uint64 // by subscription with a disk limit, the subscription's feed
+	feeds    map[uint64]int    // by feed, the number of subscriptions with a disk limit
 	survey   *Survey           // the latest survey
 	pending  []uint64          // subscriptions that Collect has yet to compare with survey
 	proposed []uint64
@@ -140,10 +141,11 @@ func (s *Survey) canRemoveLimit(cur *shard.Cursor) bool {
 	return s.Threshold == 0 || cur.DiskBytes < min(s.Threshold, cur.SizeLimits().MaxBytes/2)
 }
 
-// diskLimitFor returns the limit that holds a backlog at its current size. The limit has room for one more average message,
-// because messages are dropped whole, and the backlog would otherwise end up below its current size.
+// diskLimitFor returns the limit that holds a backlog at its current size. The limit has room for one more message of average
+// size. Without that room, a new message could evict more bytes than it adds, because messages are dropped whole, and the backlog
+// would shrink.
 func diskLimitFor(backlog shard.Totals) uint64 {
-	const minMessages = 64 // limits the extra room for a backlog of a few large messages
+	const minMessages = 64 // Caps the extra room at 1/64 of the backlog, in case the backlog consists of a few large messages.
 	return backlog.Bytes + backlog.Bytes/max(backlog.Messages, minMessages)
 }
 
@@ -151,7 +153,9 @@ func diskLimitFor(backlog shard.Totals) uint64 {
 func (d *Limits) Collect(b *batch.Batch) {
 	d.poll()
 	if len(b.Cmd.Seek) > 0 {
-		return // A seek may enlarge a backlog, and a limit based on the current size would then drop messages.
+		// Wait for a batch without a seek. A seek may enlarge a backlog, and a limit based on the size before the seek would then
+		// drop messages.
+		return
 	}
 	for len(d.pending) > 0 && len(d.proposed) < maxDiskLimitChanges {
 		cur, ok := d.cfg.Machine.Cursor(d.pending[0])
@@ -160,7 +164,8 @@ func (d *Limits) Collect(b *batch.Batch) {
 		case !ok:
 			continue
 		case cur.Status.DiskLimit != 0:
-			// poll lists a subscription that has a disk limit only if the limit can be removed.
+			// Remove the limit. The method poll has already checked canRemoveLimit for every pending subscription that has a disk
+			// limit.
 			b.EditStatus(&cur).DiskLimit = 0
 		case cur.DiskBytes >= d.survey.Threshold:
 			b.EditStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)

@@ -11,10 +11,12 @@ import (
 )
 
 const (
-	// TrimDelay is the usual time between two sweeps of a feed. Waiting lets a sweep trim fewer and longer ranges.
+	// TrimDelay is the usual time between two sweeps of a feed. A sweep is one pass that finds and deletes (trims) the messages
+	// that no subscription needs; see Trimmer. Waiting lets a sweep trim fewer and longer ranges.
 	TrimDelay = 2 * time.Second
-	// The delay is longer if a shard has many feeds to sweep, or if a sweep takes many steps. That limits the timed sweeps to
-	// 5,000 per second, and the sweeps of one feed to a few percent of the loop's time.
+	// The delay grows beyond TrimDelay if a shard has many feeds to sweep, or if a feed's last sweep took many steps (the unit of
+	// a sweep's work). trimDelayPerFeed limits a shard to 5,000 timed sweeps per second. trimDelayPerStep limits the sweeps of
+	// one feed to a few percent of the loop's time.
 	trimDelayPerFeed = 200 * time.Microsecond
 	trimDelayPerStep = 10 * time.Microsecond
 
@@ -68,12 +70,12 @@ type trimState struct {
 	changed  bool // messages may have become unneeded since the last sweep started
 	sweeping bool // in Trimmer.sweeping
 
-	// The state of the current sweep, or else of the last sweep.
+	// The remaining fields describe the sweep in progress or, if there is none, the last sweep.
 	sweep     shard.Sweep
 	steps     int
 	remaining uint64    // the feed's stored bytes at the start of the sweep, minus the trimmed bytes
-	ended     time.Time // before the first sweep, when the feed was first watched
-	history   uint64    // the feed of the history at which the sweep stops; 0 if none
+	ended     time.Time // When the last sweep ended. Before the first sweep, this is when the feed was first watched.
+	history   uint64    // If the sweep stops where a history begins, this is the ID of that history's feed. Otherwise it is 0.
 }
 
 // NewTrimmer returns a trimmer that watches all feeds, because the previous leader may have left unneeded messages.
@@ -118,7 +120,8 @@ func (t *Trimmer) needsEarlySweep(id uint64, state *trimState) bool {
 	}
 	feed, _ := t.cfg.Machine.Feed(id)
 	hasGrown := feed.Stored.Bytes >= state.remaining+max(uint64(t.cfg.TrimBytes), state.remaining/4)
-	// G14 allows a feed to store twice its backlog. Below that size, an early sweep would only slow down the consumers.
+	// A feed may store up to twice the bytes that its subscriptions need (G14). Below that size, an early sweep is unnecessary,
+	// and would only slow down the consumers.
 	return hasGrown && feed.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
 }
 
@@ -130,15 +133,16 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 		return
 	}
 	if !state.changed && state.history == 0 {
-		// The last sweep has reached the head, and no message has become unneeded since.
+		// The last sweep has covered the whole feed, and no message has become unneeded since.
 		delete(t.watched, id)
 		return
 	}
-	// The sweep ends at the head, or earlier where the messages that are retained for replay (the history) begin.
+	// The sweep ends at the feed's newest message (the head), or earlier, where the history begins.
 	through := feed.Head.Seq
 	state.history = 0
 	if history, ok := t.cfg.Machine.History(feed.View); ok && history.Floor < through {
-		// No event reports that a history has advanced, so the feed stays watched until the history's floor reaches the head.
+		// The history's start (its floor) advances over time and frees messages, but nothing calls Watch when that happens.
+		// Setting state.history keeps the feed watched until the floor reaches the head.
 		through = history.Floor
 		state.history = history.Sources[0].Feed
 	}
@@ -196,7 +200,8 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	if len(t.found) == 0 {
 		return steps
 	}
-	// The last range may extend beyond the end of the sweep, and so into the history.
+	// The last range that was found may extend beyond the end of the sweep, into the history. The history's messages must stay,
+	// so cut the range off at the history's floor.
 	feed, _ := t.cfg.Machine.Feed(id)
 	limit := uint64(math.MaxUint64)
 	if history, ok := t.cfg.Machine.History(feed.View); ok && !state.sweep.OnlyCopies {
@@ -220,14 +225,16 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	return steps
 }
 
-// shorten returns the part of x up to the seq through. The result may be empty. x must have no holes.
+// shorten returns the part of x that ends at the seq given by the parameter through. The result may be empty. x must have no
+// holes.
 func (t *Trimmer) shorten(feed uint64, x shard.Range, through uint64) (shard.Range, error) {
 	if x.From > through {
 		return shard.Range{}, nil
 	}
 	end, err := t.cfg.Machine.PositionAt(feed, through)
 	x.Through = through
-	// If x has no message after through, PositionAt may have returned a position beyond a hole that follows x.
+	// The shortened range must not end after the original range. If x has no message after the new end, PositionAt may have
+	// skipped a hole that follows x. In that case, x.After is already correct.
 	if end.Totals.Messages < x.After.Messages {
 		x.After = end.Totals
 	}

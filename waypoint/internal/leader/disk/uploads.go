@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// UploadSpace compares the uploads of all shards with the disks. It is immutable.
+// UploadSpace compares the size of the uploads of all shards with the free disk space. An upload is the stored part of a large
+// message that is not published yet. An UploadSpace is immutable.
 type UploadSpace struct {
 	Used uint64 // bytes of all uploads
 	Free uint64 // bytes that can still be written before publishers are throttled or refused

@@ -70,9 +70,11 @@ type Config struct {
 type Allowance struct {
 	Bytes                             uint64 // disk space for recoverable messages
 	RecoverableExtents, ClosedExtents uint64 // extents in memory; a closed extent is no longer recoverable
-	// SpareExtents is how many recoverable extents can be added before any drop log of the node has to fold such an extent.
+	// SpareExtents is how many recoverable extents can be added before some drop log on the node must fold a recoverable extent
+	// to save memory. Folding makes the extent's messages unrecoverable.
 	SpareExtents uint64
-	// DiskIsLow means that redelivered copies could leave a quorum low on disk space, which would limit other users' backlogs.
+	// DiskIsLow means that no messages may be redelivered. The copies could leave a quorum of the replicas low on disk space,
+	// which would put disk limits on other users' backlogs.
 	DiskIsLow bool
 }
 
@@ -80,8 +82,9 @@ var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableExtents: math.MaxUi
 
 func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
-// Erase adds an operation to the batch that erases the messages named by an operator's request, if req.Erase is set. earlier is
-// how many of these messages were dropped earlier and are still recoverable. An error means that a read has failed.
+// Erase adds an operation to the batch that erases the messages named by an operator's request, if req.Erase is set. The result
+// earlier counts the named messages that were dropped before this request and are still recoverable. An error means that a read
+// has failed.
 func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (earlier uint64, err error) {
 	if !req.Erase {
 		return 0, nil

@@ -13,9 +13,11 @@ import (
 )
 
 const (
-	// roundTimePerLog spaces out the rounds. With up to 800 drop logs, a round runs in every tick; with 10,000, every 2.5 s.
+	// roundTimePerLog, multiplied by the number of drop logs, is the minimum time between two rounds (passes of the Pruner over
+	// all logs). With up to 800 logs, a round runs in every tick; with 10,000, every 2.5 s.
 	roundTimePerLog = 250 * time.Microsecond
-	// roundsPerAgeCheck is how often a round also looks for messages that are too old, which takes a read for each log.
+	// Every roundsPerAgeCheck-th round also looks for messages that are too old. Not every round does, because the check takes a
+	// read for each log.
 	roundsPerAgeCheck = 10
 	// warningInterval is how often the leader repeats the warning that a subscription's recoverable messages are erased early.
 	warningInterval = time.Minute
@@ -25,8 +27,11 @@ const (
 // change, and Collect adds the changes to as many batches as necessary.
 //
 // A subscription's recoverable messages are limited to the smallest of three sizes: keep-dropped-bytes, the user's quota, and the
-// subscription's share of the shard's Allowance (see fairShares). The Pruner erases the oldest overflow drops first, and failed
-// messages last.
+// subscription's share of the shard's Allowance (see fairShares). Beyond that size, the Pruner erases messages (makes them
+// unrecoverable): first the oldest overflow drops, and last the failed messages.
+//
+// The Allowance also bounds memory, as a number of extents (runs of consecutive drops). A log with too many extents merges some,
+// or folds them, which keeps only their totals.
 type Pruner struct {
 	cfg *Config
 
@@ -39,7 +44,8 @@ type Pruner struct {
 	nextWarnings time.Time             // the end of the current warningInterval
 }
 
-// earlyErasure identifies a warning that a subscription keeps less than its own limits allow.
+// earlyErasure identifies a warning that a subscription's recoverable messages are erased before the subscription's own limits
+// require it.
 type earlyErasure struct {
 	sub      uint64
 	shortage string // "quota", "disk" or "memory"
@@ -50,7 +56,8 @@ type task struct {
 	sub       uint64
 	keepBytes uint64 // the bytes that may stay recoverable
 	shrink    uint64 // how many extents the drop log must remove, by merging or folding
-	unlogged  bool   // see shard.DropUsage
+	// The subscription has dropped messages while suspended that are not written to its drop log yet. Any EditDrops writes them.
+	unlogged bool
 }
 
 // NewPruner returns a pruner whose first round is due immediately.
@@ -85,7 +92,9 @@ func (p *Pruner) Tick() {
 		}
 		t.shrink = excessExtents(u.ClosedExtents, maxClosed[u.Payer])
 		if excess := excessExtents(u.RecoverableExtents, maxRecoverable[u.Payer]); excess > 0 {
-			t.shrink = u.ClosedExtents + excess // a drop log folds all closed extents first
+			// A drop log folds all closed (unrecoverable) extents before any recoverable extent, so the count must include the
+			// closed extents.
+			t.shrink = u.ClosedExtents + excess
 			p.warn(&u, "memory")
 		}
 		switch erasesEarly := u.RecoverableBytes > t.keepBytes && t.keepBytes < u.LimitBytes; {
@@ -115,8 +124,8 @@ func (p *Pruner) warn(u *shard.DropUsage, shortage string) {
 	}
 }
 
-// excessExtents returns how many extents a drop log must remove, by merging or folding. Shrinking visits the whole log and should
-// be rare, so the log shrinks to a sixteenth below its share.
+// excessExtents returns how many extents a drop log must remove, by merging or folding. A log that exceeds its share shrinks to
+// 15/16 of the share. The margin keeps shrinking rare, which matters because shrinking visits the whole log.
 func excessExtents(extents, share uint64) uint64 {
 	if extents <= share {
 		return 0
@@ -160,7 +169,8 @@ func ceiling(sizes []uint64, total uint64) uint64 {
 	return math.MaxUint64
 }
 
-// Collect adds the round's pending changes to the batch, until the scan budget is exhausted.
+// Collect adds the round's pending changes to the batch, until the time or size that one batch allows (batch.ScanBudget) is used
+// up.
 func (p *Pruner) Collect(b *batch.Batch) {
 	if len(p.pending) == 0 {
 		return
@@ -176,7 +186,8 @@ func (p *Pruner) Collect(b *batch.Batch) {
 		ranges := p.findErasable(b, &budget, &cur, t.keepBytes)
 		if len(ranges) > 0 || t.shrink > 0 || t.unlogged {
 			b.EditDrops(shard.EditDrops{Sub: t.sub, Ranges: ranges, Shrink: t.shrink})
-			budget.Charge(batch.RangesBytes(int(t.shrink))) // applying Shrink takes as long as that many ranges
+			// Removing an extent takes about as long as applying a range, so charge each removed extent as one range.
+			budget.Charge(batch.RangesBytes(int(t.shrink)))
 		}
 		if budget.Exhausted() {
 			if len(ranges) > 0 {
@@ -215,7 +226,7 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 				return ranges
 			}
 			if x.After != extent.After {
-				break // the tier's later messages are newer than a message that stays
+				break // Part of this extent stays. The later extents of this tier (class of drops) are newer, so they stay too.
 			}
 		}
 	}
@@ -239,7 +250,7 @@ func (p *Pruner) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x sha
 		return x
 	}
 	if expired.Next == now {
-		p.rounds = 0 // the search has stopped early, so the next round must check ages again
+		p.rounds = 0 // The search has stopped early. Resetting the count makes the next round check ages again.
 	}
 	return prefixThrough(x, &expired.Last)
 }

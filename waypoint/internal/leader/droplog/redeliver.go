@@ -18,22 +18,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Redeliverer appends copies of recoverable messages to the backlog that dropped them. It reads a page of originals off the loop.
-// A single command then stores the copies that fit, marks the originals as redelivered, and drops the copies from the feed's
-// other subscriptions. For example, if a page has 100 messages and the backlog has room for 60, the command stores 60 copies, and
-// the response names the 61st message as the start of the next request.
+// Redeliverer appends copies of recoverable messages (the originals) to the backlog that dropped them. For each request, it reads
+// a page of originals off the loop. A single command then stores the copies that fit, marks the originals as redelivered, and
+// drops the copies from the feed's other subscriptions. For example, if a page has 100 messages and the backlog has room for 60,
+// the command stores 60 copies, and the response names the 61st message as the start of the next request.
 //
-// Publishing the copies, as a requeue of dead letters does, was rejected. The originals would be marked in a later command, so a
-// failover between the two commands would need deduplication, and later copies could overtake a refused copy.
+// The copies are not sent as ordinary publishes, the way that requeued dead letters are. Marking the originals would then take a
+// second command, so a failover between the two commands would need deduplication. Later copies could also overtake a refused
+// copy.
 type Redeliverer struct {
 	cfg *Config
 
 	pending  []*page // pages that have been read, and wait for a batch
 	proposed *page
-	hadTurn  bool // the last batch that could take publishes took a page instead
+	hadTurn  bool // The last call of Collect took a page, so that batch took no publishes.
 
 	allowance *Allowance // the latest allowance
-	splits    uint64     // the extents that were split since allowance was measured
+	// Redeliveries have split this many drop extents in two since the field allowance last changed; see splitsExtent.
+	splits uint64
 }
 
 // page is one pb.RedeliverRequest in progress.
@@ -59,7 +61,8 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 		return
 	}
 	if req.DryRun && r.cfg.allowance().DiskIsLow {
-		p.response.Full = model.CauseDisk.String() // as in propose
+		// A real run would copy nothing while the disk is low (see propose), so the dry run reports the same cause.
+		p.response.Full = model.CauseDisk.String()
 	}
 	epoch := r.cfg.Epoch
 	r.cfg.ReadVerified(reply, func() error {
@@ -135,18 +138,20 @@ func (p *page) count(size shard.Totals) {
 }
 
 // fits reports whether a backlog has room for a copy of the given size. If not, fits records the cause in the response. Messages
-// in flight count, because they would evict other messages if a consumer returned them.
+// in flight count toward the backlog here, because if a consumer released them into a backlog full of copies, other messages
+// would be evicted.
 func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 	filled := backlog.Add(size)
 	limits := cur.SizeLimits()
 	switch {
 	case backlog.Messages == 0:
-		// LeaveRoom and the low mark do not apply to an empty backlog. Otherwise a large message, such as one of more than half
-		// the limit, could wait forever.
+		// An empty backlog may be filled up to its limits, without the margins of the next two cases. Otherwise a large message,
+		// such as one of more than half the limit, might never be redelivered.
 	case p.req.LeaveRoom:
 		filled = filled.Add(filled)
 	case cur.Limits.Overflow == model.OverflowReject, cur.Limits.Overflow == model.OverflowSuspend:
-		// Copies stop at the low mark. Otherwise the next publish would be refused, or would suspend the subscription.
+		// Copies stop at the low mark (90% of a limit). If they filled the backlog, the next publish would be refused, or would
+		// suspend the subscription.
 		limits.MaxMessages = cmp.Or(shard.LowMark(limits.MaxMessages), limits.MaxMessages)
 		limits.MaxBytes = shard.LowMark(limits.MaxBytes)
 	}
@@ -166,7 +171,7 @@ func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 }
 
 // Collect adds the next page to the batch, and reports whether a page was added. The batch must then take no publishes, and must
-// not change subscriptions. If publishesWait is set, Collect leaves every other batch to the publishes.
+// not change subscriptions. If publishesWait is set, Collect leaves every second batch to the publishes.
 func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
 	yields := r.hadTurn && publishesWait
 	for !yields && r.proposed == nil && len(r.pending) > 0 {
@@ -200,7 +205,7 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	for i := range p.originals {
 		original := &p.originals[i]
 		size := original.Range().Totals()
-		// The log and the backlog may have changed since the page was read.
+		// Check the original again, because the drop log and the backlog may have changed since the page was read.
 		isErased := slices.ContainsFunc(erased, func(x shard.Range) bool { return x.From <= original.Seq && original.Seq <= x.Through })
 		extent, found := drops.NextRecoverable(original.Seq)
 		isRecoverable := found && extent.From <= original.Seq
@@ -213,7 +218,8 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		}
 		if splitsExtent(original.Range(), extent.Range, previous) {
 			hasSpareExtent := r.takeSpareExtent()
-			// The first copy is always allowed, so that a single message or range can be recovered from a full log.
+			// Splitting an extent takes memory. The page's first copy is allowed even if there is none to spare, so that a single
+			// message or range can be recovered from a full log.
 			isFirstCopy := len(a.Messages) == 0
 			if !hasSpareExtent && !isFirstCopy {
 				p.response.Full = "memory"
@@ -241,7 +247,8 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	}
 	all := shard.Range{From: a.Messages[0].Seq, Through: seq, Before: feed.Head.Totals, After: feed.Head.Totals.Add(a.Added)}
 	a.Targeted = []limiter.TargetedMessage{{Sub: cur.Sub, At: all}}
-	r.cfg.Limiter.Enforce(b, a, new(limiter.Near)) // the copies take no subscription over a limit
+	// The list of subscriptions near a limit is empty, because the copies take no subscription over a limit.
+	r.cfg.Limiter.Enforce(b, a, new(limiter.Near))
 	p.feed = r.cfg.Dispatch.Appending(b, feed.ID, seq)
 	r.proposed = p
 }
@@ -258,13 +265,14 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 func splitsExtent(original, extent, previous shard.Range) bool {
 	isFirst := original.Before == extent.Before
 	isLast := original.After == extent.After
-	// The drop log does not reflect this command yet. After the command, the rest of the extent starts after previous.
+	// The drop log does not reflect this command yet. If original directly follows previous, then original is the first message
+	// of what the command leaves of the extent.
 	becomesFirst := original.Before == previous.After
 	return !isFirst && !isLast && !becomesFirst
 }
 
-// takeSpareExtent counts the split of an extent, and reports whether the split is possible without making any drop log fold
-// recoverable messages.
+// takeSpareExtent counts the split of an extent, and reports whether the allowance has memory for the additional extent. Without
+// that memory, some drop log would have to fold an extent, which makes the extent's messages unrecoverable.
 func (r *Redeliverer) takeSpareExtent() bool {
 	if latest := r.cfg.allowance(); latest != r.allowance {
 		r.allowance = latest
@@ -286,7 +294,8 @@ func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
 
 // copyOf returns the operation that copies a message. The copy gets the remainder of the original's TTL and delivery delay.
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
-	// The age must include unconfirmed downtime, because that downtime will never count for a copy that is stored afterward.
+	// The copy inherits the original's age, which must include downtime of the cluster that is not confirmed yet. A later
+	// confirmation ages only the messages that were stored before the downtime, so it would never be added to the copy.
 	age := r.cfg.Raft.Timeline().AssumeConfirmed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{
 		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,
@@ -306,7 +315,8 @@ func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
 // Applied passes the batch's copies on to dispatch, and responds.
 func (r *Redeliverer) Applied(res *shard.Result) {
 	p := r.proposed
-	// After a fault, the predicted positions may be wrong. The fault ends the epoch, and FailAll then fails the request.
+	// A fault is an operation that the state machine has skipped as invalid. The positions that propose has predicted for the
+	// copies may then be wrong, so do not use them. The fault ends the epoch, and FailAll then fails the request.
 	if p == nil || len(res.Faults) > 0 {
 		return
 	}

@@ -11,8 +11,8 @@ import (
 
 // publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
 func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
-	// Each session gets one acknowledgment, which covers all of the session's items. Refused and unmatched items are listed as
-	// exceptions.
+	// Each session gets one acknowledgment, which covers all items (publishes and transaction parts) that the session has in the
+	// batch. The acknowledgment lists as exceptions the items that were refused, or unmatched (taken by no subscription).
 	var payloads message.Arena
 	acks := map[*Stream]*rpc.PublishAck{}
 	var s *Stream
@@ -30,8 +30,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 		}
 		next++
 		if p.stream == nil {
-			// This is a transaction's part that was prepared earlier. The part is not an item of a stream, so there is no number
-			// to acknowledge.
+			// The batch has committed a transaction's part that was prepared earlier. That commit did not come from a publish
+			// stream, so there is no stream number to acknowledge.
 			continue
 		}
 		if p.stream != s {
@@ -48,9 +48,11 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			if stored {
 				in.cacheStored(p, op, result, res.Time, &payloads)
 			}
-			// A message from an external broker can be stored and still be unmatched, for example if only a history stores it.
+			// Being stored does not rule out being unmatched. A message from an external broker is both if, for example, only the
+			// address's replay history stores the message.
 			if p.isUnmatched(stored) {
-				// An exception without a refusal leaves the outcome to the router's non-durable receivers.
+				// An exception without a refusal means "unmatched". The router then lets its non-durable receivers determine the
+				// outcome.
 				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
 			}
 		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // acknowledged as stored
@@ -62,7 +64,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			}
 			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq, Refusal: refusal})
 		default:
-			// The stream was deleted, or another command has used the number.
+			// The publish stream was deleted, or another command has already used this item's stream number. Acknowledge nothing,
+			// and end the session.
 			ack.Through = 0
 			s.Reset("the publish stream is out of sync")
 		}
@@ -83,7 +86,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 
 // cacheStored appends a stored message to the cache of each feed that stores the message.
 func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *message.Arena) {
-	// result.FilteredFeeds is p.into without the unfiltered feed, in the same order.
+	// The loop walks p.into (the feeds that store the message) and result.FilteredFeeds in step. The two lists have the same
+	// order, but the second omits the unfiltered feed, p.feed.
 	selected := result.FilteredFeeds
 	var payload []byte
 	for _, t := range p.into {
@@ -103,7 +107,7 @@ func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		m.Shared = len(p.into) > 1
 		m.Address = t.view.Recorded(op.Address)
 		if t.feed.HasLinks() {
-			// Only a feed with links caches payloads. All feeds of the message share one copy.
+			// The payload is cached only for a feed that has a consumer attached. All feeds of the message share one copy.
 			if payload == nil {
 				payload = payloads.Copy(p.item.Payload)
 			}

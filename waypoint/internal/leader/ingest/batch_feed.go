@@ -10,38 +10,50 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// batchFeed is a feed in which the publishes of a batch may be stored. Its ID is 0 if the feed has no subscription.
+// batchFeed holds the state of one feed while a batch admits publishes. Each address has one unfiltered feed (without a selector
+// or pattern), and any number of filtered feeds. A publish is first offered to the feeds that it matches, and later admitted or
+// refused. A quota tracks the room that one subscription has left.
+//
+// The ID of a batchFeed is 0 if the feed has no subscription.
 type batchFeed struct {
 	limiter.FeedAppend
 	view           shard.View
 	cursors        int
-	largestMessage uint64        // see shard.Feed.LargestMessage
+	largestMessage uint64        // A message above this size is too large for some subscription, which drops it. 0 means no such bound.
 	feed           Feed          // nil until the batch stores a message in the feed
 	selector       *feedSelector // nil until first needed
 	offered        shard.Totals  // all publishes that match the feed, whether or not they are admitted
 	recordBytes    uint64        // the part of Added that is not payload
-	refusal        *pb.Refusal   // applies to all publishes, because a subscription has reached its limit
-	shareUsed      uint64        // the largest backlog to which Ingest.diskShare applies, in bytes
-	hasShare       bool          // Ingest.diskShare applies to some backlog of the feed
-	near           limiter.Near
-	quotas         []quota // the subscriptions of near.Reject that each publish is checked against
-	slackQuotas    []quota // the rest of near.Reject; see splitQuotas
-	hasTargeted    bool    // some offered publish is for only a subset of the subscriptions
-	firstOffer     int     // the index in Ingest.proposedPublishes of the first offered publish or part
-	keys           batchKeys
-	ageLimit       *shard.AgeLimit // nil until first needed; see Ingest.ageLimitFor
-	withRoom       *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
+	refusal        *pb.Refusal   // If set, a subscription has reached its limit, and the feed refuses publishes with this refusal.
+	// The bytes of the largest backlog to which Ingest.diskShare (the bound on one user while disk space is low) applies.
+	shareUsed uint64
+	hasShare  bool // Ingest.diskShare applies to some backlog of the feed
+	near      limiter.Near
+	// Each publish is checked against these quotas. They come from near.Reject, the subscriptions with overflow reject that may
+	// reach a limit in this batch.
+	quotas []quota
+	// The other quotas from near.Reject. They need no check, because some element of quotas would refuse first (splitQuotas).
+	slackQuotas []quota
+	hasTargeted bool // some offered publish is for only a subset of the subscriptions
+	firstOffer  int  // the index in Ingest.proposedPublishes of the first offered publish or part
+	keys        batchKeys
+	ageLimit    *shard.AgeLimit // nil until first needed; see Ingest.ageLimitFor
+	// The subscription that had room for the last message from a broker rule or forwarding rule. The next such message tries this
+	// subscription first.
+	withRoom *shard.Cursor
 
-	byName     map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map
-	ruleQuotas map[uint64]*quota           // by subscription with last-value; nil until hasRoom needs the map
+	byName map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map
+	// By subscription with last-value, the room left for messages from broker rules and forwarding rules. The map is nil until
+	// hasRoom needs it.
+	ruleQuotas map[uint64]*quota
 
 	// The remaining fields are used only in an address's unfiltered feed, which has no selector or pattern.
 	selected         []*batchFeed  // the address's feeds with a selector or a matching pattern
 	producer, scoped model.Digest  // the last argument and result of scopeProducer
-	self             [1]*batchFeed // backs asSlice
+	self             [1]*batchFeed // the array behind the result of asSlice
 	selectedLoaded   bool
 	queueLoaded      bool
-	queue            uint64 // see queueOn
+	queue            uint64 // the cached result of queueOn
 }
 
 // asSlice returns a slice of only t, without allocating, or nil if t has no subscription.
@@ -79,7 +91,7 @@ func (in *Ingest) feedsOn(feeds batchFeeds, address string) *batchFeed {
 			t.selected = append(t.selected, in.addFeed(feeds, &filtered[i]))
 			in.work += work.List(filtered[i].Address) + work.List(filtered[i].AllAddresses)
 		}
-		in.work += work.Times(compared, work.Segment) // includes the patterns that do not match
+		in.work += work.Times(compared, work.Segment) // Comparing a pattern is work even if the pattern does not match.
 		in.work += work.Times(len(t.selected), work.ViewLookup+work.Address(address))
 	}
 	return t
@@ -92,7 +104,7 @@ func (in *Ingest) unfilteredFeed(feeds batchFeeds, address string) *batchFeed {
 		return t
 	}
 	stored, _ := in.cfg.Machine.FindFeed(view)
-	stored.View = view // even if the feed does not exist
+	stored.View = view // FindFeed returns no view if the feed does not exist, but addFeed needs the view as a key.
 	return in.addFeed(feeds, &stored)
 }
 
@@ -108,7 +120,8 @@ func (in *Ingest) addFeed(feeds batchFeeds, stored *shard.Feed) *batchFeed {
 	return t
 }
 
-// loadLimits finds the subscriptions that the offered publishes may take to a limit.
+// loadLimits prepares t for admitting publishes. It finds the subscriptions that the offered publishes may take to a limit, and
+// creates a quota for each such subscription that has overflow reject.
 func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	if t.offered == (shard.Totals{}) {
 		return
@@ -119,7 +132,9 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	}
 	reserved := in.transactions.reserved[t.ID]
 	t.near = in.limiter.FindNearLimit(t.ID, t.Head.Totals.Add(t.offered).Add(reserved))
-	var withLastValue []quota // these backlogs grow at different rates, so splitQuotas must not omit any
+	// Quotas with last-value bypass splitQuotas, which assumes that all backlogs grow alike. With last-value, a new message may
+	// replace an older message instead.
+	var withLastValue []quota
 	for i := range t.near.Reject {
 		cur := &t.near.Reject[i]
 		q := quota{cur: cur, backlog: b.Remaining(cur.Sub, cur.Backlog).Add(reserved), updates: in.cfg.LastValues.Forecast(b, cur)}
@@ -129,15 +144,15 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 			t.quotas = append(t.quotas, q)
 		}
 	}
-	if !t.hasTargeted { // targeted publishes make the backlogs grow at different rates
+	if !t.hasTargeted { // splitQuotas assumes that all backlogs grow alike, which is false if a publish is for only some subscriptions.
 		t.quotas, t.slackQuotas = splitQuotas(t.quotas)
 	}
 	t.quotas = append(t.quotas, withLastValue...)
 }
 
-// chargeLimits charges the work of visiting a feed's near-limit subscriptions to the turn of the feed's first publisher. This
-// work does not count toward work.MaxBatch, because a batch visits the subscriptions only once, regardless of the number of
-// messages.
+// chargeLimits accounts for the work of visiting each feed's near-limit subscriptions. The work is charged to the first publisher
+// that the batch has for the feed, and shortens that publisher's turn (work.Turns). The work does not count toward the batch's
+// bound, work.MaxBatch, because a batch visits the subscriptions only once, regardless of the number of messages.
 func (in *Ingest) chargeLimits() {
 	visits := map[rpc.Publisher]int{}
 	for _, t := range in.proposedFeeds {

@@ -12,24 +12,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Messages from external brokers.
+// This file admits messages from external brokers.
 //
-// A broker rule with the mode "in" moves a whole backlog as fast as possible, and the broker keeps the messages that the rule
-// does not take. The rule therefore takes a message only for a queue, a durable subscription or a non-durable receiver. A
-// history, a reader of a history and a removed subscription do not count as durable, because they lose their messages
-// automatically. They get a copy of each message that is taken, but are no reason to take a message. With
-// model.BrokerRule.DiscardUnmatched, the rule also takes unmatched messages, as long as the address has a durable subscription or
-// a history.
+// A broker rule with the mode "in" moves the broker's whole backlog into Posthouse as fast as possible. A message that the leader
+// does not take stays safely at the broker. The leader therefore takes a message only if there is a real recipient: a queue, a
+// durable subscription or a non-durable receiver. A history (the messages retained for replay), a reader of a history and a
+// removed subscription are not real recipients, because they lose their messages automatically. They only get a copy of each
+// message that is taken. With model.BrokerRule.DiscardUnmatched, the leader also takes a message that has no real recipient, as
+// long as the address has a durable subscription or a history.
 //
-// A message also waits while every durable subscription that selects it is full. If any of these subscriptions has room, the
-// message is stored and the full subscriptions apply their overflow mode, because a full backlog must not affect other
-// subscribers (G6). For example, with two drop-oldest backlogs whose max-messages are 100 and 1,000, the rule takes 1,000
-// messages, and the smaller backlog drops 900. Message 1,001 is retried every 200 ms until a consumer makes room.
+// A message waits while every durable subscription that selects it is full. If any of these subscriptions has room, the message
+// is stored and the full subscriptions apply their overflow mode, because a full backlog must not affect other subscribers (G6).
+// For example, with two drop-oldest backlogs whose max-messages are 100 and 1,000, the leader takes 1,000 messages, and the
+// smaller backlog drops 900. Message 1,001 is retried every 200 ms until a consumer makes room.
 //
-// The leader makes a message wait for room by deferring it (see package work); each rule is a separate rpc.Publisher. After a
-// plain refusal, the rule's later messages could overtake the message, and non-durable receivers would get a copy of every
-// attempt. A message that has no recipient at all is refused, because only another attempt through the router can reach a
-// receiver that attaches later.
+// To make a message wait, the leader defers it: the router holds the message and the rule's later messages, and resends them in
+// order (see package work). Each rule is a separate rpc.Publisher, so other rules continue. After a plain refusal, the rule's
+// later messages could overtake the message, and non-durable receivers would get a copy of every attempt. Only a message that has
+// no recipient at all gets a plain refusal, because the message must pass through the router again to reach a receiver that
+// attaches later.
 
 // roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
 const roomRetryDelay = 200 * time.Millisecond
@@ -47,7 +48,7 @@ func (p *publish) followsDeferredBrokerMessage() bool {
 // the message, or defers the message and the rule's later messages.
 func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPublish) *pb.Refusal {
 	var tooLarge *pb.Refusal
-	var full *shard.Cursor // a subscription that may have room later
+	var full *shard.Cursor // a full subscription, which may have room later
 	removed := ""          // the name of a removed subscription that selects the message
 	for _, t := range p.into {
 		size := p.sizeIn(t)
@@ -83,8 +84,8 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 		// No durable subscription selects the message, and the rule is set to take such messages anyway.
 		return nil
 	case p.item.HasReceiver:
-		// The receiver may still decline the message, or detach. The broker then resends the message, which must not be treated
-		// as a duplicate.
+		// Only a non-durable receiver wants the message, and that receiver may still decline the message, or detach. The broker
+		// then resends the message. Clear the deduplication key, so that the resent message is not taken for a duplicate.
 		p.receiversDecide = true
 		op.Key = nil
 		return nil
@@ -116,7 +117,7 @@ func (p *publish) isUnmatched(stored bool) bool {
 // hasRoom reports whether cur, a subscription of t, can store p after the batch's earlier messages without dropping a message.
 func (in *Ingest) hasRoom(b *batch.Batch, t *batchFeed, cur *shard.Cursor, p *publish) bool {
 	if cur.Limits.Overflow == model.OverflowReject {
-		return true // checkLimits has admitted the message
+		return true // With overflow reject, checkLimits would already have refused a message that does not fit.
 	}
 	if b.Suspended(cur) {
 		return false

@@ -26,7 +26,7 @@ type Config struct {
 	Machine    *shard.Machine
 	Raft       clustertime.Clock
 	Epoch      *loop.Epoch     // all methods are called on the epoch's goroutine
-	Reader     *message.Reader // reads the publishes of prepared parts
+	Reader     *message.Reader // reads the stored publishes of a prepared transaction
 	Log        *slog.Logger
 	Metrics    *metrics.Metrics
 	LastValues *lastvalue.Table
@@ -61,12 +61,14 @@ type Feed interface {
 	Append(m message.Message)
 }
 
-// Deliveries checks the outcomes in a transaction's part against the deliveries of one session.
+// Deliveries checks the outcomes in a transaction's part (the transaction's publishes and outcomes in this shard) against the
+// deliveries of one session.
 type Deliveries interface {
-	// Ready reports whether Check can be called. The result is false while the links of the outcomes may still be attaching.
+	// Ready reports whether Check can be called. The result is false while a link that one of the outcomes refers to may still be
+	// attaching.
 	Ready(outcomes []*pb.TransactionOutcome) bool
-	// Check converts outcomes into settlements. It returns a refusal unless each delivery is unsettled and still held by its
-	// link.
+	// Check converts outcomes into settlements, their replicated form. It returns a refusal unless each delivery is unsettled and
+	// still held by its link.
 	Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal)
 }
 

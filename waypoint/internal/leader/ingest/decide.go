@@ -17,7 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// decide returns the operation for one publish. If the publish is to be stored, decide also predicts its positions (see project).
+// decide admits or refuses one publish, and returns the operation for the command. If the publish is to be stored, decide also
+// predicts the message's position in each feed (see project). nodeRefusal is set if the node's disk or memory is full.
 //
 // A publish gets the first result that applies, so the order of the checks matters. In particular, a duplicate is acknowledged
 // before any limit can refuse it, and a publish of a committed transaction is never refused for lack of space.
@@ -29,13 +30,15 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.Number = item.StreamSeq
 	}
 	if item.Canceled {
-		// The router has withdrawn the publish. The operation only uses up the stream number.
+		// The router has withdrawn the publish. An operation is still needed, because the state machine accepts only consecutive
+		// stream numbers.
 		op.Decision = shard.DecisionVoid
 		op.Payload = nil
 		return op
 	}
 	if p.deferred || p.followsDeferredBrokerMessage() {
-		// The router resends the publish later. A publish must not overtake a deferred publish of the same publisher (G3).
+		// Defer the publish: refuse it for now, so that the router resends it later. Once a publish is deferred, the publisher's
+		// later publishes are deferred too, because they must not overtake it (G3).
 		p.refuse(&op, work.DeferredRefusal(in.cooldowns.Remaining(item)))
 		return op
 	}
@@ -64,16 +67,18 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	}
 	switch {
 	case !p.decided && ((item.ToQueue && in.queueOn(p.feed) == 0) || (item.NoLease && !p.feed.hasSubscription())):
-		// Either the router relied on a queue that no longer exists, or the router has no lease. Without a lease, the router's
-		// table may be stale, and only a subscription here shows that this is the right shard. Answering "no subscribers" could
-		// lose the message (G1).
+		// Refuse the message, because answering "no subscribers" could lose it (G1). There are two cases:
+		//   - The router has sent the message to a queue that no longer exists.
+		//   - The router has no lease, so it may have chosen the wrong shard. This shard has no subscription on the address, but
+		//     another shard may have one.
 		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
-		// The refusal stands. The next case would report a message whose target is gone as merely unmatched.
+		// Keep the refusal. Without this case, the next case would answer "no subscribers" for a message whose target
+		// subscription is gone.
 	case len(p.into) == 0 && !duplicate:
 		op.Decision = shard.DecisionNoSubscribers
 	case duplicate:
-		// The message is stored already, so limits and pressure do not apply, even if its target has become full since.
+		// The message is stored already, so acknowledge it even if the node or the target subscription has become full since.
 		op.Decision = shard.DecisionDuplicate
 		refusal = nil
 	case p.decided:
@@ -82,20 +87,24 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		// A later message of the producer is stored, so this message would be out of order.
 		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
-		// The refusal from resolveTarget, checkMovedSize or checkOrigin stands. This case comes late so that a repeated move is
-		// still recognized as a duplicate.
+		// Keep the refusal from resolveTarget, checkMovedSize or checkOrigin. This case follows the duplicate case, so that a
+		// dead letter or requeued message that is sent twice is acknowledged instead of refused.
 	case !p.complete:
 		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.Router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 	case tooLarge != nil:
-		// This also applies to a streamed message, whose size was unknown when its first part was admitted.
+		// A large message that was uploaded in parts can be refused here too, because its size was unknown when the first part
+		// was admitted.
 		refusal = tooLarge
 	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.Refusal()
 	case op.Upload != 0 && p.stream != nil:
-		// The upload's first part was admitted, but selectors could not be evaluated then, so check the filtered feeds. The slice
-		// omits the unfiltered feed, which comes first if present. A transaction's messages get the full check below, because
-		// their first parts were admitted without counting each other.
+		// This is a large message whose remainder was uploaded ahead, in parts. admitPart checked the unfiltered feed at the
+		// first part, but could not evaluate selectors then. So check only the filtered feeds, which are the last elements of
+		// p.into.
+		//
+		// A large message in a transaction (p.stream is nil) gets the full check below instead, because the first parts of the
+		// transaction's messages were admitted without counting each other.
 		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredFeeds):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
@@ -105,7 +114,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
-	// These checks also apply to a message without subscribers, which may have to stay at its broker.
+	// Messages from external brokers and other clusters have further checks. The checks run even if no subscription takes the
+	// message, because such a message may have to stay at its broker.
 	switch {
 	case refusal != nil || op.Decision == shard.DecisionDuplicate:
 	case p.isFromBroker():
@@ -122,8 +132,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.FilteredFeeds = nil
 		p.into = nil
 		if !duplicate {
-			// A refused or unmatched message is not remembered, so that the producer can send the message again. A duplicate
-			// keeps its key, which Apply uses to verify that the original was stored.
+			// Do not record the deduplication key of a refused or unmatched message, so that the producer can send the message
+			// again. A duplicate keeps its key, which the state machine uses to verify that the original was stored.
 			op.Key = nil
 		}
 		return op
@@ -139,14 +149,16 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 	op.Payload = nil
 	p.into = nil
 	if model.Reason(refusal.Reason) == model.ReasonDeferred {
-		// If the operation names no upload, the shard keeps the upload for the next attempt.
+		// A refusal that names an upload also deletes the upload. A deferred publish will be resent, so omit the upload to keep
+		// it stored.
 		op.Upload = 0
 		op.TailSize = 0
 	}
 }
 
-// project completes the operation of an admitted publish, and predicts the message's position in each feed, so that the same
-// command can evict the messages that are pushed over a limit. The message gets the seq after *lastSeq, as it will in Apply.
+// project completes the operation of an admitted publish, and predicts the message's position in each feed. The prediction lets
+// the same command evict the older messages that the new message pushes over a limit. project increments *lastSeq and gives the
+// message that seq, as the state machine will.
 func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.feed {
 		// The unfiltered feed would come first in p.into, so that feed does not store this message.
@@ -183,7 +195,8 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 	}
 }
 
-// exceedsShare reports whether storing a publish would exceed a disk share. s may be nil.
+// exceedsShare reports whether storing a publish would exceed s, the bound on the user who stores the most while disk space is
+// low. s may be nil.
 func (p *publish) exceedsShare(s *disk.Share) bool {
 	if s == nil || p.payer != s.User {
 		return false
@@ -215,7 +228,9 @@ func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *p
 // subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
-		// t.refusal may be on behalf of a subscription that does not get this message. In that case, only the quotas decide.
+		// t.refusal means that some subscription of the feed is full. A message that is for only some subscriptions may not be
+		// meant for the full subscription, so such a message is checked only against the quotas (the room left in each
+		// subscription).
 		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
 		if t.refusal != nil && isForAll {
 			return t.refusal
@@ -230,7 +245,8 @@ func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) 
 				q.reached = true
 				needed := p.sizeIn(t)
 				if isTransactional := p.stream == nil; isTransactional {
-					// The quota includes the transaction's earlier messages, which will not be stored either.
+					// The whole transaction is refused, including its earlier messages, which the quota has already counted. So
+					// report the room that all of these messages need together.
 					needed = needed.Add(q.admitted())
 					refusal = cmp.Or(checkFit(q.cur, q.cur.Backlog, needed), refusal)
 				}
@@ -283,15 +299,18 @@ func sizeRefusal(cur *shard.Cursor, size uint64) *pb.Refusal {
 	}
 }
 
-// resolveTarget returns the subscription that a publish is targeted at, or 0 if the publish is for all subscriptions. A targeted
-// publish is restricted to the target's feed. If the target is gone, the address's queue becomes the target.
+// resolveTarget returns the single subscription that a publish is meant for (the target), as for a requeued dead letter. The
+// result is 0 if the publish is for all subscriptions. If there is a target, resolveTarget narrows p.into to the target's feed.
+// If the target is gone, the address's queue becomes the target.
 func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal *pb.Refusal) {
 	if p.item.TargetSub == 0 {
 		return 0, nil
 	}
 	cur, ok := in.cfg.Machine.Cursor(p.item.TargetSub)
 	if ok && cur.BindingVersion != 0 && !model.Subscribes(cur.Address, p.item.Address) {
-		ok = false // An operator has removed the address from the subscription, and must choose a new destination for the messages.
+		// An operator has removed the message's address from the subscription. Refuse the message instead of falling back to the
+		// queue, because the operator must choose a new destination.
+		ok = false
 	} else if !ok || !model.Subscribes(cur.Address, p.item.Address) {
 		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.feed))
 	}
@@ -303,7 +322,8 @@ func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal
 	if !shard.SuspendsAtLimit(cur.Limits) {
 		return cur.Sub, nil
 	}
-	// A full subscription would drop the message, which would then be lost at both the source and the destination.
+	// The target drops new messages while it is full, so refuse a message that does not fit. If the message were accepted, the
+	// sender would delete the original, and the message would be lost.
 	backlog := b.Remaining(cur.Sub, cur.Backlog)
 	if b.Suspended(&cur) {
 		return cur.Sub, pressure.LimitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)

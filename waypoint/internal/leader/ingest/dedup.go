@@ -10,14 +10,15 @@ import (
 )
 
 // A publish with a key (producer and message ID) is a duplicate if any feed of the publish has stored that key before, either in
-// the state machine or earlier in the same batch.
+// the state machine or earlier in the same batch. The state machine stores a producer's keys in groups, called pages, and later
+// deletes a whole page at a time.
 
 // batchKeys holds the keys of the messages that a batch stores in one feed, by producer.
 type batchKeys map[model.Digest]*producerKeys
 
 type producerKeys struct {
 	ids     map[model.Digest]struct{}
-	highest uint64 // the highest shard.Ordinal among ids
+	highest uint64 // the highest numeric message ID among ids (shard.Ordinal)
 }
 
 func (k *batchKeys) add(key *shard.DedupKey) {
@@ -33,11 +34,13 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 	producer.highest = max(producer.highest, shard.Ordinal(key.ID))
 }
 
-// checkDuplicate sets op.Key and the key's page in each feed, and reports whether the publish is a duplicate.
+// checkDuplicate reports whether the publish is a duplicate. It also sets op.Key, and records in op the feeds in which the key
+// must start a new page.
 func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
 	op.Key = &shard.DedupKey{Producer: p.feed.scopeProducer(key.Producer), ID: key.ID}
-	// op.FilteredFeeds is p.into without the unfiltered feed, in the same order. The loop does not stop at a duplicate.
+	// The loop walks p.into (the feeds that store the message) and op.FilteredFeeds in step. The two lists have the same order,
+	// but the second omits the unfiltered feed, p.feed. The loop visits every feed, even after finding a duplicate.
 	selected := op.FilteredFeeds
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
@@ -56,8 +59,9 @@ func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPub
 	return duplicate
 }
 
-// scopeProducer returns a digest that combines a producer with t's address. Message IDs are unique only within an address, and
-// the feed of a pattern has many addresses.
+// scopeProducer returns a digest that combines a producer with t's address. A producer may use the same message ID on two
+// addresses. Without the address in the key, the feed of a pattern that matches both would take the second message for a
+// duplicate.
 func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	if producer != t.producer || t.scoped == (model.Digest{}) {
 		sum := sha256.Sum256(append(producer[:], t.view.Address...))
@@ -67,7 +71,8 @@ func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	return t.scoped
 }
 
-// findKey looks up a key in one feed. If the key is new and must start a new page, newPage is window. Otherwise newPage is zero.
+// findKey looks up a key in one feed. If the key is new and must start a new page, newPage is the deduplication window for that
+// page, as given by the parameter window. Otherwise newPage is zero.
 func (in *Ingest) findKey(
 	b *batch.Batch, t *batchFeed, key *shard.DedupKey, window shard.DedupWindow,
 ) (newPage shard.DedupWindow, found bool) {
@@ -78,15 +83,17 @@ func (in *Ingest) findKey(
 		}
 	}
 	found, page := in.cfg.Machine.Dedup.Find(t.ID, key, window, in.cfg.Raft.Now(), b.Cmd.DeleteDedupPage)
-	// If the batch has an earlier key of the producer, this key joins the earlier key's page.
+	// A new key starts a page only if it can join neither a stored page nor the page of an earlier key that the producer has in
+	// this batch.
 	if !found && page == 0 && producer == nil {
 		newPage = window
 	}
 	return newPage, found
 }
 
-// hasLaterMessage reports whether a key is numbered, and any of the feeds has stored a later message of the same producer. Storing the
-// message would then reorder the producer's messages.
+// hasLaterMessage reports whether the key has a numeric message ID, and any of the feeds has stored a higher ID from the same
+// producer. A producer publishes numeric IDs in increasing order, so storing the message would then reorder the producer's
+// messages.
 func (in *Ingest) hasLaterMessage(feeds []*batchFeed, key *shard.DedupKey) bool {
 	n := shard.Ordinal(key.ID)
 	return n != 0 && slices.ContainsFunc(feeds, func(t *batchFeed) bool {

@@ -7,14 +7,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 )
 
-// If a pattern is forwarded in both directions, a forwarded message also matches the reverse backlog, which forwards to the
-// cluster that the message came from. In that backlog, the message is an echo: it would take room from other messages, and cross
-// the uplink only to be skipped by the bridge. The command that stores the message therefore also drops it from the reverse
-// backlog (limiter.TargetedMessage).
+// If two clusters forward a pattern to each other, an arriving message also matches the reverse backlog: the subscription that
+// forwards to the cluster that the message came from. In that backlog, the message is an echo. The echo would take room from
+// other messages, and would cross the uplink only to be skipped by the bridge (the component that runs forwarding rules). The
+// command that stores the message therefore also drops it from the reverse backlog (limiter.TargetedMessage).
 
 type subscriptionName struct{ owner, name string }
 
-// offerEcho prepares t for echoesIn.
+// offerEcho builds t.byName, which echoesIn needs, and sets t.hasTargeted if p is an echo in some subscription of t.
 func (in *Ingest) offerEcho(p *publish, t *batchFeed) {
 	if !p.isForwarded() || len(p.item.Origin.ReverseBacklogs) == 0 {
 		return
@@ -39,7 +39,8 @@ func (p *publish) echoesIn(t *batchFeed) (subs []uint64) {
 	if !p.isForwarded() {
 		return nil
 	}
-	owner := cmp.Or(p.item.User, model.BridgeUser) // at its own cluster, a bridge publishes without a user
+	// A bridge that publishes into its own cluster names no user. Its subscriptions belong to model.BridgeUser.
+	owner := cmp.Or(p.item.User, model.BridgeUser)
 	for _, name := range p.item.Origin.ReverseBacklogs {
 		if sub, ok := t.byName[subscriptionName{owner, name}]; ok {
 			subs = append(subs, sub)

@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// setHeadFields copies the fields of the message's message.Head into op. It returns a refusal if the delivery delay is too long.
+// setHeadFields parses the payload for the fields that dispatch and limits need (message.Head), such as expiry and priority, and
+// copies these fields into op. It returns a refusal if the delivery delay is too long.
 func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
 	head := message.ParseHead(op.Address, op.Payload, in.cfg.Raft)
 	// A committed transaction cannot be refused. Its delays were checked when it was prepared.
@@ -29,7 +30,7 @@ func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal
 
 // valueKey returns the last-value key under which a publish replaces older messages, or zero. A delayed message has no key,
 // because it cannot serve as the current value yet. A dead letter or a requeued message has no key either, because such a message
-// is older than its position suggests.
+// is old although it joins the end of the backlog, and could replace a newer value.
 func (p *publish) valueKey(head *message.Head) model.Digest {
 	if head.Delay != (shard.Delay{}) || rpc.IsMoved(p.item.User) || p.item.TargetSub != 0 {
 		return model.Digest{}
@@ -44,8 +45,8 @@ func (in *Ingest) parseValueKey(p *publish) model.Digest {
 }
 
 // checkDelay refuses a delayed message that max-age would drop before the message is due. If the address has a queue, the queue's
-// max-age decides. Otherwise one subscription that would keep the message is enough, because the limits of other subscriptions
-// must not affect that subscription (G6).
+// max-age decides. Otherwise the longest max-age among the subscriptions decides, because one subscription's short max-age must
+// not keep the message from the other subscriptions (G6).
 func (in *Ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
 	delay := max(d.Millis, d.Until-clustertime.WallNow(in.cfg.Raft))
 	limit := in.ageLimitFor(p)

@@ -19,6 +19,14 @@ import (
 )
 
 // Ingest holds the publish streams of one epoch, and fills batches with their publishes.
+//
+// A publish stream is one router's numbered sequence of publishes to this shard. A session starts with OpenStream, and the leader
+// answers with a Welcome, which tells the router where to resume. QueuePublishes then queues the session's items, the Collect
+// methods add the items to a batch, and Applied acknowledges them. The fields named proposed... describe the batch that is being
+// built or is in flight.
+//
+// Unless a comment says "transaction", a part in this file is a piece of an upload, the remainder of a large message that the
+// router sends ahead of the publish.
 type Ingest struct {
 	cfg          *Config
 	dispatch     Dispatch
@@ -41,19 +49,21 @@ type Ingest struct {
 	uploads     queue.Ring[*upload] // uploads with queued parts
 	liveUploads []liveUploads
 	aborts      []shard.UploadID
-	streamsDue  bool // look for idle streams
-	pagesDue    bool // look for obsolete deduplication pages
+	streamsDue  bool // the next batch looks for idle streams
+	pagesDue    bool // The next batch looks for obsolete pages (groups of deduplication keys).
 
 	open         map[*Stream]struct{}     // the streams whose session is open
-	disconnected map[uint64]time.Time     // by stream ID, when the last session of this epoch ended
+	disconnected map[uint64]time.Time     // By stream ID, when the stream's most recent session ended, if that was in this epoch.
 	selectors    map[uint64]*feedSelector // by feed
-	reported     int64                    // this leader's share of Config.Memory
+	reported     int64                    // The bytes of queued publishes that this leader has added to Config.Memory, the node's total.
 
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
-	foundFullAt                  map[uint64]int64 // by subscription; see isConsumerProgressing
-	overflows                    overflowWatch
-	lastStored                   time.Time // when a batch with publishes or parts was last applied
+	// By subscription, when a forwarding rule first found the backlog full since the last acknowledgment; see
+	// isConsumerProgressing.
+	foundFullAt map[uint64]int64
+	overflows   overflowWatch
+	lastStored  time.Time // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*Stream // parallel to the command's OpenStream
 	proposedPublishes []publish // In the order of Command.Publish, where a transaction's part is followed by the part's publishes.
@@ -62,8 +72,10 @@ type Ingest struct {
 	endedUploads      map[shard.UploadID]struct{} // uploads that the batch aborts or publishes
 	work              time.Duration               // the estimated work of the batch; see package work
 	keys              int                         // deduplication keys that the batch may write
-	diskShare         *disk.Share                 // for the batch; usually nil
-	decidedFirst      bool                        // the batch takes prepared parts before the sessions' publishes
+	// The bound on the user who stores the most, as read for this batch. It is nil unless disk space is low.
+	diskShare *disk.Share
+	// This batch takes the prepared parts of committed transactions before the sessions' publishes.
+	decidedFirst bool
 }
 
 // Stream is the ingest state of a session.
@@ -71,17 +83,20 @@ type Stream struct {
 	*peer.Session
 	deliveries Deliveries
 
-	id           uint64              // 0 until the session is welcomed
-	next         uint64              // the stream number that the next new publish must have
-	queue        [][]rpc.PublishItem // the items of each received PublishBatch; no slice is empty
-	sending      bool                // the stream is in Ingest.senders
-	uploads      map[uint64]*upload  // the uploads with queued parts, by number
-	ackedThrough uint64              // the last refusal that the router has acknowledged since the last batch, or 0
-	fragments    []byte              // the start of the next item's payload
-	part         *batchPart          // the decoded first item of queue, while that part waits for links to attach
-	turns        work.Turns
+	id      uint64              // 0 until the session is welcomed
+	next    uint64              // the stream number that the next new publish must have
+	queue   [][]rpc.PublishItem // the items of each received PublishBatch; no slice is empty
+	sending bool                // the stream is in Ingest.senders
+	uploads map[uint64]*upload  // the uploads with queued parts, by number
+	// The stream number up to which the router has acknowledged refusals, or 0 if no acknowledgment waits for a batch.
+	ackedThrough uint64
+	fragments    []byte // the start of the next item's payload
+	// If the first item of queue is a transaction's part, this is the decoded part, kept while the part waits for consumer links
+	// to attach.
+	part  *batchPart
+	turns work.Turns
 
-	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
+	queuedBytes atomic.Int64 // The bytes of the publishes and parts that were received and are not yet in a batch.
 }
 
 // NewStream returns the state for a new session. deliveries gives access to the deliveries of the session's links. NewStream is
@@ -109,8 +124,8 @@ func (p *Stream) lastQueued() uint64 {
 	return items[len(items)-1].StreamSeq
 }
 
-// Charge adds the publishes and parts among messages to QueuedBytes and returns the new total. It is safe to call off
-// the loop.
+// Charge adds the size of the publishes, upload parts and transaction fragments in messages to the stream's queued bytes, and
+// returns the new total. It is safe to call off the loop.
 func (p *Stream) Charge(messages []rpc.Message) int64 {
 	size := int64(0)
 	for _, m := range messages {
@@ -161,8 +176,8 @@ func New(cfg *Config, d Dispatch, a *alarm.Alarms, p *pressure.Backpressure, dl 
 	return in
 }
 
-// OpenStream queues a new session. The Welcome waits until no command is in flight, because that command may contain
-// publishes from the router's previous session.
+// OpenStream queues a new session. The Welcome is sent only when no command is in flight. A command in flight may contain
+// publishes from the router's previous session, and the Welcome's last number must include these publishes.
 func (in *Ingest) OpenStream(s *Stream, id uint64) {
 	in.open[s] = struct{}{}
 	in.opening = append(in.opening, streamOpen{s, id})
@@ -172,7 +187,8 @@ func (in *Ingest) OpenStream(s *Stream, id uint64) {
 func (in *Ingest) SessionClosed(stream *Stream) {
 	delete(in.open, stream)
 	for _, u := range stream.uploads {
-		// The upload stays in in.uploads, where CollectParts skips it. The stored parts remain for the next session.
+		// The upload stays in in.uploads, but CollectParts skips an upload without queued parts. The parts that are already
+		// stored remain, so that the next session can continue the upload.
 		u.parts = nil
 	}
 	stream.queue = nil
@@ -206,8 +222,8 @@ func (in *Ingest) QueuePublishes(stream *Stream, items []rpc.PublishItem) {
 	}
 }
 
-// AckRefusals records that a router has received the refusals up to the stream number through, so that the shard can forget these
-// refusals.
+// AckRefusals records that a router has received the refusals up to and including the given stream number. The shard keeps each
+// refusal until then, in order to repeat it in the next Welcome.
 func (in *Ingest) AckRefusals(s *Stream, through uint64) {
 	if through == 0 {
 		return
@@ -242,7 +258,7 @@ func (in *Ingest) CollectStreamOps(b *batch.Batch) {
 		}
 	}
 	for _, s := range in.acking {
-		// The acknowledgment remains valid even if the session has ended.
+		// Record the acknowledgment even if the session has ended, because the router has received the refusals either way.
 		b.Cmd.AckRefusals = append(b.Cmd.AckRefusals, &shard.AckRefusals{Stream: s.id, Through: s.ackedThrough})
 		s.ackedThrough = 0
 	}
@@ -260,8 +276,8 @@ func (in *Ingest) collectOpen(b *batch.Batch, s *Stream, id uint64) {
 	if id != 0 {
 		stream, ok := in.cfg.Machine.Stream(id)
 		if !ok || stream.Router != s.Router || stream.Incarnation != s.Incarnation {
-			// The stream was deleted, or is not this router's. Without the stream's last number, the leader cannot tell which
-			// resent publishes are already stored.
+			// The stream was deleted, or is not this router's, so the router cannot resume it. Without the stream's last number,
+			// the leader cannot tell which resent publishes are already stored.
 			s.SendNow(&pb.StreamExpired{})
 			s.Reset("the publish stream has expired")
 			return
@@ -299,8 +315,8 @@ func (in *Ingest) welcome(s *Stream, stream shard.PublishStream) {
 	in.backpressure.SendRefusing(s.Send)
 }
 
-// ackRepeated acknowledges publishes that the router has sent again, starting at the stream number from. The results come from
-// the state machine.
+// ackRepeated acknowledges publishes that the router has sent again. The parameter from is the first repeated stream number. The
+// original results are read from the state machine.
 func (in *Ingest) ackRepeated(s *Stream, from uint64) {
 	stream, ok := in.cfg.Machine.Stream(s.id)
 	if !ok || s.Closed {
@@ -330,15 +346,17 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 		if inUse[stream.ID] {
 			continue
 		}
-		// Sessions are not recorded in the state machine, so the time without a session counts from the start of the epoch at the
-		// earliest. That time is measured locally, because the Raft group's clock can jump.
+		// The state machine does not record sessions. If the stream has had no session in this epoch, assume that the last
+		// session ended when the epoch started. The time since then is measured with the local clock, because the Raft group's
+		// clock can jump.
 		since, ok := in.disconnected[stream.ID]
 		if !ok {
 			since = in.cfg.Epoch.Started()
 		}
 		hasTimedOut := now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout
-		// Only the incarnation that opened a stream can resume it. With the timeout alone, the uploads of a stopped router would
-		// remain for as long as leaders keep changing.
+		// A restarted router (a later incarnation) cannot resume its old stream, so delete that stream without waiting. The
+		// timeout starts again with each new leader, so frequent leader changes could otherwise keep the stream's uploads on disk
+		// indefinitely.
 		hasRestarted := incarnations[stream.Router] > stream.Incarnation
 		if hasTimedOut || hasRestarted {
 			b.Cmd.DeleteStream = append(b.Cmd.DeleteStream, stream.ID)
@@ -383,8 +401,8 @@ func (in *Ingest) Applied(b *batch.Batch, res *shard.Result) {
 	clear(in.endedUploads)
 }
 
-// QueuedBytes returns the size of the publishes and parts that wait for a batch. It sums over the open sessions, so that the
-// bytes of a closed session cannot leak into the total.
+// QueuedBytes returns the size of the publishes and parts that wait for a batch. It sums over the open sessions instead of
+// keeping a running total, in which the bytes of a closed session could be left behind.
 func (in *Ingest) QueuedBytes() (size int64) {
 	for s := range in.open {
 		size += s.queuedBytes.Load()
@@ -392,7 +410,7 @@ func (in *Ingest) QueuedBytes() (size int64) {
 	return size
 }
 
-// ReportMemory brings this leader's share of Config.Memory up to date.
+// ReportMemory updates Config.Memory, the node's total of queued publishes, with this leader's current QueuedBytes.
 func (in *Ingest) ReportMemory() { in.setMemory(in.QueuedBytes()) }
 
 func (in *Ingest) setMemory(size int64) {
@@ -402,7 +420,8 @@ func (in *Ingest) setMemory(size int64) {
 	}
 }
 
-// End releases this leader's share of Config.Memory. Call End at the end of the epoch.
+// End removes this leader's queued bytes from Config.Memory, and releases the leader's work.WideSlots. Call End at the end of the
+// epoch.
 func (in *Ingest) End() {
 	in.setMemory(0)
 	in.wide.Release()

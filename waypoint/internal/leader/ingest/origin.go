@@ -14,9 +14,12 @@ import (
 )
 
 // A message that another cluster forwards has a model.Origin, which names the source: the forwarding subscription in that
-// cluster. To detect duplicates and reordering, the leader compares the origin with the messages that the shard has stored from
-// the same source (shard.SourceTable), and with the earlier messages of the batch. In other respects the message is an ordinary
-// publish, except that admitForwarded can make the forwarding rule wait.
+// cluster. To detect duplicates and reordering, the leader compares the origin with the checksums of the messages that the shard
+// has stored from the same source (shard.SourceTable), and with the earlier messages of the batch. In other respects the message
+// is an ordinary publish, except that admitForwarded can make the forwarding rule wait.
+//
+// An origin also counts the messages that the source has dropped, which the shard reports to subscribers as gaps. A notice is an
+// item with an origin but no message.
 
 const (
 	// A source is forgotten only if the SourceTable is more than half full, and the source has sent nothing for sourceIdleTime.
@@ -24,13 +27,15 @@ const (
 	sourceScanInterval = time.Hour
 	// checksumWork is the estimated work per compared checksum. It covers the lookups in offerOrigin, checkOrigin and Apply.
 	checksumWork = 2 * time.Nanosecond
-	// consumerProgressTimeout is how long after the last acknowledgment a full subscription still makes a forwarding rule wait.
+	// consumerProgressTimeout is how long a forwarding rule waits for room in a full subscription whose consumer acknowledges
+	// nothing.
 	consumerProgressTimeout = 30 * time.Second
 )
 
 // batchSources holds what a batch adds to the SourceTable.
 type batchSources struct {
-	isStored map[forwardedID]bool // for each accepted message, whether it is stored
+	// For each forwarded message that the batch accepts: true if the message is stored, and false if no subscription takes it.
+	isStored map[forwardedID]bool
 	growth   shard.SourceGrowth
 	drops    map[model.Digest]*model.Origin // by source, the last origin whose drops offerOrigin has counted
 }
@@ -47,8 +52,8 @@ func (p *publish) returnsThrough(cur *shard.Cursor) bool {
 	return p.isForwarded() && slices.Contains(p.item.Origin.ReverseBacklogs, cur.Name)
 }
 
-// offerOrigin counts the work of looking up a forwarded message, and of adding the source's new drops to gaps, which may visit
-// every subscription (G15).
+// offerOrigin adds the estimated work of a forwarded message to the batch (G15). That work is the lookup in the SourceTable and,
+// if the source has new drops, reporting the drops as gaps, which may visit every subscription.
 func (in *Ingest) offerOrigin(p *publish) {
 	o := p.item.Origin
 	if o == nil {
@@ -56,8 +61,9 @@ func (in *Ingest) offerOrigin(p *publish) {
 	}
 	known := in.cfg.Machine.Sources.Find(o)
 	in.work += work.Times(known.Compared, checksumWork)
-	// A router that is limited by a grant must not cause gaps outside the grant. Edit a copy, because the router may still read
-	// the original.
+	// The source's drops cause gaps in the subscriptions that match o.Patterns. Remove the patterns that the router's grant does
+	// not let it publish to, so that the router cannot cause gaps there. Edit a copy, because the router may still read the
+	// original.
 	if len(o.Patterns) > 0 {
 		o = new(*o)
 		p.item.Origin = o
@@ -67,7 +73,7 @@ func (in *Ingest) offerOrigin(p *publish) {
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasGapUpdate = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
 	}
-	// A notice may also show that the source's backlog has been replaced.
+	// A notice is charged even without new drops, because it may show that the source's backlog has been replaced.
 	if !hasGapUpdate && !o.IsNotice() {
 		return
 	}
@@ -101,8 +107,9 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 	return false, &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(reason)}
 }
 
-// admitForwarded returns a refusal if the forwarding rule has to wait for room in a backlog. The message is not deferred, because
-// the waiting rules of many sites could then fill their router's publish stream.
+// admitForwarded returns a refusal if the forwarding rule has to wait for room in a backlog. This is a plain refusal, not a
+// deferral as for a broker rule. A deferred message stays in the router's publish stream, so the waiting rules of many sites
+// could fill that stream.
 func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 	var fullRefusal *pb.Refusal
 	for _, t := range p.into {
@@ -117,7 +124,7 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
 				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
 			case in.hasRoom(b, t, &cur, p):
-				// A full backlog must not affect other subscribers (G6).
+				// One subscription with room is enough, because a full backlog must not affect other subscribers (G6).
 				t.withRoom = &cur
 				return nil
 			case in.isConsumerProgressing(&cur) && !in.overflows.isOverflowing(&cur, in.cfg.Raft.Now()):
@@ -133,8 +140,8 @@ func (in *Ingest) isConsumerProgressing(cur *shard.Cursor) bool {
 	now := in.cfg.Raft.Now()
 	since := cur.AckedAt
 	if in.cfg.HasSubscriber(cur.Sub) {
-		// The consumer may have had nothing to acknowledge during an outage, so the timeout starts when a rule first finds the
-		// subscription full.
+		// A consumer is attached, but its last acknowledgment may be old merely because no messages arrived during an outage. So
+		// the timeout starts when a rule first finds the subscription full after that acknowledgment.
 		if in.foundFullAt[cur.Sub] <= cur.AckedAt {
 			in.foundFullAt[cur.Sub] = now
 		}
@@ -157,7 +164,7 @@ func (in *Ingest) noteOrigin(op *shard.StreamPublish, lastSeq *uint64) {
 		op.Origin = nil
 		return
 	case op.Decision == shard.DecisionNoSubscribers:
-		*lastSeq++ // an unmatched forwarded message takes a seq, as in Apply
+		*lastSeq++ // The state machine uses up a seq for a forwarded message even if no subscription takes the message.
 	}
 	if in.sources.isStored == nil {
 		in.sources.isStored = map[forwardedID]bool{}
@@ -175,7 +182,8 @@ func (in *Ingest) takeNotice(s *Stream, item *rpc.PublishItem) {
 	in.proposedPublishes = append(in.proposedPublishes, p)
 }
 
-// decideNotice is decide for a notice. An accepted notice takes the seq after *lastSeq, as in Apply.
+// decideNotice admits or refuses a notice, as decide does for a publish. It increments *lastSeq for an accepted notice, because
+// the state machine uses up a seq for the notice.
 func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	op := shard.StreamPublish{Stream: p.stream.id, Number: p.item.StreamSeq}
 	table := &in.cfg.Machine.Sources
@@ -193,7 +201,8 @@ func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refu
 	return op
 }
 
-// collectIdleSources periodically deletes idle sources from the SourceTable, and forgets the consumers that have detached.
+// collectIdleSources periodically deletes idle sources from the SourceTable. It also resets in.overflows, and removes the
+// subscriptions without a consumer from in.foundFullAt.
 func (in *Ingest) collectIdleSources(b *batch.Batch) {
 	if now := in.cfg.Epoch.Now(); now.After(in.nextSourceScan) {
 		in.nextSourceScan = now.Add(sourceScanInterval)

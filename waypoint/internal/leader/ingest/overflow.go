@@ -8,30 +8,32 @@ import (
 )
 
 const (
-	// overflowSampleTime is the minimum duration of a sample.
+	// overflowSampleTime is the minimum duration of a sample, a period over which overflowWatch counts a backlog's drops.
 	overflowSampleTime = time.Second
-	// maxOverflowSampleTime is the maximum duration of a valid sample, because a longer sample says little about the present. It
-	// exceeds the longest backoff of a waiting rule.
+	// maxOverflowSampleTime is the maximum duration of a valid sample, because a longer sample says little about the present.
+	// While a forwarding rule waits, only its retries end samples, so the value must exceed a rule's longest backoff.
 	maxOverflowSampleTime = 5 * time.Second
-	// overflowSamples is how many consecutive samples must overflow, so that a single burst does not let a site's whole backlog
-	// in.
+	// overflowSamples is how many consecutive samples must show an overflow before forwarding rules stop waiting for room. With
+	// only one sample, a brief burst of local publishes could let a site forward its whole backlog into a full subscription.
 	overflowSamples = 2
 )
 
-// overflowWatch finds the full backlogs that local publishers are overflowing anyway. A forwarding rule does not wait for such a
-// backlog, because the local publishers would take all room that becomes free, and starve the rule (G14).
+// overflowWatch finds the full backlogs that local publishers are overflowing anyway. A forwarding rule normally waits for room,
+// but not in such a backlog, because the local publishers would take all room that becomes free, and starve the rule (G14).
 //
-// Drops alone do not show this situation. A rule keeps a backlog full, so even a rare local message causes a drop. And a rule
-// that has stopped waiting causes drops itself, so that rule would never wait again. Only drops beyond the number of forwarded
-// messages would have happened without the rules. For example, if the rules store 1,000 messages during a sample, 900 drops do
-// not count as overflowing, but 1,400 do.
+// A backlog counts as overflowing only if it drops more messages than the rules store, because only that excess would have been
+// dropped without the rules. For example, if the rules store 1,000 messages during a sample, 900 drops do not count as
+// overflowing, but 1,400 do.
+//
+// Counting every drop would be wrong in two ways. A waiting rule keeps the backlog full, so even a rare local message causes a
+// drop. And a rule that has stopped waiting causes drops itself, so that rule would never wait again.
 type overflowWatch struct {
 	forwarded map[uint64]uint64         // by feed, how many forwarded messages have been stored
 	samples   map[uint64]overflowSample // by subscription
 }
 
 type overflowSample struct {
-	began       int64 // in elapsed milliseconds
+	began       int64 // in milliseconds, on the Raft group's clock
 	excess      int64 // the drops minus the forwarded messages, when the sample began
 	overflowing int   // how many consecutive earlier samples have overflowed
 }

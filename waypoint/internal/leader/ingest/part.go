@@ -18,9 +18,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A part consists of a transaction's publishes and outcomes in one shard, and is one item of a publish stream. The part's
-// publishes are matched and admitted like other publishes, but atomically: if any publish is refused, or the part is only
-// prepared, the batch's projections (see Ingest.project) are rolled back.
+// A part consists of a transaction's publishes and outcomes in one shard, and is one item of a publish stream. A transaction with
+// a single part commits at once. With several parts, the participant shards first prepare (store) their parts. One shard, the
+// decider, then commits its own part, which commits the transaction. Each participant finally commits its prepared part, which is
+// "decided" and can no longer be refused.
+//
+// takePart matches a part's publishes to feeds, decidePart admits the publishes, and partApplied acts on the result. Admission is
+// atomic: if any publish is refused, or the part is only prepared, the batch's projections (the positions that Ingest.project has
+// predicted for the messages) are rolled back.
 
 // batchPart is a transaction's part in a batch.
 type batchPart struct {
@@ -29,9 +34,10 @@ type batchPart struct {
 	prepared *preparedPart // set instead of request if the batch commits a part that was prepared earlier
 	payer    string        // the user that is charged for the part
 	refusal  *pb.Refusal   // set if an upload is missing, or the publishes exceed work.MaxTransaction
-	uploads  []uint64      // the uploads that hold the tails of items
-	// The operations of these publishes follow the part's operation. The slice is nil once the batch is known not to store the
-	// messages.
+	// The numbers of the uploads that hold the tails (the separately stored remainders) of large messages in items.
+	uploads []uint64
+	// publishes holds the items after they are matched to feeds. In the command, their operations follow the part's own
+	// operation. The slice is nil once the batch is known not to store the messages.
 	publishes []publish
 }
 
@@ -66,8 +72,11 @@ func (in *Ingest) partIsReady(s *Stream, item *rpc.PublishItem) bool {
 	return s.deliveries.Ready(s.part.request.Outcomes)
 }
 
-// takePart adds a part to the batch, and matches the part's publishes to feeds. s is nil for a prepared part. takePart returns
-// false, and adds nothing, if a new part has to wait for the publisher's slot in work.WideSlots.
+// takePart adds a part to the batch, and matches the part's publishes to feeds. s is nil for a prepared part.
+//
+// A part is wide if it takes at least work.LongCommand to process. A publisher may have only one wide part in progress on a node,
+// and holds a slot in work.WideSlots meanwhile. takePart returns false, and adds nothing, if a new wide part finds that slot
+// taken.
 func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, feeds batchFeeds) (taken bool) {
 	workBefore := in.work
 	if part.prepared != nil {
@@ -78,17 +87,20 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 		in.work += work.Times(len(part.request.Outcomes), work.Record)
 		if !in.completeUploads(s, part) {
 			part.refusal = shard.LateRefusal()
-			part.items = nil // the sizes are unverified, and must not count toward any total
+			part.items = nil // Discard the items, because their claimed sizes are unverified, and must not count toward any total.
 		}
 	}
 	switch fit := in.matchPart(s, part, feeds, in.work+work.MaxTransaction); {
 	case fit == len(part.items):
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
-		// After a rebind, the feeds that the prepare has recorded may no longer cover every subscription that existed then (G1).
+		// The part exceeds work.MaxTransaction, but must be matched in full. A subscription has changed its address or selector
+		// (a rebind) since the prepare, so the feeds that the prepare recorded, which matchAsPrepared would use, may miss that
+		// subscription (G1).
 		in.matchPart(s, part, feeds, math.MaxInt64)
 	case part.prepared != nil:
-		// New views have made the part too wide (too much work), but the transaction has committed and cannot be refused.
+		// Feeds that were created since the prepare have taken the part over work.MaxTransaction. The transaction has committed
+		// and cannot be refused, so leave the new feeds out.
 		in.matchAsPrepared(part, feeds)
 	default:
 		part.refusal = tooWideRefusal(fit, len(part.items))
@@ -100,7 +112,7 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 		return false
 	}
 	if hasKeys(part.publishes) {
-		// saveProjections will copy the batch's keys for this part.
+		// Count the work of saveProjections, which will copy the batch's deduplication keys so that this part can be rolled back.
 		in.work += work.Times(in.keys, work.KeyCopy)
 	}
 	for i := range part.publishes {
@@ -110,12 +122,13 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 	return true
 }
 
-// completeUploads is completeUpload for the publishes of a part. An upload is missing if the upload's stream has expired, or if
-// the router has stopped waiting for the part.
+// completeUploads ends the uploads that a part's publishes refer to, and reports whether every tail is completely stored. An
+// upload is missing if the upload's stream has expired, or if the router has stopped waiting for the part.
 func (in *Ingest) completeUploads(s *Stream, part *batchPart) bool {
 	for i := range part.items {
 		item := &part.items[i]
-		// Another stream may have given the same number to the tail of another message.
+		// Upload numbers are unique only within a publish stream. If the tail was uploaded in another stream, the same number in
+		// this stream may belong to a different message, so treat the upload as missing.
 		inOtherStream := item.Upload != 0 && part.request.UploadStream != s.id
 		if inOtherStream || !in.completeUpload(s, item) {
 			return false
@@ -149,8 +162,9 @@ func (in *Ingest) matchPart(s *Stream, part *batchPart, feeds batchFeeds, limit 
 	return len(part.publishes)
 }
 
-// matchAsPrepared matches a decided part that new views have made too wide. The part can no longer be refused, so the new views
-// are left out. G2 allows that, because the commit was requested before these views were created.
+// matchAsPrepared matches a decided part without the filtered feeds (those with a selector or pattern) that were created since
+// the prepare. It is used if these feeds would take the part over work.MaxTransaction, because the part can no longer be refused.
+// G2 allows leaving the feeds out, because the commit was requested before their subscriptions were created.
 func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 	part.publishes = part.publishes[:0]
 	for _, item := range part.items {
@@ -158,7 +172,8 @@ func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 		p := publish{item: item, payer: part.payer, feed: t, into: t.asSlice(), complete: true, decided: true}
 		part.publishes = append(part.publishes, p)
 	}
-	// The reservations record which publishes each filtered feed selected when the part was prepared.
+	// The prepare has reserved room in each feed, and each filtered feed's reservation lists the publishes that the feed
+	// selected.
 	for _, r := range part.prepared.Transaction.Reservations {
 		stored, ok := in.cfg.Machine.Feed(r.Feed)
 		if !ok {
@@ -225,10 +240,13 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 	b.Cmd.Publish = append(b.Cmd.Publish, op)
 	before := saveProjections(part.publishes, *lastSeq)
 	if refusal == nil {
-		// If a limit refuses a part that could never fit, the client must learn that a retry is useless.
+		// If a limit refuses a part that would not fit even into an empty backlog, report that instead, so that the client does
+		// not retry.
 		oversized := before.oversized(part.publishes)
 		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
-		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit { // the part may fit without its duplicates
+		// Use oversized only if a limit did refuse the part. oversized also counts duplicates, which are not stored, so the part
+		// may fit after all.
+		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit {
 			refusal = oversized
 		}
 	}
@@ -245,16 +263,17 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 		}
 	}
 
-	// The command stores none of the publishes. The publishes of a prepared part still count toward this batch's quotas.
+	// The part is refused or only prepared, so the command stores none of the publishes, and the feeds are rolled back. A
+	// prepared part keeps its room: its publishes still count toward the limits for the rest of this batch.
 	*lastSeq = before.restore(refusal != nil)
 	if refusal != nil {
 		op.Decision = shard.DecisionRefuse
 		op.Refusal = refusal
 		op.Transaction = nil
 	} else {
-		*lastSeq++ // a prepare takes a seq
+		*lastSeq++ // A prepare uses up one sequence number.
 		if len(part.items) > 0 {
-			op.Payload = part.request.Publishes // the commit reads the publishes back
+			op.Payload = part.request.Publishes // Store the encoded publishes with the prepare, so that the commit can read them back.
 		}
 	}
 	clear(b.Cmd.Publish[at:])
@@ -316,7 +335,8 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 				continue
 			}
 			saved := savedFeed{t.FeedAppend, slices.Clone(t.quotas), t.keys}
-			// The keys are maps, which decide changes in place. A part without keys does not change the maps.
+			// The deduplication keys are maps, which decide changes in place, so a rollback needs a deep copy. A part without
+			// keys does not change the maps, and needs no copy.
 			if copyKeys {
 				saved.keys = batchKeys{}
 				for producer, k := range t.keys {
@@ -362,8 +382,8 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	return nil
 }
 
-// added returns a reservation for the messages that publishes have projected into each feed since the copy was made. The list is
-// sorted by feed ID, as the feeds of a publish must be.
+// added returns one reservation per feed, for the messages that decide has added to the feed since saveProjections. The list is
+// sorted by feed ID, because matchAsPrepared builds each publish's list of feeds from it, and that list must be sorted.
 func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 	selected := map[*batchFeed][]uint32{}
 	for i := range publishes {
@@ -382,7 +402,8 @@ func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 	return list
 }
 
-// restore rolls the feeds back, and returns the saved last seq. Unless quotas is set, the messages still count toward limits.
+// restore rolls the feeds back, and returns the saved last seq. If the parameter quotas is false, the feeds' quotas are not
+// rolled back, so the messages still count toward the subscriptions' limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
 		t.FeedAppend = saved.FeedAppend
@@ -410,13 +431,14 @@ func (in *Ingest) partApplied(
 	case x == nil:
 		in.cfg.Metrics.Transactions.WithLabelValues("refused").Inc()
 	case results[0].Status != shard.StatusTransaction:
-		in.settlements.Release(x.Settlements, false) // the stream is out of sync, which resets the session
+		// The state machine has skipped the part, because the publish stream is out of sync. publishesApplied resets the session.
+		in.settlements.Release(x.Settlements, false)
 	case part.prepared != nil:
 		// The batch has committed a part that was prepared earlier.
 		in.transactions.remove(part.prepared, true)
 	case x.Step == pb.ShardTransaction_PREPARE:
 		prepared, ok := in.cfg.Machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
-		if !ok { // the same command has aborted the part
+		if !ok { // The same command has also aborted the part. Track a stand-in, so that Transactions.Applied releases the part's locks.
 			prepared.ShardPreparedRecord = &pb.ShardPreparedRecord{Transaction: x}
 		}
 		in.transactions.add(prepared)
@@ -431,7 +453,8 @@ func (in *Ingest) partApplied(
 	}
 }
 
-// tooWideRefusal refuses a transaction of which only the first fit messages are within work.MaxTransaction.
+// tooWideRefusal refuses a transaction that exceeds work.MaxTransaction. The parameter messages is the part's number of messages,
+// and fit is how many of them were within the bound.
 func tooWideRefusal(fit, messages int) *pb.Refusal {
 	return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
 }

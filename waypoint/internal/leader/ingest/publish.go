@@ -13,16 +13,17 @@ const senderQuantum = 64 << 10
 
 // publish is one publish in a batch.
 type publish struct {
-	stream   *Stream    // nil unless the publish is an item of a publish stream
-	part     *batchPart // set for a transaction's part; the fields after item are then unused
-	item     rpc.PublishItem
-	feed     *batchFeed   // the address's unfiltered feed
-	into     []*batchFeed // the feeds that store the message
-	payer    string       // the user that is charged for the publish
-	deferred bool         // the publisher has used up its turn; feed is nil
-	complete bool         // false if the publish refers to an upload that is not completely stored
-	denied   bool         // the router is not authorized to publish the message
-	decided  bool         // the transaction has committed, so the publish cannot be refused
+	stream *Stream    // nil unless the publish is an item of a publish stream
+	part   *batchPart // set for a transaction's part; the fields after item are then unused
+	item   rpc.PublishItem
+	feed   *batchFeed   // the address's unfiltered feed
+	into   []*batchFeed // the feeds that store the message
+	payer  string       // the user that is charged for the publish
+	// The publish is refused for now, so that other publishers get a turn, and the router resends it. The field feed is nil.
+	deferred bool
+	complete bool // false if the publish refers to an upload that is not completely stored
+	denied   bool // the router is not authorized to publish the message
+	decided  bool // the transaction has committed, so the publish cannot be refused
 
 	receiversDecide bool // the message is from a broker, and was taken only for a non-durable receiver
 }
@@ -33,7 +34,7 @@ func (p *publish) sizeIn(t *batchFeed) shard.Totals {
 	return size.WithAddress(t.view.Recorded(p.item.Address))
 }
 
-// HasPublishes reports whether publishes or decided transactions wait for a batch.
+// HasPublishes reports whether publishes, or prepared parts of committed transactions, wait for a batch.
 func (in *Ingest) HasPublishes() bool { return in.senders.Len()+in.transactions.committing.Len() > 0 }
 
 // ProposedItems returns how many items of publish streams the batch has. A transaction's part is one item.
@@ -61,7 +62,8 @@ func (in *Ingest) takeFromSessions(b *batch.Batch, feeds batchFeeds) {
 			s.queue = nil
 			s.sending = false
 		case waits:
-			// The session rejoins senders only after the loop, because the loop would otherwise spin.
+			// The session's next item must wait for a later batch. Put the session back into in.senders only after this for loop,
+			// which would otherwise retry the item forever.
 			waiting = append(waiting, s)
 		default:
 			in.senders.Push(s)
@@ -83,7 +85,8 @@ func (in *Ingest) takeFromSessions(b *batch.Batch, feeds batchFeeds) {
 func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	feeds := batchFeeds{}
 	in.cooldowns.StartBatch(in.cfg.Epoch.Now())
-	// Decided parts or sessions alone could fill every batch, so the two take turns going first.
+	// Two sources fill a batch: the sessions' publishes, and decided parts (the prepared parts of committed transactions). Either
+	// source could fill every batch and starve the other, so they take turns going first.
 	in.decidedFirst = !in.decidedFirst
 	if in.decidedFirst {
 		in.takeDecidedParts(b, feeds)
@@ -91,8 +94,8 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	in.takeFromSessions(b, feeds)
 	in.takeDecidedParts(b, feeds)
 	if len(in.proposedPublishes) == 0 {
-		// Waiting items may have looked up feeds. Reset that state here, because there may be no command, and so no call to
-		// Applied.
+		// Nothing was taken, but waitsForChurn may have looked up feeds for items that must wait. Applied normally resets that
+		// state, but there may be no command, and so no call to Applied.
 		in.proposedFeeds = queue.Emptied(in.proposedFeeds)
 		in.work = 0
 		return
@@ -135,17 +138,18 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.HasQuantum() }
 	for len(stream.queue) > 0 && !stream.Closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
-		// Feeds with a disk limit share a rate limit. Once the rate is used up, publishes to these feeds and all transaction
-		// parts wait.
+		// While disk space is low, the feeds with a disk limit share a rate limit (churn.go). Once the rate is used up, publishes
+		// to these feeds and all transaction parts wait for the next tick.
 		if waits = in.waitsForChurn(item, feeds); waits {
 			break
 		}
-		// Only an item with the next number is examined. The switch below handles repeats and gaps.
+		// Only the item with the stream's next number can be deferred or decoded as a part. The switch below handles a lower
+		// number (a repeat) and a higher number (a gap).
 		isNext := item.StreamSeq == stream.next
 		deferred := isNext && stream.turns.Defers(item, stream.lastQueued(), in.cooldowns.Remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
-		// A part waits while the links of its outcomes are attaching. partIsReady also decodes the part into stream.part, and
-		// resets the session if the part is malformed.
+		// A transaction's part must wait while a consumer link that its outcomes refer to is still attaching. partIsReady also
+		// decodes the part into stream.part, and resets the session if the part is malformed.
 		if waits = isPart && !in.partIsReady(stream, item); waits {
 			break
 		}
@@ -168,7 +172,8 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 		stream.next++
 		workBefore := in.work
 		if isPart && !in.takePart(stream, *item, stream.part, feeds) {
-			// Another leader on this node has a wide transaction of the same publisher in progress.
+			// The part is wide (expensive to process), and a publisher may have only one wide part in progress on a node. Another
+			// shard's leader already has one from this publisher, so defer this part.
 			deferred = true
 			stream.turns.StartDeferring(item.Publisher())
 			in.cooldowns.Begin(item.Publisher(), work.WideRetryDelay)
@@ -187,7 +192,8 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 		}
 		stream.part = nil
 		stream.turns.Charge(item, in.work-workBefore)
-		// This item alone makes the command long, so the publisher gets a cooldown afterward; see work.Cooldowns.
+		// This item alone makes the command slow. The publisher therefore gets a cooldown: its next items are deferred for a
+		// while, so that other users get a turn (work.Cooldowns).
 		if in.work-workBefore >= work.LongCommand && !deferred {
 			in.cooldowns.Add(item.Publisher())
 		}
@@ -205,7 +211,7 @@ func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, feeds batchFeeds
 	p := publish{stream: s, item: *item, payer: s.Payer(item.User), feed: in.feedsOn(feeds, item.Address)}
 	p.complete = in.completeUpload(s, item)
 	if !p.complete {
-		p.item.TailSize = 0 // the size is unverified, and must not count toward any total
+		p.item.TailSize = 0 // The upload is incomplete, so the claimed size is unverified, and must not count toward any total.
 	}
 	p.denied = !item.Canceled && !s.MayPublish(item.Address, item.Payload)
 	if !item.Canceled && !p.denied {

@@ -18,13 +18,16 @@ type quota struct {
 	backlog shard.Totals
 	reached bool // the quota has refused a publish, or the backlog is exactly at a limit
 
-	counted int // for hasRoom: how many of the batch's messages backlog includes
+	counted int // For hasRoom: how many of the batch's messages are already included in the field backlog.
 
-	updates *lastvalue.Forecast // nil without last-value
+	updates *lastvalue.Forecast // Predicts which older messages a publish replaces. It is nil unless the subscription has last-value.
 }
 
-// mayReplace reports whether a publish may use the room of the message that it supersedes. A transaction's publish may not,
-// because the superseded message may be in flight by the time of the commit. The first part of an upload has no key.
+// mayReplace reports whether a publish may use the room of the older message that it replaces under last-value. That is true only
+// for an item of a publish stream (p.stream is set), which excludes two cases:
+//   - A publish in a transaction, because the older message may be in flight by the time of the commit, and then cannot be
+//     dropped.
+//   - The first part of a large message's upload, which has no last-value key.
 func (q *quota) mayReplace(p *publish) bool { return q.updates != nil && p.stream != nil }
 
 // checkQuota returns a refusal if a publish of the given size does not fit, and otherwise nil.
@@ -40,7 +43,8 @@ func (in *Ingest) checkQuota(q *quota, p *publish, size shard.Totals) *pb.Refusa
 	return refusal
 }
 
-// admitted returns what the quota counts beyond the stored backlog: reservations, and the publishes of this batch.
+// admitted returns what the quota counts beyond the stored backlog: the room reserved for prepared transactions, and the
+// publishes of this batch.
 func (q *quota) admitted() shard.Totals {
 	stored := q.cur.Backlog
 	return shard.Totals{
@@ -72,9 +76,10 @@ func (q quota) messagesLeft() uint64 {
 }
 func (q quota) bytesLeft() uint64 { return q.maxBytes() - min(q.backlog.Bytes, q.maxBytes()) }
 
-// splitQuotas finds the few tight quotas that decide on publishes, so that a message need not visit every subscription. All
-// backlogs of a feed grow alike, so the quotas with the least room refuse first, and the quotas with the lowest limits determine
-// whether a transaction can ever fit. Even with 1,000 subscriptions, at most 4 quotas are tight.
+// splitQuotas picks the few quotas that each publish must be checked against (tight), so that a message need not visit the other
+// quotas (slack). All backlogs of a feed grow alike, so the quotas with the least room refuse first, and the quotas with the
+// lowest limits determine whether a transaction can ever fit. Both are picked for messages and for bytes, so even with 1,000
+// subscriptions, at most 4 quotas are tight.
 func splitQuotas(all []quota) (tight, slack []quota) {
 	measures := [...]func(quota) uint64{quota.messagesLeft, quota.bytesLeft, quota.maxMessages, quota.maxBytes}
 	if len(all) <= len(measures) {
@@ -89,10 +94,11 @@ func splitQuotas(all []quota) (tight, slack []quota) {
 	return tight, slices.DeleteFunc(all, func(q quota) bool { return slices.Contains(tight, q) })
 }
 
-// reportQuotas makes t refuse on behalf of the subscriptions that have reached their limit.
+// reportQuotas tells pressure.Backpressure which subscriptions of t have reached their limit, so that the feed refuses later
+// publishes.
 func (in *Ingest) reportQuotas(t *batchFeed) {
 	for i := range t.slackQuotas {
-		// project has updated only the tight quotas.
+		// Ingest.project counts admitted messages only in the tight quotas, so bring the slack quotas up to date.
 		t.slackQuotas[i].add(t.Added)
 	}
 	for _, q := range slices.Concat(t.quotas, t.slackQuotas) {

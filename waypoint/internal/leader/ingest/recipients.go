@@ -6,18 +6,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// This file determines which subscriptions of a feed get a message. The hard case is a dead letter.
+//
 // A subscription whose pattern matches a dead-letter queue gets copies of the dead letters, and may also produce dead letters of
-// its own. A dead letter occupies room in the source backlog until the move succeeds. With overflow reject, a full subscription
-// could therefore wait for itself, or several subscriptions could wait for each other, even across shards (G14). Two rules
-// prevent such a deadlock:
+// its own. A dead letter occupies room in the source backlog until the move to the dead-letter queue succeeds. With overflow
+// reject, a full subscription could therefore refuse the very move that would give it room. Several subscriptions could block
+// each other in the same way, even across shards (G14). Two rules prevent such a deadlock:
 //
 //  1. A subscription does not get its own dead letters, which have just failed in that subscription.
 //  2. A subscription that fails to move its own dead letters does not refuse other dead letters. Instead, the subscription drops
-//     the copies that do not fit, and reports a gap. Moves fail in every subscription of a cycle, so this rule breaks the cycle
-//     without having to detect it.
+//     the copies that do not fit, because storing them would exceed its limit (G6), and reports a gap. Moves fail in every
+//     subscription of a cycle, so this rule breaks the cycle without having to detect it.
 //
-// Storing the copy anyway would exceed the limit (G6). A subscription on the queue's own address needs neither rule, because a
-// dead letter is never dead-lettered again.
+// A subscription on the dead-letter queue's own address needs neither rule, because a dead letter is never dead-lettered again.
 
 // isDeadLetterCopy reports whether p is a dead letter, and t is the feed of a pattern.
 func (p *publish) isDeadLetterCopy(t *batchFeed) bool {

@@ -26,8 +26,8 @@ func (in *Ingest) match(p *publish) {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 		in.work += p.storeWork()
 	}
-	// Each subscription with last-value may drop a message. A feed's first such subscription is not counted, because the batch's
-	// size already bounds that work.
+	// Estimate the work of last-value: in each subscription with that setting, the publish may replace (drop) an older message.
+	// One drop per feed is not counted, because the bound on the batch's size already limits that work.
 	drops := 0
 	for _, t := range p.into {
 		drops += max(in.cfg.LastValues.Subscribers(t.ID)-1, 0)
@@ -43,7 +43,9 @@ func (in *Ingest) match(p *publish) {
 	}
 }
 
-// offer counts a matched publish toward its feeds. Call offer before the publish, or its part, joins proposedPublishes.
+// offer adds a matched publish to each feed's offered total, the upper bound on the feed's growth in this batch. Call offer
+// before the publish, or the transaction part that contains it, is appended to proposedPublishes, because firstOffer records the
+// next index.
 func (in *Ingest) offer(p *publish) {
 	for _, t := range p.into {
 		if t.offered.Messages == 0 {
@@ -53,7 +55,8 @@ func (in *Ingest) offer(p *publish) {
 		in.offerEcho(p, t)
 		if p.item.TargetSub != 0 {
 			t.hasTargeted = true
-			in.work += work.Times(t.cursors-1, work.Record) // all other subscriptions drop the message
+			// The message is for one subscription, so all other subscriptions of the feed drop it.
+			in.work += work.Times(t.cursors-1, work.Record)
 		}
 		if p.isDeadLetterCopy(t) {
 			t.hasTargeted = true
@@ -66,7 +69,8 @@ func (in *Ingest) offer(p *publish) {
 }
 
 // appendSelected appends the feeds whose selector matches a publish. A malformed message matches all feeds, because storing a
-// message is safer than losing it. A targeted message also matches all feeds, and resolveTarget narrows the list later.
+// message is safer than losing it. A message for one particular subscription (TargetSub) also matches all feeds, and
+// resolveTarget later narrows the list to that subscription's feed.
 func (in *Ingest) appendSelected(into []*batchFeed, p *publish) []*batchFeed {
 	var head amqp.Sections
 	var message selector.Message
@@ -143,7 +147,8 @@ func (p *publish) storeWork() time.Duration {
 	}
 	total := work.Times(max(len(p.into)-1, 0), each)
 	for _, t := range p.into {
-		total += work.List(t.view.Address) // Apply matches the address again, even for the first feed
+		// The state machine compares the address with each feed's address list again. This work counts for the first feed too.
+		total += work.List(t.view.Address)
 	}
 	return total
 }

@@ -20,30 +20,33 @@ import (
 )
 
 const (
-	// A participant asks the decider about a part that has been prepared for PrepareTimeout, which outlasts a failover of the
-	// decider. If the part's router has no session, the participant asks after OrphanTimeout. A diagnosis reports a part once the
-	// part is as old as OrphanTimeout.
+	// These timeouts apply to a transaction that spans several shards (see Transactions). A participant shard whose part has been
+	// prepared for PrepareTimeout asks the deciding shard for the result. PrepareTimeout is long enough to outlast a failover of
+	// the deciding shard. If the router that sent the part has no session, the participant asks sooner, after OrphanTimeout.
+	// Transactions.Stall reports a part to operators once the part is as old as OrphanTimeout.
 	PrepareTimeout = 10 * time.Second
 	OrphanTimeout  = time.Second
 
-	// A shard refuses further multi-shard transactions while its prepared parts exceed MaxPreparedBytes, or its decisions exceed
-	// MaxDecisions.
+	// A shard refuses further multi-shard transactions while its prepared parts exceed MaxPreparedBytes, or while it has more
+	// than MaxDecisions decisions (records of commits that the participants have yet to confirm).
 	MaxPreparedBytes = 32 << 20
 	MaxDecisions     = 16 << 10
-	// PreparedOverhead is the memory in bytes that is charged for a prepared part, and again for each settlement and reservation.
+	// PreparedOverhead is the memory in bytes that is charged for a prepared part, and again for each of the part's settlements
+	// (outcomes) and reservations (room held in a feed).
 	PreparedOverhead = 256
 )
 
-// Transactions finishes the two-phase commit of transactions that involve several shards; ../DESIGN.md describes the protocol. As
-// a participant, the leader holds the locks and reservations of each prepared part until the decision is known. As the decider,
-// the leader answers the participants' questions, and makes the participants commit.
+// Transactions finishes the two-phase commit of transactions that involve several shards; ../DESIGN.md describes the protocol.
+// One shard, the decider, records whether the transaction has committed. Each other shard, a participant, first prepares its part
+// of the transaction. As a participant, the leader holds the locks and reservations of each prepared part until the decision is
+// known. As the decider, the leader answers the participants' questions, and makes the participants commit.
 //
 // For example, a router prepares a part in shard 1, commits the decider's part in shard 2, and crashes. Shard 2 then makes shard
 // 1 commit. If the router had crashed before the decision, shard 1 would ask shard 2 after OrphanTimeout (1 s). Shard 2 would
 // fence the transaction, so that it can never commit, and shard 1 would abort the part.
 //
-// Every response waits for a command, even a command that changes nothing, because a deposed leader must not report that a part
-// or a decision does not exist.
+// Every response waits until a command has been applied, even if the command changes nothing. The command proves that this
+// replica still leads. A deposed leader could otherwise wrongly report that a part or a decision does not exist.
 type Transactions struct {
 	cfg         *Config
 	sessions    *peer.Table
@@ -54,13 +57,15 @@ type Transactions struct {
 	Decisions     account.Tally           // by user, the decisions that participants have yet to confirm
 	reserved      map[uint64]shard.Totals // by feed, the messages that the prepared parts will add
 
-	unfinishedDecisions []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
-	committing          queue.Ring[*preparedPart] // parts that are decided and read, for Ingest to add to a batch
-	ends                []transactionEnd          // for the next batch
+	unfinishedDecisions []*pb.ShardDecisionRecord // Decisions whose participants the next Tick must tell to commit.
+	// Parts whose transaction has committed and whose publishes have been read from disk. Ingest adds these parts to a batch.
+	committing queue.Ring[*preparedPart]
+	ends       []transactionEnd // for the next batch
 
-	proposedEnds    []transactionEnd
-	proposedIDs     map[shard.TransactionID]bool // of the batch's prepares and decisions
-	proposedCharges []charge                     // see reserve
+	proposedEnds []transactionEnd
+	proposedIDs  map[shard.TransactionID]bool // the transactions that the batch prepares or decides
+	// What reserve has temporarily added to PreparedBytes for the batch's prepares. Applied subtracts these amounts.
+	proposedCharges []charge
 }
 
 // replyFunc completes a request with a response or an error. It must be called exactly once.
@@ -78,16 +83,18 @@ type preparedPart struct {
 	id        shard.TransactionID
 	since     time.Time // when this leader learned of the part
 	resolving bool      // a ResolveTransactionRequest is in flight
-	decided   bool      // the part is being read, or is in Transactions.committing or in a batch
+	// The transaction has committed, and the part is being read from disk, or is in Transactions.committing or in a batch.
+	decided   bool
 	publishes []rpc.PublishItem
 	waiters   []replyFunc // pending requests to commit the part
 
-	// reservations are counted in Transactions.reserved. Unlike the reservations of the embedded record, this list is updated
-	// after a rebind.
+	// reservations is what the part currently adds to Transactions.reserved. The list starts as the reservations of the embedded
+	// PreparedPart, and Rebound replaces it when a subscription changes its address or selector (a rebind).
 	reservations []*pb.ShardReservation
 }
 
-// transactionEnd is an abort, fence or forget operation, with the request that waits for the operation, if any.
+// transactionEnd is an operation that aborts a part, fences a transaction, or deletes (forgets) a decision. reply answers the
+// request that waits for the operation, if any.
 type transactionEnd struct {
 	op    *shard.EndTransaction
 	reply replyFunc
@@ -147,7 +154,7 @@ func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.Shard
 // that feed.
 func (t *Transactions) Rebound() {
 	for id, p := range t.prepared {
-		// The command of the rebind may also have aborted the part, in which case Applied removes the part.
+		// The lookup fails if the command of the rebind has also aborted the part. Applied removes such a part.
 		if stored, ok := t.cfg.Machine.Transactions.Prepared(id); ok {
 			t.setReservations(p, stored.Transaction.Reservations)
 		}
@@ -180,8 +187,8 @@ func (t *Transactions) admit(s *Stream, x *shard.Transaction) *pb.Refusal {
 	decides := x.Step != pb.ShardTransaction_PREPARE
 	switch {
 	case t.proposedIDs[id] || !t.cfg.Machine.Transactions.MayRecord(s.id, x):
-		// The part duplicates another part in this batch, or the state machine would not record it; see "Forgetting" in
-		// ../DESIGN.md.
+		// The part is a repeat, or the transaction is fenced or belongs to another router or stream. "Forgetting" in ../DESIGN.md
+		// lists the ways in which a part can arrive late.
 		return shard.LateRefusal()
 	case decides && !t.Decisions.Allows(x.User, 1, MaxDecisions):
 		return noRoomRefusal()
@@ -190,8 +197,9 @@ func (t *Transactions) admit(s *Stream, x *shard.Transaction) *pb.Refusal {
 	return nil
 }
 
-// reserve charges a part that the batch is to prepare, or returns a refusal. x must be complete. The charge lasts until the
-// batch is applied, so that the parts of one batch count against each other.
+// reserve adds a part that the batch is to prepare to PreparedBytes, or returns a refusal if there is no room. x must already
+// have its settlements and reservations, which count toward the size. The charge lasts only until the batch is applied, and keeps
+// the parts of one batch from exceeding the bound together.
 func (t *Transactions) reserve(x *shard.Transaction, payloadBytes int) *pb.Refusal {
 	size := preparedSize(x, payloadBytes)
 	if !t.PreparedBytes.Allows(x.User, size, MaxPreparedBytes) {
@@ -218,8 +226,10 @@ func (t *Transactions) decided(d *pb.ShardDecisionRecord) {
 func (t *Transactions) Finish(req *pb.FinishTransactionRequest, reply replyFunc) {
 	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
 	if p == nil || !req.Commit {
-		// An abort is proposed even if there is no part, because the same batch may still prepare the part. For a repeated
-		// commit, the abort changes nothing, but keeps a deposed leader from answering.
+		// Propose an abort even if the part does not exist:
+		//   - For a request to abort, the same batch may still prepare the part.
+		//   - For a repeated request to commit, the abort changes nothing, but makes the reply wait for a command, which keeps a
+		//     deposed leader from answering.
 		t.end(pb.ShardEndTransaction_ABORT, req.Id, reply)
 		return
 	}
@@ -274,7 +284,8 @@ func (t *Transactions) endTurn(user string) {
 	}
 }
 
-// Resolve handles pb.ResolveTransactionRequest.
+// Resolve answers a participant that asks this decider whether a transaction has committed. A transaction that has not committed
+// yet is fenced, so that the answer is final.
 func (t *Transactions) Resolve(req *pb.ResolveTransactionRequest, reply replyFunc) {
 	t.end(pb.ShardEndTransaction_FENCE, req.Id, reply)
 }
@@ -283,8 +294,7 @@ func (t *Transactions) end(action pb.ShardEndTransaction_Action, id *pb.Transact
 	t.ends = append(t.ends, transactionEnd{&shard.EndTransaction{Action: action, Id: id}, reply})
 }
 
-// CollectEnds adds the aborts, fences and forgotten decisions to the batch. These operations take effect after the batch's
-// publishes.
+// CollectEnds adds the waiting transactionEnd operations to the batch. These operations take effect after the batch's publishes.
 func (t *Transactions) CollectEnds(b *batch.Batch) {
 	for _, e := range t.ends {
 		b.Cmd.EndTransaction = append(b.Cmd.EndTransaction, e.op)
@@ -308,13 +318,14 @@ func (t *Transactions) Applied() {
 	t.proposedEnds = queue.Emptied(t.proposedEnds)
 	clear(t.proposedIDs)
 	for _, c := range t.proposedCharges {
-		t.PreparedBytes.Add(c.user, -c.bytes) // add has charged the part again if it was prepared
+		// Undo the temporary charge of reserve. If the part was prepared, Transactions.add has made a lasting charge.
+		t.PreparedBytes.Add(c.user, -c.bytes)
 	}
 	t.proposedCharges = queue.Emptied(t.proposedCharges)
 }
 
-// Tick starts to finish the new decisions at the participants, and asks the deciders about overdue parts. Neither is urgent,
-// because a router that survives finishes its own transactions.
+// Tick tells the participants of new decisions to commit, and asks the deciders about overdue parts. Both can wait for a tick,
+// because they are only a fallback: a router normally finishes its own transactions.
 func (t *Transactions) Tick() {
 	if t.cfg.Shards == nil {
 		return
@@ -329,7 +340,8 @@ func (t *Transactions) Tick() {
 		if p.resolving || p.decided {
 			continue
 		}
-		// Asking aborts a transaction that is not decided yet, so a router that is connected gets more time.
+		// Asking the decider aborts a transaction that is not decided yet. A router that is still connected may be about to
+		// commit, and therefore gets the longer timeout.
 		isOverdue := held >= PrepareTimeout || (held >= OrphanTimeout && !t.routerIsConnected(p))
 		if isOverdue {
 			p.resolving = true
@@ -338,7 +350,8 @@ func (t *Transactions) Tick() {
 	}
 }
 
-// routerIsConnected reports whether the router's session is the one that may still finish p.
+// routerIsConnected reports whether the router that prepared p has a session and has not restarted since, so that the router may
+// still finish p.
 func (t *Transactions) routerIsConnected(p *preparedPart) bool {
 	s := t.sessions.Find(p.id.Router)
 	return s != nil && s.Incarnation == p.Incarnation
@@ -408,8 +421,8 @@ func (t *Transactions) Stall(sub uint64) (*pb.Stall, bool) {
 	return s, s.Count > 0
 }
 
-// isWide reports whether the work of committing a prepared part reaches work.LongCommand, judging by the views at the time of the
-// prepare.
+// isWide reports whether committing a prepared part is expensive, which means that the estimated work reaches work.LongCommand.
+// The estimate covers only the feeds that the part matched when it was prepared.
 func (p *preparedPart) isWide() bool {
 	records := len(p.Transaction.Settlements)
 	for _, r := range p.Transaction.Reservations {

@@ -16,10 +16,11 @@ import (
 // and then publishes the head with the upload's number. The state machine records how much of each upload is stored, so that a
 // new leader can continue the upload.
 //
-// The leader checks limits at the first part, except for subscriptions with selectors, which are checked at the publish. Only the
-// publish has the final size, so the leader also checks at the publish that the message alone does not exceed a max-bytes. An
-// upload ends when the message is published or refused, when the router stops listing the upload, or when the publish stream is
-// deleted.
+// The leader checks the subscriptions' limits when the first part arrives. Two checks must wait for the publish: the limits of
+// subscriptions with a selector or pattern, and whether the final size alone exceeds a max-bytes.
+//
+// An upload ends when the message is published or refused, when the router omits the upload from its list of live uploads
+// (RetainUploads), or when the publish stream is deleted.
 
 // upload holds the queued parts of one large message.
 type upload struct {
@@ -66,8 +67,8 @@ func (in *Ingest) QueuePart(s *Stream, part *rpc.UploadPart) {
 }
 
 // RetainUploads ends the session's uploads that are not in numbers, which must be sorted. Queued parts are discarded immediately.
-// Stored parts are deleted by the next batch, because a command in flight may still store more parts. A command applies aborts
-// before parts.
+// The stored parts are looked up and deleted only by the next batch, because a command in flight may still store more parts. That
+// deletion cannot affect parts in the same batch, because a command applies aborts before parts.
 func (in *Ingest) RetainUploads(s *Stream, numbers []uint64) {
 	if !slices.IsSorted(numbers) {
 		s.Reset("the list of uploads is not sorted")
@@ -157,15 +158,16 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 	stored := in.cfg.Machine.UploadedBytes(s.id, u.number)
 	next := max(stored, u.proposedEnd)
 	if part.Offset < next {
-		// The router has resent a part. If the batch has parts of this upload, partsApplied reports the progress
-		// instead.
+		// The router has resent a part, so skip the part and report how much is stored. No report is needed here if the batch has
+		// parts of this upload, because partsApplied then sends one.
 		if u.proposedEnd == 0 {
 			s.Send(&pb.UploadAck{Upload: u.number, Through: stored})
 		}
 		return false
 	}
 	if _, ended := in.endedUploads[u.key()]; ended {
-		// The part was in flight when an earlier part was refused. The resulting gap is not the router's fault.
+		// The batch ends this upload, because an earlier part was refused after the router had sent this part. The gap in the
+		// offsets is not the router's fault, so refuse the part instead of resetting the session.
 		s.Send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}})
 		u.discard()
 		return false
@@ -176,14 +178,15 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 	}
 	if refusal != nil {
 		if next > 0 {
-			// Earlier parts are stored or in this batch. The next batch frees the space.
+			// Earlier parts are stored or in this batch, so make the next batch delete them.
 			in.aborts = append(in.aborts, u.key())
 		}
 		s.Send(&pb.UploadAck{Upload: u.number, Refusal: refusal})
 		u.discard()
 		return false
 	}
-	// This check follows admission, because a part that comes after a refused part also leaves a gap.
+	// A gap in the offsets is a protocol error. Check for it only after admitPart, because a part that follows a refused part
+	// also leaves a gap, and must get a refusal instead of a reset.
 	if part.Offset > next {
 		s.Reset("gap in an upload")
 		return false
@@ -194,8 +197,8 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 	return true
 }
 
-// admitPart returns the refusal for a part, or nil. After the first part, a full disk is the only reason to refuse: an
-// upload that may never complete must not use the remaining space.
+// admitPart returns the refusal for a part, or nil. An upload's first part is checked like a publish. A later part is refused
+// only if the disk is full, because an upload that may never complete must not use the remaining space.
 func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, first bool) *pb.Refusal {
 	switch refusal := in.backpressure.NodeRefusal(); {
 	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):
@@ -203,12 +206,13 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 	case !first:
 		return nil
 	case part.Offset != 0:
-		// The earlier parts were refused or aborted.
+		// Nothing is stored for the upload, although this is not its start. So the earlier parts were refused or aborted.
 		return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 	case !s.MayPublish(part.Address, nil):
 		return unauthorizedRefusal()
 	}
-	// The final size is unknown, so only this part has to fit. The filtered feeds are checked with the head, which comes last.
+	// The final size is unknown, so only this part has to fit. Only the address's unfiltered feed is checked. The feeds with a
+	// selector or pattern are checked when the head is published, after the last part.
 	stored, _ := in.cfg.Machine.FindFeed(shard.Unfiltered(part.Address))
 	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
 	t := &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}

@@ -9,10 +9,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A queue browser is not a link of the cursor. The browser's router reads the backlog page by page, so the leader keeps no state
-// for the browser, and any later leader can serve the next page.
+// A queue browser reads messages without consuming them, and does not attach to the subscription at the leader. Instead, the
+// browser's router reads the backlog page by page. The leader therefore keeps no state for the browser, and any later leader can
+// serve the next page.
 
-// maxBrowseScan bounds the messages that one page examines, including the omitted messages.
+// maxBrowseScan bounds the messages that one page examines, including the messages that BrowsePage omits.
 const maxBrowseScan = 4096
 
 // BrowsePage reads a page of the messages that are available to consumers or in flight. Expired messages, delayed messages and
@@ -21,7 +22,9 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	response := &pb.BrowseResponse{Next: req.From}
 	now := r.clock.Now()
 	timeline := r.clock.Timeline()
-	presumed := timeline.AssumeConfirmed() // no consumer gets a message that has expired during unconfirmed downtime
+	// For expiry, count downtime of the cluster even if it is not confirmed yet. Consumers get no message that has expired during
+	// such downtime, so a browser must not see it either.
+	presumed := timeline.AssumeConfirmed()
 	count := int(min(max(req.Count, 1), message.MaxRead))
 	scanned := 0
 	chunk := message.NewChunk(r.machine, cur.Sub)
@@ -52,7 +55,8 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	return response, err
 }
 
-// BrowseTail reads a chunk of a large message's tail. The response is empty if the message has been deleted.
+// BrowseTail reads a chunk of a large message's tail (the part that is stored separately). The response is empty if the message
+// has been deleted.
 func (r *Reader) BrowseTail(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	chunk, _, err := message.ReadTail(r.machine, cur.Feed, req.From, req.Offset)
 	if errors.Is(err, storage.ErrNotFound) {

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// groupPeriod is the period within which drops with the same cause are listed as one group. Single drop extents would be too many
-// to read.
+// groupPeriod is the period within which drops with the same cause are listed as one group. Listing each drop extent (a run of
+// consecutive drops) separately would give an operator too many lines to read.
 const groupPeriod = 10 * time.Minute
 
 // ListDrops summarizes the drop log of a subscription.
@@ -41,7 +41,8 @@ func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDro
 	return &pb.ListDropsResponse{Groups: groups[omitted:], Omitted: uint64(omitted), Total: total}
 }
 
-// groupExtents sums up the selected extents by cause and period. The result has elapsed times, not wall-clock times.
+// groupExtents sums up the extents that match the filter, by cause and period. The times in the result are on the Raft group's
+// clock (elapsed time), and the caller converts them to wall-clock times.
 func groupExtents(drops *message.Drops) (groups []*pb.DropGroup) {
 	type key struct {
 		cause  model.Cause

@@ -15,8 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Find searches a page of an address's stored messages, and looks up the first match in each subscription. Find runs off the
-// loop, so like Peek it leaves the state empty for a message that is in a backlog.
+// Find tells an operator what has happened to a message. It searches a page of an address's stored messages, by seq or by
+// selector, and reports the state of the first match in each subscription. Find runs off the loop and cannot see deliveries, so
+// it leaves the state empty for a message that is still in a backlog, as Peek does.
 func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 	feeds, _ := r.machine.FilteredFeeds(req.Address)
 	if t, ok := r.machine.FindFeed(shard.Unfiltered(req.Address)); ok {
@@ -100,11 +101,12 @@ func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.F
 	return found, errors.Join(err, search.Err)
 }
 
-// An address may have thousands of feeds, one for each selector. An iterator pins blocks of the database, so a scan keeps only
-// one iterator open at a time, and reads the records of each feed in batches.
+// An address may have thousands of feeds, one for each selector, and an open iterator pins blocks of the database in memory.
+// scanFeeds therefore does not keep an iterator per feed. It reads a batch of records from one feed at a time, and closes the
+// iterator after each batch.
 const (
 	maxBatchRecords = 64
-	maxScanRecords  = 4096 // in the batches of all feeds together, but at least one per feed
+	maxScanRecords  = 4096 // The bound on the batches of all feeds together. Each feed still gets at least one record.
 )
 
 // feedBatch holds the next records of a feed.
@@ -117,7 +119,8 @@ type feedBatch struct {
 func (r *Reader) scanFeeds(feeds []shard.Feed, from uint64, fn func(shard.Message) bool) error {
 	batchSize := min(max(maxScanRecords/len(feeds), 1), maxBatchRecords)
 	var queue []*feedBatch // sorted by the seq of each batch's first record
-	// enqueue inserts a feed's batch into queue, unless the feed has no record at or after the seq from.
+	// enqueue inserts a feed's batch into queue. An empty batch is first refilled, starting at the given seq, and is left out if
+	// the feed has no more records.
 	enqueue := func(b *feedBatch, from uint64) (err error) {
 		if len(b.records) == 0 {
 			b.records, err = r.readRecords(b.feed, from, batchSize)
@@ -148,7 +151,7 @@ func (r *Reader) scanFeeds(feeds []shard.Feed, from uint64, fn func(shard.Messag
 	return nil
 }
 
-// readRecords reads up to n records of a feed, starting at the seq from. Each record has Address set.
+// readRecords reads up to n records of a feed, starting at the given seq. Each record has Address set.
 func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message, error) {
 	it, err := r.machine.Messages(t.ID, from)
 	if err != nil {
@@ -166,11 +169,13 @@ func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message
 // findInSubscription returns the state of a message in a subscription.
 //
 // Acknowledgments are not recorded, so a message counts as acknowledged if its seq is settled and is not in the drop log.
-// However, seqs are assigned per shard, so settled ranges and drop extents also span messages that were never in the
-// subscription's feed.
+// However, seqs are assigned per shard, so the ranges of settled or dropped seqs also span messages that were never in the
+// subscription's feed. Once a message is deleted, the two cases may be indistinguishable, and the finding is then marked
+// Conditional.
 func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
-	// A message is settled and logged in one step, and deleted later. The order of these reads allows either step to happen
-	// concurrently.
+	// Commands may be applied between the following reads. One command settles a message and logs the drop, and a later command
+	// deletes the message. The reads go in the opposite order (feed, settled state, drop log), so if one read sees a change, the
+	// later reads also see the changes that preceded it.
 	_, err := r.machine.Message(cur.Feed, m.Seq)
 	if err != nil && !errors.Is(err, storage.ErrNotFound) {
 		return nil, err
@@ -190,7 +195,7 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 	case m.Seq <= cur.Start.Seq:
 		f.Message.State = rpc.MessageNotForIt
 	case m.Payload == nil && m.Seq <= r.machine.Recovery():
-		// The seq may belong to a message that was lost in the cluster's recovery.
+		// The message is not stored, and its seq is from before the last recovery or restore, which may have lost the message.
 		f.Message.State = rpc.MessageUnknown
 	case !inFeed && (isKnownUntrimmed || isUnselected(cur, m)):
 		f.Message.State = rpc.MessageNotForIt

@@ -43,7 +43,8 @@ func (h *History) Candidates(changed []uint64) []uint64 {
 	return slices.Compact(subs)
 }
 
-// Sample adds a sample for every backlog that the function each yields, and discards the histories that no longer fit.
+// Sample adds a sample for every backlog that the given iterator yields. Only maxHistories subscriptions are kept, and the
+// samples of all other subscriptions are discarded.
 func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now time.Time) {
 	h.mu.Lock()
 	maps.DeleteFunc(h.readAt, func(_ uint64, at time.Time) bool { return now.Sub(at) > historyLength })
@@ -54,7 +55,9 @@ func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now 
 		sub, rank uint64
 		backlog   shard.Totals
 	}
-	// best is sorted and truncated whenever it has grown by maxHistories, so a new candidate must outrank best[maxHistories-1].
+	// The slice best collects the maxHistories candidates with the highest rank. It is sorted and truncated only after every
+	// maxHistories additions. After the first sort, a candidate that does not outrank best[maxHistories-1] cannot be among the
+	// best, and is skipped.
 	var best []candidate
 	trim := func() {
 		slices.SortFunc(best, func(a, b candidate) int { return cmp.Or(cmp.Compare(b.rank, a.rank), cmp.Compare(a.sub, b.sub)) })

@@ -11,27 +11,29 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// DropPeriod is how long a subscription is still reported as dropping after the last limit drop.
+// DropPeriod is how long a subscription is still reported as dropping after a limit last made it drop a message.
 const DropPeriod = time.Minute
 
 // Admission says whether a subscription is rejecting publishes, according to pressure.Backpressure.
 type Admission struct {
-	// IsRefusing means that the subscription makes its feed refuse publishes, or has rejected a publish that would still not fit.
+	// IsRefusing means that the subscription is full and makes its feed refuse all publishes, or that the subscription has
+	// rejected a publish for which it still has no room.
 	IsRefusing bool
 	RoomNeeded shard.Totals // the size of the rejected publish, or zero
 }
 
-// LimitStalls returns the single stall that describes the effect of a subscription's limits: the subscription is suspended,
-// rejecting, dropping or full. The result is nil if the backlog is within the limits. Every view of a subscription takes that
-// state from LimitStalls, and shows it before any other stall.
+// LimitStalls returns the single stall (a reason why messages do not flow) that describes the effect of a subscription's limits:
+// the subscription is suspended, rejecting, dropping or full. The result is nil if the backlog is within the limits. Every report
+// on a subscription takes that state from LimitStalls, and shows it before any other stall.
 //
-// counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted).
+// The parameter counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted).
 func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, admission Admission) []*pb.Stall {
 	nearest, used, bound := cur.NearestSizeLimit(counted)
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
 	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
 	if dropCause == model.CauseInFlight && cur.Limits.MaxAge() > 0 && used <= bound/2 {
-		// CauseInFlight does not say which limit applied. The backlog is far from the size limits, so assume max-age.
+		// CauseInFlight does not say which limit caused the drop. The backlog is at most half of its size limits, so assume
+		// max-age.
 		dropCause = model.CauseMaxAge
 	}
 	switch {
@@ -42,7 +44,8 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 			Count: cur.DroppedWhileSuspended.Messages,
 		}}
 	case IsRejecting(cur, admission.IsRefusing):
-		// Rejected publishes affect every user of the address, so they matter more than drops at max-age.
+		// This case precedes the dropping cases, because rejected publishes affect every user of the address, and so matter more
+		// than drops at max-age.
 		return []*pb.Stall{rejectingStall(cur, counted, admission.RoomNeeded)}
 	case cur.SuspendCause != 0:
 		// The overflow mode drop-newest is discarding every new message.
@@ -55,8 +58,8 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	return nil
 }
 
-// rejectingStall names the limit that the rejected publish would have exceeded. Without that publish, the backlog may be nearer
-// to another limit.
+// rejectingStall names the limit that the rejected publish, whose size is the parameter needed, would have exceeded. The size is
+// added to the backlog first, because the backlog alone may be nearer to a different limit.
 func rejectingStall(cur *shard.Cursor, counted, needed shard.Totals) *pb.Stall {
 	limit, _, bound := cur.NearestSizeLimit(counted.Add(needed))
 	used := counted.Bytes
@@ -73,8 +76,8 @@ func IsRejecting(cur *shard.Cursor, isRefusing bool) bool {
 	return cur.Limits.Overflow == model.OverflowReject && (isRefusing || nothingFits)
 }
 
-// limitName returns the limit behind the cause of a drop. If the cause does not name a limit, the result is the nearest
-// size limit, provided that the subscription has one.
+// limitName returns the name of the limit that has caused a drop. If the cause does not name a limit, the result is the parameter
+// nearest, the size limit that the backlog is closest to, provided that the subscription has a size limit.
 func limitName(cause, nearest model.Cause) string {
 	if cause == model.CauseInFlight || cause == model.CauseSuspended {
 		return cmp.Or(nearest, cause).String()

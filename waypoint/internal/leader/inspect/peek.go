@@ -107,13 +107,15 @@ func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
 
 func pageSize(req *pb.PeekRequest) int { return int(min(max(req.Count, 1), rpc.MaxPeekMessages)) }
 
-// peeked describes a message of a subscription. It copies shown, the part of the payload to return.
+// peeked describes a message of a subscription. The parameter shown is the part of the payload that goes into the response, and
+// is copied.
 func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.PeekedMessage {
 	timeline := r.clock.Timeline()
 	stored := timeline.Wall(m.Time)
 	peeked := &pb.PeekedMessage{
 		Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(cur.Sub, m.Seq),
-		Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
+		// The variable stored is a wall-clock time, so pass no timeline, and Deadline returns a wall-clock time too.
+		Expires: m.Expiry.Deadline(stored, nil),
 		Payload: slices.Clone(shown), Address: cmp.Or(m.Address, cur.FirstAddress),
 	}
 	if m.Delay.Due(m.Time, timeline) > r.clock.Now() {
@@ -125,7 +127,8 @@ func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.P
 	return peeked
 }
 
-// readRange reads up to limit bytes of a message, starting at offset. The range may span the payload and the tail.
+// readRange reads up to limit bytes of a message, starting at offset. The range may span m.Payload and the tail (the part of a
+// large message that is stored separately).
 func readRange(machine *shard.Machine, feed uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
 	head := uint64(len(m.Payload))
 	size := head + m.TailSize

@@ -75,8 +75,8 @@ func (x *Rates) Sample(m *shard.Machine, changed []uint64, now time.Time) {
 	x.rounds = [2]time.Time{x.rounds[1], now}
 }
 
-// samplesLocked returns the samples of a subscription, or nil. It fills in the rounds that skipped the subscription because the
-// totals were unchanged.
+// samplesLocked returns the samples of a subscription, or nil. Sample skips a subscription whose totals have not changed, so
+// samplesLocked first fills in the skipped samples, by repeating the last totals.
 func (x *Rates) samplesLocked(sub uint64) *[2]sample {
 	s := x.samples[sub]
 	for _, at := range x.rounds {
@@ -92,7 +92,8 @@ func (x *Rates) samplesLocked(sub uint64) *[2]sample {
 func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *pb.Forecast {
 	x.mu.Lock()
 	s := x.samplesLocked(cur.Sub)
-	// A seek restarts the counters, so the counters may be below the sample.
+	// There is no rate without a sample that is old enough. There is none either if the counters are below the sample, which
+	// happens when a seek has restarted the counters.
 	if s == nil || now.Sub(s[0].at) < minRateWindow || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
 		x.mu.Unlock()
 		return nil
@@ -118,7 +119,8 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
 	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
 	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
-		// The subscriber keeps up: the whole backlog may be in flight, and its size only fluctuates.
+		// The consumer keeps up: the whole backlog may be in flight, and its size only fluctuates. So forecast no size limit.
+		// Only a stuck message can still reach max-age.
 		if stuck && l > 0 {
 			return model.CauseMaxAge, max(l-oldest, 0)
 		}
@@ -138,8 +140,9 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 		considerLimit(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
 	}
 	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
-		// The age of the oldest message grows by one second per second, minus the age that consuming removes. For example, 1,000
-		// messages that span 100 s are 0.1 s apart, so at 4 messages per second the speed is 1 - 0.4 = 0.6.
+		// The variable speed is how fast the age of the backlog's oldest message grows, in seconds per second. Time adds 1, and
+		// each consumed message subtracts the interval to the next message. For example, 1,000 messages that span 100 s are 0.1 s
+		// apart, so at 4 consumed messages per second the speed is 1 - 0.4 = 0.6.
 		speed := 1 - f.Out.Messages*oldest.Seconds()/float64(cur.Backlog.Messages)
 		if stuck {
 			speed = 1

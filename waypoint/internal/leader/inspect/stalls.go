@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// DetachedStalls returns the stalls of a subscription without a link, apart from LimitStalls. It is safe to call off the loop.
+// DetachedStalls returns the stalls (the reasons why messages do not flow) of a subscription that has no consumer attached. The
+// result omits the stalls that LimitStalls reports. DetachedStalls is safe to call off the loop.
 func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := pauseStalls(cur, clock)
 	if cur.Backlog.Messages == 0 {
@@ -16,8 +17,8 @@ func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock
 	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoConsumer})
 }
 
-// AttachedStalls returns the stalls of a subscription with a link, as far as the state machine shows them, apart from
-// LimitStalls.
+// AttachedStalls returns the stalls of a subscription that has a consumer attached. The result has only the stalls that the state
+// machine shows, and omits the stalls that LimitStalls reports.
 func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := append(pauseStalls(cur, clock), poisonStalls(m, cur)...)
 	if cur.Backlog.Messages == 0 {

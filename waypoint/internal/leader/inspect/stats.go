@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Reader answers requests from the state machine. Its methods read from disk, and are safe for concurrent use.
+// Reader answers requests by reading the state machine. Its methods read from disk, and are safe for concurrent use.
 type Reader struct {
 	machine *shard.Machine
 	clock   clustertime.Clock
@@ -24,7 +24,8 @@ func NewReader(m *shard.Machine, clock clustertime.Clock, rates *Rates) *Reader 
 	return &Reader{machine: m, clock: clock, rates: rates}
 }
 
-// AddStats fills in the statistics that come from the state machine. It runs off the loop, and s.Stalls must be set.
+// AddStats fills in the statistics that come from the state machine. It runs off the loop. The caller must already have set
+// s.Stalls, which shows whether the backlog has reached a limit.
 func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	clock := r.clock
 	s.Messages = cur.Backlog.Messages
@@ -33,7 +34,8 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.Dropped = cur.Dropped.Messages
 	s.Superseded = cur.Superseded
 	s.Enqueued = s.Acknowledged + s.Dropped + s.Superseded + s.Messages
-	// Messages that were dropped during the current suspension are not in Gap yet.
+	// cur.Gap counts the drops that the consumer has not been told about. Messages that were dropped during the current
+	// suspension are not in cur.Gap yet, so add them.
 	s.Unreported = cur.Gap.Messages + cur.DroppedWhileSuspended.Messages
 	if cause := cur.Gap.UnknownCause; cause != 0 {
 		s.UnknownGap = cause.String()
@@ -74,7 +76,8 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.LimitDrops = &pb.Amount{Messages: limitDrops.Messages, Bytes: limitDrops.Bytes}
 	s.Forecast = r.rates.Forecast(cur, time.Now(), time.Duration(s.OldestAgeMs)*time.Millisecond)
 	if limit := rpc.ReachedLimit(s.Stalls); limit != "" {
-		// The rates cannot show this, because a backlog at its limit does not grow.
+		// The backlog has already reached a limit. Override the forecast, because a backlog at its limit does not grow, so the
+		// rates would predict that the limit is never reached.
 		s.Forecast = cmp.Or(s.Forecast, new(pb.Forecast))
 		s.Forecast.Limit = limit
 		s.Forecast.TimeToLimitMs = 0
@@ -92,8 +95,8 @@ func LimitDrops(cur *shard.Cursor) (t shard.Totals) {
 	return t
 }
 
-// PinnedBytes returns how many of the feed's stored bytes lie above the cursor's floor, or belong to the cursor's recoverable
-// messages.
+// PinnedBytes returns how many of the feed's stored bytes the cursor may keep from being deleted: the messages above the cursor's
+// floor (the position up to which everything is settled), and the cursor's recoverable messages.
 func PinnedBytes(t shard.Feed, cur shard.Cursor) uint64 {
 	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0

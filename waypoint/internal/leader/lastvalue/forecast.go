@@ -6,8 +6,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Forecast predicts which messages Table.Append will drop from one backlog. Limits need the prediction, because they decide
-// whether a message fits before Append runs. A Forecast changes no index. A nil Forecast predicts no drops.
+// Forecast predicts which older messages Table.Append will drop from one backlog, because new messages have the same key. Ingest
+// needs the prediction, because it checks whether a publish fits the backlog's limits before Append runs. A Forecast changes no
+// index. A nil Forecast predicts no drops.
 type Forecast struct {
 	table *Table
 	index *index

@@ -13,8 +13,8 @@ const keyBytes = 128
 type entry struct {
 	shard.Range
 	priority   shard.Priority
-	isSpared   bool   // see spare.go
-	waitsSince uint32 // index.turn when the key began to wait for delivery
+	isSpared   bool   // The message is superseded, but may still be sent, so that a slow consumer gets some value for the key (spare.go).
+	waitsSince uint32 // The value of index.turn (a count of sent messages) when the key began to wait for delivery.
 }
 
 // index maps each key of one backlog to the key's newest message.
@@ -25,14 +25,15 @@ type index struct {
 
 	// Both maps may contain messages that have since been settled.
 	newest  map[model.Digest]entry
-	flagged map[uint64]entry // by seq
+	flagged map[uint64]entry // By seq, the superseded messages that could not be dropped yet.
 
 	highestSent uint64 // the highest seq that the subscription has sent
 	turn        uint32 // counts the increases of highestSent, and may wrap around
 
-	// charge and mayUpdate do not change while a batch admits publishes, so that a Forecast agrees with put.
+	// charge and mayUpdate determine which messages the index has memory for. They must not change while a batch admits
+	// publishes, or index.put would drop other messages than a Forecast has predicted.
 	charge    budget.Charge
-	mayUpdate bool // a message with a known key may supersede the older message
+	mayUpdate bool // A message whose key is already indexed may supersede the older message, even if there is no memory for new keys.
 
 	unindexed int // messages not indexed for lack of memory, and not yet reported
 	hasWarned bool
@@ -52,8 +53,9 @@ func (x *index) isFlagged(seq uint64) bool {
 
 // hasMemoryFor reports whether the budget allows the index to record a message with key.
 func (x *index) hasMemoryFor(key model.Digest) bool {
-	// An index cannot shed keys, and only deliveries free its memory. So new keys are indexed only while the budget allows
-	// overtaking (budget.Charge.MayOvertake), which ends well before the budget stops the scans.
+	// An index cannot discard keys when memory is short, and only deliveries free its memory. The index must therefore stop
+	// growing well before the budget stops the deliveries. budget.Charge.MayOvertake turns false that early, so new keys are
+	// indexed only while it is true.
 	if x.charge.MayOvertake {
 		return true
 	}
@@ -61,8 +63,8 @@ func (x *index) hasMemoryFor(key model.Digest) bool {
 	return isKnown && x.mayUpdate
 }
 
-// put records the message m. If the index has another message with the same key, put appends the older of the two to older. It
-// returns the extended slice.
+// put records the message m. If the index has another message with the same key, the earlier of the two messages is superseded,
+// and put appends that message to the parameter older. It returns the extended slice.
 func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry) []entry {
 	if !x.hasMemoryFor(key) {
 		x.unindexed++
@@ -70,7 +72,8 @@ func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry)
 	}
 	other, isKnown := x.newest[key]
 	if other.From > m.From {
-		// The loader has found m after a newer message with the same key was published.
+		// m is the superseded message. That happens while the index loads, if a newer message with the same key was published
+		// before m was read from disk.
 		return append(older, m)
 	}
 	other.isSpared = x.mustSpare(cur, other)
@@ -99,18 +102,20 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	x.newest = unsettled
 }
 
-// updateCharge charges the budget for the index, and decides how the index may grow. ranges is the number of the cursor's settled
-// ranges, and holes is the number of the feed's holes.
+// updateCharge charges the budget for the index, and decides how the index may grow. The parameter ranges is the number of the
+// cursor's settled ranges, and holes is the number of deleted ranges within the feed. Both take memory in the state machine.
 //
-// Updates can leave a settled range and a hole behind each message that stays. Each key is charged for both in advance, so that a
-// known key can still be updated when the budget has no memory for new keys (see hasMemoryFor). Messages without a key are not
-// charged in advance, so while there is no memory for new keys, updates also stop if there are more ranges than keys.
+// Dropping superseded messages can leave one settled range and one hole next to each message that stays. Each key is charged for
+// both in advance, so that a known key can still be updated when the budget has no memory for new keys (see hasMemoryFor).
+// Messages without a key can have such ranges too, but are not charged in advance. So while there is no memory for new keys,
+// updates also stop if there are more ranges than keys.
 func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
 	keys := len(x.newest) + len(x.flagged)
 	expected := max(keys, ranges)
 	holes = min(holes, expected)
-	prepaid := 2*expected - ranges - holes             // the budget already counts existing ranges and holes
-	x.charge.Tracked = int64(holes) * shard.SpanMemory // dispatch charges the user for the ranges
+	prepaid := 2*expected - ranges - holes // the budget already counts existing ranges and holes
+	// Charge the user only for the holes, because dispatch already charges the user for the settled ranges.
+	x.charge.Tracked = int64(holes) * shard.SpanMemory
 	b.Update(&x.charge, x.payer, int64(keys)*keyBytes+int64(prepaid)*shard.SpanMemory)
 	x.mayUpdate = ranges <= keys
 }

@@ -78,9 +78,10 @@ type Table struct {
 	loader loader
 
 	withFlags map[*index]struct{} // the indexes that may have flagged messages
-	flagsDue  bool                // the next batch looks for flagged messages that have returned
+	flagsDue  bool                // The next batch looks for flagged messages that have returned to the backlog.
 
-	proposedHeads map[uint64]shard.Position // by feed, the head that the indexes expect after the batch
+	// By feed, the newest position that the feed will have after the batch, if the predicted positions are right.
+	proposedHeads map[uint64]shard.Position
 }
 
 // New returns a table that loads the indexes of all subscriptions with last-value.
@@ -150,8 +151,8 @@ func (t *Table) IsSuperseded(sub, seq uint64) bool {
 	return x != nil && x.isFlagged(seq) && !x.maySend(x.flagged[seq])
 }
 
-// Append makes the batch drop or flag the messages that a feed's new messages supersede. messages have the positions that ingest
-// has predicted. enters reports whether a new message enters a subscription's backlog.
+// Append makes the batch drop or flag the messages that a feed's new messages supersede. The new messages are not stored yet, and
+// have the positions that ingest has predicted. The callback enters reports whether a new message joins a subscription's backlog.
 func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
 	var keyed []*message.Message
 	for i := range messages {
@@ -188,8 +189,8 @@ func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]sha
 	if len(drops) == 0 && len(flags) == 0 {
 		return
 	}
-	// Make dispatch wait for the command. If the command were lost, a message that was sent meanwhile would have overtaken the
-	// outdated messages (G3).
+	// Setting Evicts makes dispatch wait until the command is applied. Dispatch must not skip the outdated messages earlier: if
+	// the command were lost, they would stay in the backlog, and be delivered after later messages (G3).
 	change := b.Change(x.sub)
 	change.Evicts = true
 	b.Size += batch.RangesBytes(len(drops) + len(flags))
@@ -213,7 +214,8 @@ func (t *Table) dropOrFlag(b *batch.Batch, x *index, outdated []entry) (drops []
 	hasConsumer := len(cur.Holders) > 0
 	for _, m := range outdated {
 		seq := m.From
-		// A spared message stays only while a consumer is attached. A consumer that was away catches up with one message per key.
+		// A spared message (superseded, but kept for a slow consumer) stays only while a consumer is attached. Otherwise the
+		// message is dropped, so that a consumer that comes back gets only the newest message of each key.
 		staysForConsumer := x.maySend(m) && hasConsumer
 		switch {
 		case seq > lastStored:
@@ -254,11 +256,12 @@ func (t *Table) Tick() {
 	t.loader.hasFailed = false
 }
 
-// Collect adds the drops that no publish causes: superseded messages that the loader finds, and flagged messages that have
-// returned to the backlog. Dispatch would also drop the latter, but only when a consumer has credit.
+// Collect adds the drops that no publish causes. These are the superseded messages that are found while an index loads, and the
+// flagged messages that have returned to the backlog. Dispatch also drops a returned flagged message, but only when a consumer
+// has credit, which may never happen.
 func (t *Table) Collect(b *batch.Batch) {
 	if b.ChangesSubscriptions() {
-		return // the batch may turn last-value off
+		return // Wait for a later batch, because this batch may turn last-value off, and the messages must then stay.
 	}
 	t.collectPages(b)
 	if t.flagsDue {
@@ -299,8 +302,8 @@ func (t *Table) Applied(b *batch.Batch) {
 		for _, x := range slices.Collect(maps.Values(t.byFeed[id])) {
 			t.account(x)
 			if feed.Head != head {
-				// The state machine has refused a publish, so the predicted positions in the index belong to other messages.
-				// Reload the index.
+				// The feed does not end where predicted, so the state machine has refused a publish. The index holds predicted
+				// positions that belong to other messages, and must be reloaded.
 				t.remove(x)
 				t.Update(x.sub)
 			}

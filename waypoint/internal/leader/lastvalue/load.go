@@ -8,16 +8,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// maxRecords bounds one read and one check of flagged messages, and so the drops that each adds to a batch.
+// maxRecords is the most records that the loader reads at a time, and the most flagged messages that collectReturned checks at a
+// time. It thereby bounds the drops that either adds to a batch.
 const maxRecords = 8192
 
-// loader reads the records of backlogs off the loop. One read is in flight at a time, and the loading indexes share that read
-// equally. New publishes go straight into an index, so the loader reads only up to where the backlog ended when loading began.
+// loader rebuilds indexes by reading the records of their backlogs off the loop. One read is in flight at a time, and its
+// maxRecords are divided equally among the indexes that are loading. New publishes go straight into an index, so the loader reads
+// only up to where the backlog ended when loading began.
 type loader struct {
 	waiting   queue.Ring[*page]
 	reading   []*page // owned by the reader's goroutine until isRead is set
 	isRead    bool
-	hasFailed bool // no read starts until the next tick
+	hasFailed bool // A read has failed, so no read starts until the next tick.
 }
 
 // page is the part of a backlog that an index has yet to load, with the records from the last read.
@@ -35,7 +37,8 @@ type record struct {
 }
 
 // IsLoading reports whether a subscription's index is incomplete. While the index loads, any message may turn out to be
-// superseded. So no message may be sent, and none may be dropped because of the backlog's size.
+// superseded. So no message may be sent. No message may be evicted for a size limit either, because the backlog may fit once the
+// superseded messages are dropped.
 func (t *Table) IsLoading(sub uint64) bool {
 	x := t.bySub[sub]
 	return x != nil && x.isLoading
@@ -110,7 +113,8 @@ func (t *Table) load(b *batch.Batch, p *page) {
 		t.cfg.Log.Error("cannot read the keys of a backlog with last-value", "subscription", x.sub, "error", p.err)
 		t.loader.hasFailed = true
 	}
-	// After the last drops, loading takes one more turn, so that limits and alarms see the backlog without the dropped messages.
+	// Queue the page again if records remain. Also queue it once more if this batch drops or flags messages, so that loading ends
+	// only after the batch is applied, and limits and alarms see the backlog without the dropped messages.
 	if p.from <= p.through || len(older) > 0 {
 		t.loader.waiting.Push(p)
 		return

@@ -2,12 +2,15 @@ package lastvalue
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// An update joins the end of the backlog, so a slow consumer might never reach a key that keeps changing (G14). Once a key has
-// missed its turn, the next update therefore spares the older message. The spared message is flagged, but stays in place as if
-// the consumer had prefetched it. For example, with a backlog of 100 messages, a key has missed its turn if the subscription has
-// sent 100 other messages since the key began to wait.
+// An update (a new message with a known key) drops the key's older message and joins the end of the backlog. A slow consumer
+// might therefore never reach a key that keeps changing (G14). To prevent that, once a key has missed its turn, the next update
+// spares the older message: that message is flagged as superseded, but stays in place and may still be sent, as if the consumer
+// had prefetched it.
 //
-// Putting the update in the older message's place was rejected, because that would break the order of messages (G3).
+// A key has missed its turn if the subscription has sent a whole backlog's worth of other messages since the key began to wait.
+// With a backlog of 100 messages, that is 100 messages.
+//
+// The update cannot simply take the older message's place, because that would break the order of messages (G3).
 
 // Sent records that a subscription has sent a message.
 func (t *Table) Sent(sub, seq uint64) {
@@ -24,7 +27,8 @@ func (x *index) mustSpare(cur *shard.Cursor, m entry) bool {
 	if !hasMissedTurn || len(cur.Holders) == 0 {
 		return false
 	}
-	// A batch may spare one message per key, which can double the backlog. The spared messages must not evict any newest value.
+	// Spare only if the backlog is at most half of its limits. A batch may spare one message per key, which can double the
+	// backlog, and exceeding a limit could evict the newest value of some key.
 	limits := cur.SizeLimits()
 	return fitsTwice(cur.Backlog.Messages, limits.MaxMessages) && fitsTwice(cur.Backlog.Bytes, limits.MaxBytes)
 }
@@ -32,6 +36,6 @@ func (x *index) mustSpare(cur *shard.Cursor, m entry) bool {
 // fitsTwice reports whether size is at most half of limit. A limit of 0 means none.
 func fitsTwice(size, limit uint64) bool { return limit == 0 || size <= limit/2 }
 
-// maySend reports whether a flagged message may still be sent. A spared message must not be sent after a later message, which may
-// be the update.
+// maySend reports whether a flagged message may still be sent. That is true only for a spared message, and only until a later
+// message has been sent. The later message may be the update, and an older value must never follow a newer value.
 func (x *index) maySend(m entry) bool { return m.isSpared && m.From > x.highestSent }

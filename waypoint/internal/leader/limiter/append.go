@@ -10,10 +10,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Enforce adds to the batch the suspensions and drops that the appended messages cause.
+// Enforce applies the size limits to the messages that the batch appends to one feed (the log of one address and selector). It
+// adds the resulting operations to the batch, in this order:
+//  1. Suspend the cursors in near.Suspend that become full. A suspended backlog takes no later messages.
+//  2. Drop each targeted message (a message for only some subscriptions) from the other subscriptions.
+//  3. Drop the older messages that last-value replaces with an appended message.
+//  4. Drop the oldest messages of the backlogs in near.DropOldest that still exceed a limit.
+//
+// near is the result of FindNearLimit for the feed.
 func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
-	// Suspensions come first, because the later steps must know where each backlog will end. Evictions come last, so that neither
-	// superseded messages nor messages for other subscriptions count toward a limit.
+	// The order matters. Steps 2 and 3 must know where a suspension ends each backlog. Step 4 must not count the messages that
+	// steps 2 and 3 have dropped.
 	for i := range near.Suspend {
 		cur := &near.Suspend[i]
 		suspendIfFull(b, a, cur, r.grantExemption(b, cur), r.cfg.LastValues.Forecast(b, cur))
@@ -32,8 +39,9 @@ func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
 	}
 }
 
-// suspendIfFull suspends a cursor just before the first appended message that would exceed the cursor's limits, if any. forecast
-// is nil unless the subscription has last-value.
+// suspendIfFull suspends a cursor just before the first appended message that would exceed the cursor's limits, if any. exempt is
+// how many messages do not count toward max-messages (see exempt.go). forecast predicts which older messages the appended
+// messages will replace, and is nil unless the subscription has last-value.
 func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint64, forecast *lastvalue.Forecast) {
 	before := b.Remaining(cur.Sub, cur.Backlog)
 	l := cur.SizeLimits()
@@ -60,13 +68,17 @@ func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint
 		cause = model.CauseMaxMessages
 	}
 	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
-		// CauseDisk is not replaced, so that the gap reports the true reason (G6). Cursor.AwaitsResume recognizes both causes.
+		// The overflow mode suspend reports CauseSuspended instead of the limit's cause. The exception is CauseDisk, because the
+		// subscriber's gap report must name low disk space as the reason (G6). Either cause makes the cursor wait for an operator
+		// (Cursor.AwaitsResume).
 		cause = model.CauseSuspended
 	}
 	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
 }
 
-// peaks returns, for each appended message, the largest size that a last-value backlog reaches up to that message.
+// peaks returns, for each appended message, the largest size that a last-value backlog reaches up to that message. The backlog's
+// bytes fall when a small message replaces a larger message, but the peaks never fall, which the binary search in suspendIfFull
+// requires.
 func (a *FeedAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue.Forecast) []shard.Totals {
 	peaks := make([]shard.Totals, len(a.Messages))
 	var peak shard.Totals
@@ -111,8 +123,9 @@ func (r *Limiter) supersede(b *batch.Batch, a *FeedAppend) {
 	r.cfg.LastValues.Append(b, a.ID, a.Messages, func(sub, seq uint64) bool { return seq <= endOf(sub) && a.isFor(sub, seq) })
 }
 
-// dropTargeted drops each TargetedMessage from the subscriptions that must not get the message. That includes suspended
-// subscriptions, which would otherwise count the message as dropped while suspended, and could have the message redelivered.
+// dropTargeted drops each TargetedMessage from the subscriptions that must not get the message. It does so even for a suspended
+// subscription. Otherwise that subscription would count the message among those it missed while suspended, and an operator could
+// redeliver the message to a subscription that it was never meant for.
 func (r *Limiter) dropTargeted(b *batch.Batch, a *FeedAppend) {
 	endOf := r.backlogEnds(b, a)
 	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
@@ -127,7 +140,7 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *FeedAppend) {
 			cause := model.CauseElsewhere
 			if m.isAddressedTo(sub) {
 				if !entersBacklog {
-					continue // already counted as dropped while suspended
+					continue // The message is meant for sub, so the suspension already counts it as dropped.
 				}
 				cause = m.NoRoom[sub]
 			}

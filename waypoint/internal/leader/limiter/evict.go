@@ -11,10 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// eviction selects the messages that one subscription drops in a batch. There are these kinds of messages:
-//
+// eviction selects the messages that one subscription drops in a batch. It distinguishes three kinds of messages:
 //   - A free message is waiting for a consumer (see freeRanges). Limits drop free messages first.
-//   - A free message is in doubt if a router that has not yet reattached to a new leader may hold the message.
+//   - A message in doubt looks free, but an earlier leader may have delivered it to a router that has not yet reattached and
+//     reported its deliveries to this leader.
 //   - A message is out if its dispatch.Entry is in any state but Waiting, for example in flight or locked by a transaction.
 //
 // If a client may have processed a message that a limit drops, the cause is model.CauseInFlight. For example, a backlog has
@@ -23,19 +23,19 @@ import (
 type eviction struct {
 	sub    uint64
 	cursor *shard.Cursor
-	core   *dispatch.Cursor // may be nil
+	core   *dispatch.Cursor // The subscription's dispatch state, or nil if this leader has not opened the subscription.
 	change *batch.Change
 	finder message.Finder
 
 	locked  map[uint64]shard.Range // locked by transactions, by seq; neither free nor in flight
-	inDoubt uint64                 // see View.InDoubt
+	inDoubt uint64                 // free messages up to this seq are in doubt; 0 if none are
 	checked int                    // how many records dropInDoubt has read
 	free    freeRanges
 	drops   []shard.Drop // the result: one Drop for each cause
 }
 
-// newEviction starts an eviction from the backlog up to end, excluding the messages that the batch already removes. appended
-// holds the messages that the batch appends to the feed.
+// newEviction starts an eviction from the part of a backlog that ends at the position end. The eviction ignores the messages that
+// the batch already removes. appended holds the messages that the batch appends to the feed.
 func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Position, appended []message.Message) *eviction {
 	if b.Suspended(cur) {
 		// A suspended backlog ends at cur.End, and does not include the feed's later messages.
@@ -52,7 +52,7 @@ func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Posit
 		free: freeRanges{machine: r.cfg.Machine, sub: cur.Sub, core: view.Core, at: cur.Floor, end: end},
 	}
 	if len(appended) > 0 {
-		// end lies among the appended messages, which are not on disk yet.
+		// The appended messages are not on disk yet, so the finder must search the disk only below the first of them.
 		e.finder.Applied = appended[0].Seq - 1
 	}
 	e.free.taken = slices.AppendSeq(slices.Clone(e.change.Dropped), maps.Values(e.locked))
@@ -99,8 +99,8 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 // dropFront drops x, which is a prefix of the first free range.
 func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.free.consume(x)
-	// A router that has not reattached may hold the messages up to inDoubt. If x extends beyond inDoubt, split x there. If the
-	// search fails, treat all of x as in doubt.
+	// The messages up to e.inDoubt may have been delivered, and so need a different cause than the rest of x. If x extends beyond
+	// e.inDoubt, search for the place to split x. If the search fails, treat all of x as in doubt.
 	if x.From <= e.inDoubt {
 		inDoubtRange := x
 		if x.Through > e.inDoubt {
@@ -119,11 +119,14 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 // maxCheckedRecords bounds the records that dropInDoubt reads for one eviction, because the reads block the loop.
 const maxCheckedRecords = 16 << 10
 
-// dropInDoubt drops x with model.CauseInFlight. With priority delivery, a message above the high-water mark of its own priority
-// was only overtaken by urgent messages and never sent, so that message is dropped with cause instead.
+// dropInDoubt drops x, a range of messages in doubt, with model.CauseInFlight.
+//
+// With priority delivery, some messages in x may never have been sent: they are in doubt only because a later message of a higher
+// priority was sent ahead of them. The cursor records, for each priority, the highest seq that may have been sent (the high-water
+// mark). A message above the mark of its own priority is dropped with the parameter cause instead.
 func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
 	if cur := e.cursor; cur.PriorityMarks != nil && e.checked < maxCheckedRecords {
-		// A failed read leaves the rest of x in doubt.
+		// The error can be ignored: after a failed read, the rest of x is dropped with CauseInFlight below.
 		_, _ = message.ScanBacklog(e.finder.Machine, e.sub, x.From, func(m *shard.Message) bool {
 			e.checked++
 			var p shard.Priority // a message in a group has the default priority
@@ -158,8 +161,8 @@ func (e *eviction) droppableOutRanges(match func(*dispatch.Entry) bool) (found [
 
 func isSent(e *dispatch.Entry) bool { return e.State == dispatch.Sent }
 
-// staysInBacklog reports whether a message has no pending outcome that will remove it from the backlog. A message stays if the
-// pending outcome is a failure.
+// staysInBacklog reports whether a message will still be in the backlog when its consumer's outcome, if there is one, has been
+// committed. Only an outcome that puts the message back for redelivery (dispatch.Returned) leaves the message in the backlog.
 func staysInBacklog(e *dispatch.Entry) bool {
 	return e.State != dispatch.Settling || e.Outcome.Result == dispatch.Returned
 }
@@ -169,12 +172,13 @@ func shortfall(need, have shard.Totals) shard.Totals {
 	return shard.Totals{Messages: need.Messages - min(have.Messages, need.Messages), Bytes: need.Bytes - min(have.Bytes, need.Bytes)}
 }
 
-// dropOldest drops the oldest messages until need is covered, and returns the dropped totals.
+// dropOldest drops the oldest messages until their count and bytes reach need, and returns the dropped totals.
 func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
 	for !dropped.Covers(need) && e.free.front() != nil {
 		x := *e.free.front()
 		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
-			// A prefix of x may be enough. end is the feed's running total at which need is covered.
+			// A prefix of x may be enough. end is the feed's running total (its cumulative messages and bytes) at which enough
+			// has been dropped, so the first message that reaches end is the last message to drop.
 			end := shortfall(x.Before.Add(need), dropped)
 			m, ok := e.finder.First(x, message.Target{Messages: end.Messages, Bytes: end.Bytes})
 			if !ok {
@@ -193,7 +197,8 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	return e.dropInFlight(e.droppableOutRanges(isSent), dropped, need)
 }
 
-// dropInFlight drops the given messages in order until dropped covers need, and returns the new value of dropped.
+// dropInFlight drops the given messages in order, and adds each to the totals in the parameter dropped, until those totals reach
+// need. It returns the new totals.
 func (e *eviction) dropInFlight(messages []shard.Range, dropped, need shard.Totals) shard.Totals {
 	for _, x := range messages {
 		if dropped.Covers(need) {
@@ -247,8 +252,8 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 	return e.dropInFlight(inFlight, dropped, need)
 }
 
-// takeUpTo calls take for each range of free messages that precedes the first message to reach t. take must either consume the
-// range and return true, or return false to stop.
+// takeUpTo passes the free messages to the callback take, one range at a time and oldest first. It stops before the first message
+// that meets the condition t. The callback must either remove the range from e.free and return true, or return false to stop.
 func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	first := e.free.front()
 	if first == nil {
@@ -257,7 +262,7 @@ func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	// One search is enough for all ranges, because once a message reaches a Target, all later messages do too.
 	limit, hasLimit := e.finder.First(shard.Range{From: first.From, Through: e.free.end.Seq}, t)
 	if e.finder.Failed {
-		return // a storage failure is about to end the process
+		return // The read has failed. No retry is needed, because a storage failure ends the process.
 	}
 	for e.free.front() != nil {
 		x := *e.free.front()
@@ -272,7 +277,7 @@ func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	}
 }
 
-// spareInDoubt protects the free messages up to inDoubt from this eviction, and returns their number.
+// spareInDoubt excludes the messages in doubt from this eviction, so that they are not dropped, and returns their number.
 func (e *eviction) spareInDoubt() (spared uint64) {
 	e.takeUpTo(message.Target{SeqAbove: e.inDoubt}, func(x shard.Range) bool {
 		e.free.consume(x)
@@ -288,7 +293,8 @@ func (e *eviction) dropOlder(cutoff int64) {
 		e.dropFront(model.CauseMaxAge, x)
 		return true
 	})
-	// Unlike a TTL, max-age is a limit on the backlog, so max-age also drops messages in flight.
+	// Also drop the messages in flight that are too old. A message's own TTL would spare them, but max-age limits the whole
+	// backlog.
 	for _, x := range e.droppableOutRanges(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
 		e.drop(model.CauseInFlight, x)
 	}
@@ -305,7 +311,7 @@ func (e *eviction) findForOperator(seq uint64) (message.Message, bool) {
 	return e.finder.First(shard.Range{From: seq, Through: seq}, message.Target{})
 }
 
-// dropThrough drops the messages up to seq for a purge.
+// dropThrough drops the messages up to seq for a purge. If spareInFlight is set, it keeps the messages that are out or in doubt.
 func (e *eviction) dropThrough(seq uint64, spareInFlight bool) {
 	var ranges []shard.Range
 	if spareInFlight {
@@ -319,7 +325,7 @@ func (e *eviction) dropThrough(seq uint64, spareInFlight bool) {
 		return true
 	})
 	if e.finder.Failed {
-		return // ranges lacks the free messages, so the result would be partial
+		return // The search for the free messages has failed. Drop nothing, rather than purge only the messages that are out.
 	}
 	batch.SortRanges(ranges) // so that adjacent ranges merge
 	for _, x := range ranges {

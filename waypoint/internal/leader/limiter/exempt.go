@@ -19,8 +19,11 @@ import (
 // exempt, and the backlog overflows above 150. If the credit is 5,000 instead, the default window of 1,000 leaves room for 970
 // more deliveries, so 1,000 messages are exempt and the backlog overflows above 1,100.
 
-// Counted returns the part of a backlog that counts toward the size limits. isExact is false while routers may still report
-// deliveries to a new leader, or while last-value is loading its keys. counted.Messages may then be too high.
+// Counted returns the part of a backlog that counts toward the size limits. If isExact is false, counted.Messages may be too
+// high. That happens in two cases:
+//   - After a leader change, routers have yet to report which messages they hold, so some messages in flight are not known to be
+//     exempt.
+//   - A last-value subscription is still loading its keys, so it has not yet dropped the messages that newer messages replace.
 func (r *Limiter) Counted(cur *shard.Cursor) (counted shard.Totals, isExact bool) {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return cur.Backlog, true
@@ -30,7 +33,8 @@ func (r *Limiter) Counted(cur *shard.Cursor) (counted shard.Totals, isExact bool
 	return withoutExempt(cur.Backlog, view.exempt(cur.Limits)), isExact
 }
 
-// exempt returns how many messages are exempt because of the consumers that dispatch knows.
+// exempt returns how many messages are exempt: the deliveries in flight plus the consumers' usable credit, as far as this leader
+// knows of them.
 func (v *View) exempt(l model.Limits) uint64 {
 	if v.Core == nil {
 		return 0
@@ -39,16 +43,20 @@ func (v *View) exempt(l model.Limits) uint64 {
 }
 
 // grantExemption returns how many messages of a backlog will be exempt after the batch. If there are any, it schedules another
-// check of the backlog, because an exemption can end without a publish: deliveries can return, and credit can be withdrawn.
+// check of the backlog, because the backlog can come to exceed max-messages without a publish: a consumer can give deliveries
+// back or withdraw its credit.
 func (r *Limiter) grantExemption(b *batch.Batch, cur *shard.Cursor) uint64 {
 	view := r.cfg.Cursors.View(cur)
 	exempt := view.exempt(cur.Limits)
 	if change := b.Changes[cur.Sub]; change != nil {
-		exempt -= min(exempt, change.Outcomes) // The core counts these settled deliveries until the batch is applied.
+		// The batch removes change.Outcomes messages that consumers have settled. View.exempt still counts those messages as in
+		// flight until the batch is applied, so subtract them.
+		exempt -= min(exempt, change.Outcomes)
 	}
 	if r.expectsReports(view.InDoubt) {
-		// Until the routers have reported, assume that every message in doubt is in flight, and that each router has a consumer
-		// with a full window of credit.
+		// This leader is new, and some routers have not yet reported their deliveries. To avoid needless drops, assume the
+		// largest exemption: every message that a router may hold (a message in doubt) is in flight, and each router in
+		// cur.Holders has a consumer with a full window of credit.
 		exempt += r.newEviction(b, cur, cur.End, nil).spareInDoubt()
 		exempt += uint64(len(cur.Holders) * shard.MaxInFlight(cur.Limits))
 	}
@@ -58,7 +66,8 @@ func (r *Limiter) grantExemption(b *batch.Batch, cur *shard.Cursor) uint64 {
 	return exempt
 }
 
-// expectsReports reports whether routers still have time (ReattachGrace) to report their deliveries up to View.InDoubt.
+// expectsReports reports whether this leader is still waiting for routers to report which messages they hold. That is so if some
+// messages are in doubt (inDoubt, from View.InDoubt, is not 0) and the leadership began at most ReattachGrace ago.
 func (r *Limiter) expectsReports(inDoubt uint64) bool {
 	return inDoubt != 0 && r.cfg.Now().Sub(r.cfg.Started) <= ReattachGrace
 }

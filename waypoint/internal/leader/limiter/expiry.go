@@ -10,14 +10,17 @@ import (
 )
 
 const (
-	// expiryInterval is the minimum time between two expiry scans, so that messages that expire close together share a batch.
+	// expiryInterval is the minimum time between two expiry scans, so that messages that expire close together share a batch. An
+	// expiry scan asks the state machine which subscriptions are due, meaning that they may have a message beyond its TTL or
+	// max-age, and checks the backlog of each.
 	expiryInterval = 50 * time.Millisecond
 	// expiryPage is how many due subscriptions a scan fetches from the state machine at a time.
 	expiryPage = 64
-	// maxExpiryRanges bounds the free ranges that one check of a backlog examines, because each range may need a disk read.
+	// maxExpiryRanges bounds how many ranges of free messages (messages that wait for a consumer) one check of a backlog
+	// examines, because each range may need a disk read.
 	maxExpiryRanges = 256
-	// ReattachGrace is how long a new leader waits for routers to report their deliveries. Until then, TTLs and max-messages do
-	// not drop the messages that a router may hold. Neither ever drops a message that is known to be in flight.
+	// ReattachGrace is how long a new leader waits for routers to report their deliveries. TTLs and max-messages never drop a
+	// message in flight, so during this time they also spare the messages that a router may hold without the leader's knowledge.
 	ReattachGrace = 10 * time.Second
 )
 
@@ -46,8 +49,8 @@ func (r *Limiter) collectExpired(b *batch.Batch) {
 	r.scanExpiries(b, now)
 }
 
-// scanExpiries checks the subscriptions that are due, longest-waiting first, until the scan budget is used up. At least one
-// subscription is checked, and none twice for the same rule (max-age or TTL).
+// scanExpiries checks the subscriptions that are due, longest-waiting first, until the scan's budget of time and command size is
+// used up. At least one subscription is checked, and none twice for the same rule (max-age or TTL).
 func (r *Limiter) scanExpiries(b *batch.Batch, now int64) {
 	budget := batch.NewScanBudget(r.cfg.Clock, r.cfg.CommandBytes)
 	for {
@@ -68,8 +71,11 @@ func (r *Limiter) scanExpiries(b *batch.Batch, now int64) {
 	}
 }
 
-// checkExpiry drops either a subscription's messages that exceed max-age, or the expired messages at the front of its backlog.
-// After a TTL check, nextTTL is the time of the next TTL check, in the form that ExpiryTracker.Checked expects.
+// checkExpiry runs one check of a subscription. If check.OverAge is set, it drops the messages that exceed max-age. Otherwise, if
+// check.TTL is set, it drops the messages at the front of the backlog whose TTL has expired.
+//
+// After a TTL check, nextTTL is when to check again: a time on the Raft group's clock, shard.Never if no check is needed, or 0 if
+// no free message is left.
 func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check shard.ExpiryCheck, now int64) (nextTTL int64) {
 	if !check.OverAge && !check.TTL {
 		return 0
@@ -83,7 +89,7 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 		return 0
 	}
 	e := r.newEviction(b, &cur, head, nil)
-	// While a router may still report the first message as in flight, the check repeats every second.
+	// If a router may yet report the first free message as in flight, drop nothing and check again in a second.
 	next := now + time.Second.Milliseconds()
 	if !r.awaitsRouters(e) {
 		next = r.dropExpired(e, &cur, now)
@@ -110,10 +116,13 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 	case !r.cfg.DeadLetters.MovesExpired(cur):
 		e.dropOlder(cutoff)
 	case !r.awaitsRouters(e):
-		// The batch drops nothing here. A message leaves the backlog only after its move, but later messages are delivered at
-		// once. So a move may start only when the message is too old by the committed time, Machine.Time. After a restart of all
-		// members, the Raft group's clock resumes from the last command, so the next leader could otherwise find the message
-		// unexpired, and deliver it out of order (G3).
+		// Start the moves to the dead-letter address, but only for the messages that are too old by the time of the last applied
+		// command (Machine.Time), which may be earlier than now.
+		//
+		// The reason is the delivery order (G3). A message stays in the backlog until its move is complete, while later messages
+		// are already delivered. If all members restart meanwhile, the Raft group's clock resumes from the last command. By that
+		// clock, a message that was too old only at now could be young enough again, and the next leader would deliver it after
+		// the later messages.
 		mayMoveMore := true
 		e.takeUpTo(message.Target{StoredAfter: r.ageCutoff(cur, r.cfg.Machine.Time())}, func(x shard.Range) bool {
 			e.free.consume(x)
@@ -122,7 +131,9 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 		})
 		if mayMoveMore {
 			e.takeUpTo(message.Target{StoredAfter: cutoff}, func(shard.Range) bool {
-				b.NeedsClock = true // commit the time, so that the next scan moves these messages
+				// These messages are too old at now, but not yet by Machine.Time. Make the batch commit the current time, so that
+				// the next scan can move them.
+				b.NeedsClock = true
 				return false
 			})
 		}
@@ -136,15 +147,17 @@ func (r *Limiter) awaitsRouters(e *eviction) bool {
 	return first != nil && first.From <= e.inDoubt && r.expectsReports(e.inDoubt)
 }
 
-// dropExpired drops or dead-letters free messages, oldest first, and stops at the first message that has not expired. It returns
-// the expiry time of that message, which may be shard.Never, or 0 if no free message is left.
+// dropExpired drops or dead-letters free messages, oldest first, and stops at the first message whose TTL has not expired. It
+// returns when to check again, which is normally the expiry time of that message (shard.Never if it has none), or 0 if no free
+// message is left.
 func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 	for range maxExpiryRanges {
 		if e.free.front() == nil {
 			return 0
 		}
 		if r.cfg.DeadLetters.TooManyExpiring(cur) {
-			return shard.Never // dropping a moved message schedules the next check
+			// Too many moves are pending. No timer is needed, because the drop that completes a move schedules the next check.
+			return shard.Never
 		}
 		x := *e.free.front()
 		prefix := e.finder.ExpiredPrefix(x, now, r.cfg.Raft, r.cfg.Clock)
@@ -153,7 +166,7 @@ func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			// A failed read says nothing about the range, so check again in a second.
 			return now + time.Second.Milliseconds()
 		case prefix.Last.Seq != 0:
-			// Only the start of x has expired. If no case applies, all of x has.
+			// Only the start of x has expired, so shorten x. If none of this switch's cases applies, all of x has expired.
 			x.Through = prefix.Last.Seq
 			x.After = prefix.Last.After
 		case prefix.Next != 0:
@@ -168,7 +181,9 @@ func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			e.free.consume(x)
 		}
 		if prefix.Next != 0 {
-			return prefix.Next // the search has ended within x, so later ranges are not at the front
+			// The search stopped at a message within x. Expiry proceeds only from the front, so the later ranges must wait for
+			// that message.
+			return prefix.Next
 		}
 	}
 	return now // more ranges may have expired, so the next scan continues

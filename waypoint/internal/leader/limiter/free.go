@@ -8,19 +8,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// freeRanges lists the free messages of a backlog, oldest first. A message is free unless it is out (see eviction), locked,
-// settled, or dropped by the batch. The ranges are computed on demand, because a backlog can have very many ranges and a limit
-// usually needs only the first.
+// freeRanges lists the free messages of a backlog (the messages that wait for a consumer) as ranges, oldest first. A message is
+// not free if it is settled, dropped by the batch, locked by a transaction, or out. Out means that its dispatch.Entry is in any
+// state but Waiting, for example in flight.
+//
+// The ranges are computed on demand, because a backlog can have very many ranges and a limit usually needs only the first.
 type freeRanges struct {
 	machine *shard.Machine
 	sub     uint64
-	core    *dispatch.Cursor // may be nil
+	core    *dispatch.Cursor // The subscription's dispatch state, or nil if this leader has not opened the subscription.
 	taken   []shard.Range    // the ranges that are locked or dropped by the batch, sorted
 
 	list    []shard.Range  // computed and not yet consumed; no range is empty
-	at, end shard.Position // the part of the backlog that extend has yet to examine
+	at, end shard.Position // The method extend has yet to examine the backlog between these two positions.
 
-	// nextOut caches the last result of core.NextOut, because that call may have to walk over many waiting messages.
+	// nextOut is the next message that is out, as last returned by core.NextOut. It is cached because that call may have to walk
+	// over many waiting messages.
 	nextOut      *dispatch.Entry
 	knowsNextOut bool
 }
@@ -33,7 +36,7 @@ func (f *freeRanges) front() *shard.Range {
 	return &f.list[0]
 }
 
-// consume removes a prefix of the first range.
+// consume removes x, which must be a prefix of the first range, from the list.
 func (f *freeRanges) consume(x shard.Range) {
 	if first := &f.list[0]; x.After.Messages >= first.After.Messages {
 		f.list = f.list[1:]
@@ -52,7 +55,8 @@ func (f *freeRanges) all() []shard.Range {
 
 // extend appends the next free range to list. It returns false if there are no more free ranges.
 func (f *freeRanges) extend() bool {
-	// Up to core.Scanned, the core has an entry for each unsettled message.
+	// Dispatch has scanned the backlog up to core.Scanned, and has an entry for each unsettled message in that part. So the
+	// entries show which of those messages are free.
 	if f.core != nil && f.at.Seq < f.core.Scanned().Seq {
 		if f.extendScanned() {
 			return true
@@ -79,14 +83,16 @@ func (f *freeRanges) extend() bool {
 // maxMergedWaiting bounds the waiting messages that extendScanned merges into one range.
 const maxMergedWaiting = 1024
 
-// extendScanned implements extend for the part of the backlog that dispatch has scanned. There, a message is free if the entry is
-// Waiting and the seq is not in taken.
+// extendScanned implements extend for the part of the backlog that dispatch has scanned. There, a message is free if its entry is
+// Waiting and f.taken does not contain the message.
 func (f *freeRanges) extendScanned() bool {
 	// merged has at most one element, because only adjacent messages are appended.
 	var merged []shard.Range
 	f.core.WaitingAfter(f.at.Seq, func(e *dispatch.Entry) bool {
 		if x, ok := batch.FirstEndingAfter(f.taken, e.Seq-1); ok && x.From <= e.Seq {
-			return true // locked or dropped; the hole ends merged at the next message
+			// Skip this locked or dropped message. If a range has been started, the next free message is not adjacent to it, and
+			// so ends the walk.
+			return true
 		}
 		if len(merged) > 0 && (merged[0].After != e.Before || merged[0].Totals().Messages == maxMergedWaiting) {
 			return false

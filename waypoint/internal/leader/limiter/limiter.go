@@ -25,8 +25,8 @@ type Config struct {
 	Machine      *shard.Machine
 	Raft         clustertime.Clock
 	Clock        func() time.Time // measures the time budget of scans
-	Now          func() time.Time // the loop's time
-	Started      time.Time        // when the epoch began, by the loop's time
+	Now          func() time.Time // the current time, as the leader's event loop sees it
+	Started      time.Time        // when this leadership began, by the clock Now
 	CommandBytes int              // the usual bound on the size of a command
 	Log          *slog.Logger
 
@@ -42,28 +42,33 @@ type Config struct {
 type Cursors interface {
 	// View returns the dispatch state of a backlog. The result is valid until dispatch runs again.
 	View(cur *shard.Cursor) View
-	// ExpiryChecked requests another expiry check after the next delivery, because a delivery changes the oldest free message.
+	// ExpiryChecked records that the limiter has checked the TTL of the oldest message that waits for a consumer. Dispatch must
+	// request another check after its next delivery, because a different message is then the oldest.
 	ExpiryChecked(sub uint64)
 	// BacklogChanged reports what an applied batch has removed from a backlog.
 	BacklogChanged(sub uint64, change *batch.Change)
-	// Suspended reports that a backlog ends at the seq end. Resumed reports that the backlog accepts new messages again.
+	// Suspended reports that a backlog takes no messages after the seq end. Resumed reports that the backlog takes new messages
+	// again.
 	Suspended(sub, end uint64)
 	Resumed(sub uint64)
 }
 
 // View is the leader's in-memory state of a backlog, which the state machine does not have. The limiter only reads it.
 type View struct {
-	Core    *dispatch.Cursor       // nil if the subscription has not been opened in this epoch
-	Recent  *message.Recent        // the cached messages of the subscription's feed; may be nil
-	Locked  map[uint64]shard.Range // by seq, the messages that transactions have locked
-	InDoubt uint64                 // a router that has not reattached may hold messages up to this seq; otherwise 0
+	Core   *dispatch.Cursor       // The subscription's dispatch state, or nil if this leader has not opened the subscription.
+	Recent *message.Recent        // The cached messages of the subscription's feed (the log of its address and selector), or nil.
+	Locked map[uint64]shard.Range // by seq, the messages that transactions have locked
+	// An earlier leader may have delivered the messages up to this seq to a router that has not reattached yet. InDoubt is 0 if
+	// there is no such router.
+	InDoubt uint64
 }
 
 // DeadLetters moves expired messages to a dead-letter address.
 type DeadLetters interface {
 	// MovesExpired reports whether a subscription dead-letters the messages that exceed a TTL or max-age.
 	MovesExpired(cur *shard.Cursor) bool
-	// MoveExpired starts moving the free messages in x. Each message stays in the backlog until its move is complete.
+	// MoveExpired starts moving the messages in x that wait for a consumer. Each message stays in the backlog until its move is
+	// complete.
 	MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error
 	// TooManyExpiring reports whether so many moves are pending that a scan must not start more for this subscription.
 	TooManyExpiring(cur *shard.Cursor) bool
@@ -92,11 +97,13 @@ type Limiter struct {
 	recheck    []uint64            // feeds whose subscriptions may exceed their limits
 	suspended  map[uint64]uint64   // maps each suspended subscription to its feed
 	resuming   []uint64            // subscriptions for the next batch to resume
-	mayResume  map[uint64]struct{} // see MaybeResume
+	mayResume  map[uint64]struct{} // suspended subscriptions that the next batch resumes if canResume
 	nextExpiry time.Time           // the earliest time for the next expiry scan
 
-	exempted    map[uint64]struct{} // subscriptions that may exceed max-messages because of an exemption
-	exemptedDue bool                // the next batch must check the subscriptions in exempted
+	// Subscriptions whose backlog may be above max-messages, because messages that are in flight or covered by credit are exempt
+	// from that limit (exempt.go).
+	exempted    map[uint64]struct{}
+	exemptedDue bool // the next batch must check the subscriptions in Limiter.exempted
 
 	proposedResumes []shard.Cursor // the previous state of the cursors that the batch resumes
 }
@@ -104,7 +111,7 @@ type Limiter struct {
 // FeedAppend describes the messages that a batch appends to one feed.
 type FeedAppend struct {
 	ID       uint64
-	Head     shard.Position // the feed's head before the batch
+	Head     shard.Position // the feed's newest position before the batch
 	Added    shard.Totals
 	Messages []message.Message // with the positions that the batch will assign; no payloads
 	Targeted []TargetedMessage
@@ -112,11 +119,14 @@ type FeedAppend struct {
 
 // TargetedMessage is a message that only some of a feed's subscriptions get: a requeued message, a dead letter or forwarded
 // message that must not return to its source, or a message that is too large for some backlogs. The feed stores the message as
-// usual, and the same batch drops the message from the other subscriptions. Only the addressees in NoRoom report a gap.
+// usual, and the same batch drops the message from the other subscriptions.
+//
+// The subscriptions that the message is meant for are its addressees. A drop is reported to the subscriber as a gap only if the
+// subscription is an addressee and has no room for the message (NoRoom).
 type TargetedMessage struct {
-	Sub    uint64 // the only addressee; if 0, all subscriptions but Except are addressees
+	Sub    uint64 // The only addressee. If Sub is 0, every subscription that is not listed in Except is an addressee.
 	Except []uint64
-	NoRoom map[uint64]model.Cause // An addressee that is in NoRoom drops the message because of a limit, with the given cause.
+	NoRoom map[uint64]model.Cause // The addressees that drop the message because of a limit, each with the cause of the drop.
 	At     shard.Range
 }
 
@@ -166,7 +176,7 @@ func New(cfg Config) *Limiter {
 // that.
 func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 	if _, ok := r.suspended[cur.Sub]; ok {
-		r.suspended[cur.Sub] = cur.Feed // a rebind may have changed the feed
+		r.suspended[cur.Sub] = cur.Feed // An edit of the subscription's address or selector may have changed its feed.
 	}
 	r.recheck = append(r.recheck, cur.Feed)
 	r.MaybeResume(cur.Sub)
@@ -175,8 +185,9 @@ func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 // CursorDeleted forgets that a subscription is suspended.
 func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
 
-// Tick schedules a check of the exemptions. It also asks the Trimmer to watch the feeds of suspended subscriptions, because new
-// messages in those feeds become unneeded without any outcome that would trigger a trim.
+// Tick schedules a check of the subscriptions in r.exempted. It also asks the Trimmer, which deletes the messages that no
+// subscription needs, to check the feeds of suspended subscriptions. An acknowledgment or a drop normally triggers that check,
+// but a suspended subscription misses new messages without either.
 func (r *Limiter) Tick() {
 	r.exemptedDue = true
 	for _, feed := range r.suspended {
@@ -184,13 +195,17 @@ func (r *Limiter) Tick() {
 	}
 }
 
-// FindNearLimit returns the subscriptions that would reach a limit if the feed's totals grew to head, without visiting any
-// others. Except with overflow reject, a subscription whose last-value keys are loading is omitted, and is checked after the
-// load.
+// FindNearLimit returns the subscriptions that would reach a limit if the feed's totals grew to head, without visiting the feed's
+// other subscriptions.
+//
+// A last-value subscription that is still loading its keys is omitted, because it is not yet known which of its messages are
+// replaced. Its limits are checked after the load. A subscription with overflow reject is never omitted for this reason.
 func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
-	// Adding one empty message also finds the subscriptions whose backlog would be exactly at the limit.
+	// Overflowing finds only the backlogs that would exceed a limit. Add one empty message, so that it also finds the backlogs
+	// that would be exactly at the limit.
 	subs := r.cfg.Machine.Overflowing(feed, head.Add(shard.Size(0)))
-	// These cursors are still suspended in the state machine, but the batch resumes each cursor before storing the new messages.
+	// Also include the cursors that this batch resumes. Overflowing misses them, because they are still suspended in the state
+	// machine, but they will get the new messages.
 	for i := range r.proposedResumes {
 		if r.proposedResumes[i].Feed == feed {
 			subs = append(subs, r.proposedResumes[i].Sub)
@@ -212,19 +227,21 @@ func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	return near
 }
 
-// shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended, the
-// messages that the batch appends, if any.
+// shrink returns the drops that bring a backlog down to its size limits. The parameter end is the backlog's last position, and
+// appended holds the messages that the batch adds to the backlog, if any.
 func (r *Limiter) shrink(
 	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
 ) (drops []shard.Drop) {
 	need := shard.Excess(cur.SizeLimits(), withoutExempt(backlog, r.grantExemption(b, cur)))
 	drop := (*eviction).dropOldest
 	if shard.SuspendsAtLimit(cur.Limits) {
-		// A publish would have suspended the cursor before it exceeded a limit. So either the limits were lowered, or an
-		// exemption has ended. drop-newest and suspend keep the oldest messages.
+		// The overflow modes drop-newest and suspend keep the oldest messages. In these modes a publish never causes an excess,
+		// because the cursor is suspended first. The excess arises when a limit is lowered, or when messages stop being exempt
+		// from max-messages.
 		drop = (*eviction).dropNewest
 	}
-	// There is a separate pass for each limit, so that each drop has the true cause. The first pass also frees bytes.
+	// Each limit gets its own eviction, so that each drop records the limit that caused it. The drops for max-messages also free
+	// bytes, which leaves less to drop for the limit on bytes.
 	if need.Messages > 0 {
 		e := r.newEviction(b, cur, end, appended)
 		if r.expectsReports(e.inDoubt) {
@@ -276,7 +293,8 @@ func (r *Limiter) restoreLimits(b *batch.Batch, cur *shard.Cursor, head shard.Po
 	drops := r.shrink(b, cur, b.Remaining(cur.Sub, cur.Backlog), head, nil)
 	b.Cmd.Drop = append(b.Cmd.Drop, drops...)
 	if len(drops) > 0 && cur.Limits.Overflow == model.OverflowSuspend && cur.SuspendCause == 0 {
-		// With the overflow mode suspend, the backlog must not take any message after a drop until an operator resumes it.
+		// With the overflow mode suspend, a subscription that has lost messages must take no later message until an operator
+		// resumes it. So suspend the cursor together with the drops.
 		b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: model.CauseSuspended, At: head})
 	}
 }
@@ -297,8 +315,12 @@ func (r *Limiter) recheckFeeds(b *batch.Batch) {
 	r.recheck = r.recheck[:0]
 }
 
-// recheckFeed brings the backlogs of a feed down to their limits. If the feed's next message would be refused, recheckFeed also
-// makes the feed refuse publishes, because the previous leader may have failed before persisting the alarm.
+// recheckFeed brings the backlogs of a feed down to their limits. The parameter suspended lists the feed's suspended
+// subscriptions.
+//
+// If a subscription with overflow reject is at its limit, recheckFeed makes the feed refuse publishes. A new leader normally
+// restores such refusals from the alarms (the persisted records that a subscription has reached a limit), but the previous leader
+// may have failed before persisting the alarm.
 func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 	feed, ok := r.cfg.Machine.Feed(id)
 	if !ok {
@@ -312,7 +334,7 @@ func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 		}
 		r.cfg.Alarms.RaiseIfFull(&cur, &feed)
 		if cur.Limits.Overflow == model.OverflowReject {
-			r.cfg.Backpressure.LimitReached(sub) // reject never drops an accepted message
+			r.cfg.Backpressure.LimitReached(sub) // Overflow reject refuses new publishes instead of dropping stored messages.
 			continue
 		}
 		r.restoreLimits(b, &cur, feed.Head)
@@ -322,8 +344,9 @@ func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 // Resume schedules suspended subscriptions to resume, at an operator's request.
 func (r *Limiter) Resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
 
-// MaybeResume makes the next batch check whether a suspended subscription can resume. The check has to wait, because the state
-// machine and dispatch agree on the messages in flight only between two commands.
+// MaybeResume makes the next batch check whether a suspended subscription can resume. The check subtracts the messages in flight,
+// which dispatch tracks, from the backlog in the state machine. It cannot run at once, because those two counts are consistent
+// only between two commands.
 func (r *Limiter) MaybeResume(sub uint64) {
 	if _, suspended := r.suspended[sub]; suspended {
 		r.mayResume[sub] = struct{}{}
@@ -338,7 +361,7 @@ func (r *Limiter) canResume(cur *shard.Cursor) bool {
 		counted, _ := r.Counted(cur)
 		return !shard.AboveLowMark(cur.SizeLimits(), counted)
 	}
-	return cur.Limits.Overflow != model.OverflowSuspend // only an operator ends that suspension
+	return cur.Limits.Overflow != model.OverflowSuspend // With the overflow mode suspend, only an operator resumes the subscription.
 }
 
 // CollectResumes adds the scheduled resumptions to the batch.
@@ -356,7 +379,8 @@ func (r *Limiter) CollectResumes(b *batch.Batch) {
 		}
 		b.Cmd.ResumeCursor = append(b.Cmd.ResumeCursor, sub)
 		r.proposedResumes = append(r.proposedResumes, cur)
-		// The batch's evictions must exclude the messages that were dropped while suspended, which were never in the backlog.
+		// The resumed backlog extends to the feed's newest message, but does not contain the messages that arrived during the
+		// suspension. Exclude those messages, so that this batch does not choose them for a drop.
 		b.Change(sub).Exclude(shard.Range{From: cur.End.Seq + 1, Through: head.Seq, Before: cur.End.Totals, After: head.Totals})
 	}
 	r.resuming = r.resuming[:0]
@@ -422,11 +446,12 @@ func (r *Limiter) suspendApplied(sub uint64) {
 		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}
-	r.MaybeResume(sub) // a large message can suspend a backlog that is below the low mark
+	r.MaybeResume(sub) // A large message can suspend a backlog that is already below the low mark, and so can resume without shrinking.
 }
 
-// DropRequested returns the drops for an operator's skip or purge. The drops may include messages in flight, whose outcomes are
-// later acknowledged and ignored. missing is true if the request names a single message that is not in the backlog.
+// DropRequested returns the drops for an operator's skip or purge. The drops may include messages in flight. If a consumer later
+// settles such a message, the leader confirms the outcome to the router, but otherwise ignores it. The result missing is true if
+// the request names a single message that is not in the backlog.
 func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	feed, ok := r.cfg.Machine.Feed(cur.Feed)
 	if !ok {
@@ -471,7 +496,8 @@ func (r *Limiter) DryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 		e := r.newEviction(b, &cur, cur.End, nil)
 		var exhausted []shard.Range
 		for _, seq := range r.cfg.Machine.ExhaustedBy(sub, limits.MaxFailures()) {
-			// A message that is out or locked may still be settled, so the new limit would not drop it at once.
+			// A message that is in flight or locked by a transaction may still be acknowledged, so the new limit would not drop
+			// it at once.
 			if !e.isFree(seq) {
 				continue
 			}

@@ -9,17 +9,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// annotations are the message annotations that a subscriber has set with modified outcomes (AMQP 3.4.5). The annotations are
-// stored per subscription and message, and are read together with the payload for a redelivery.
+// annotations are the message annotations that a subscriber has set with the AMQP outcome "modified" (AMQP 3.4.5). The
+// annotations are stored per subscription and message, and are read together with the payload for a redelivery.
 type annotations struct {
 	version uint32 // Encoded is current while Machine.AnnotationVersion returns this value
-	Encoded []byte // a modified outcome that has only message-annotations
+	Encoded []byte // the annotations, as an otherwise empty AMQP outcome "modified"
 }
 
 // RejectionKey is the annotation that holds the error of a rejected outcome, until the error is copied into the dead letter.
 const RejectionKey amqp.Symbol = "x-opt-posthouse-rejection"
 
-// copyOfKey is the annotation of a redelivered copy. Its value is the sequence number of the original.
+// copyOfKey is the annotation that marks a redelivered copy: a new message that an operator's redelivery has made from a dropped
+// message. Its value is the sequence number of the dropped message.
 const copyOfKey amqp.Symbol = "x-opt-posthouse-copy-of"
 
 // DeliveredAnnotations returns the encoded annotations that a router adds to the payload, or nil.
@@ -33,8 +34,8 @@ func (m *Message) DeliveredAnnotations() (encoded []byte) {
 	return encoded
 }
 
-// MergeAnnotations merges two sets of encoded annotations. If both have a key, newer wins. If the result would exceed
-// rpc.MaxOutcomeBytes, MergeAnnotations returns only newer.
+// MergeAnnotations merges two sets of encoded annotations. If both sets have a key, the value in the set newer is used. If the
+// result would exceed rpc.MaxOutcomeBytes, MergeAnnotations discards the set older.
 func MergeAnnotations(older, newer []byte) []byte {
 	merged := DecodeAnnotations(older)
 	if merged == nil {
@@ -47,7 +48,8 @@ func MergeAnnotations(older, newer []byte) []byte {
 	return newer
 }
 
-// EncodeAnnotations returns a modified outcome that has only these annotations, or nil if there are none.
+// EncodeAnnotations encodes values as the annotations of an otherwise empty AMQP outcome "modified". It returns nil if values is
+// empty.
 func EncodeAnnotations(values map[amqp.Symbol]any) []byte {
 	if len(values) == 0 {
 		return nil

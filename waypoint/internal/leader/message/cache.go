@@ -2,13 +2,14 @@ package message
 
 import "github.com/posthouse/posthouse/router/common/queue"
 
-// Cache holds the recently stored messages of all feeds within one memory limit, and evicts the oldest message first. Payloads
-// are cached only for feeds that have a link, so that a consumer that keeps up causes no disk reads. Positions are cached for all
-// feeds, so that a limit can find the messages to drop without a disk read.
+// Cache holds the recently stored messages of all feeds (a feed is the log of one address and selector) within one memory limit,
+// and evicts the oldest message first. Payloads are cached only for feeds that have an attached consumer, so that a consumer that
+// keeps up causes no disk reads. The messages' metadata is cached for all feeds, so that a retention limit can find the messages
+// to drop without a disk read.
 type Cache struct {
 	limit int64
 	bytes int64
-	order queue.Ring[*Recent] // one entry per cached message, oldest first
+	order queue.Ring[*Recent] // for each cached message, oldest first, the Recent that holds it
 }
 
 // Recent is one feed's part of the Cache. Every message of the feed with a seq above base is in list.
@@ -29,18 +30,19 @@ func (c *Cache) Push(r *Recent, m Message) {
 	c.order.Push(r)
 	c.bytes += int64(len(m.Payload)+len(m.Address)) + Overhead
 	for c.bytes > c.limit && c.order.Len() > 0 {
-		// The oldest message in the cache is the first message of some Recent, not necessarily of the caller's.
+		// Evict the oldest message of the whole cache, which may belong to another feed than the new message.
 		r := c.order.Pop()
 		old := r.list.Pop()
 		r.base = max(r.base, old.Seq)
 		c.bytes -= int64(len(old.Payload)+len(old.Address)) + Overhead
 		if r.list.Len() == 0 {
-			r.list = queue.Ring[Message]{} // free the ring's buffer, which is nearly as large as a subscription
+			// Free the empty ring's buffer. Keeping it would cost an idle feed nearly as much memory as a subscription takes.
+			r.list = queue.Ring[Message]{}
 		}
 	}
 }
 
-// Invalidate hides the cached messages up to seq.
+// Invalidate makes lookups treat the messages up to seq as not cached. Their memory is freed only when Cache.Push evicts them.
 func (r *Recent) Invalidate(seq uint64) { r.base = max(r.base, seq) }
 
 // Covers reports whether all messages above seq are cached.
@@ -78,7 +80,8 @@ type Arena struct {
 	size  int // bytes copied so far, plus Overhead for each message
 }
 
-// Chunks grow with the arena, so that a few small messages do not pin a large allocation.
+// These bound the size of an Arena's next allocation. Within the bounds, the size equals the bytes copied so far, so that a few
+// small messages do not pin a large allocation.
 const (
 	minArenaChunk = 4 << 10
 	maxArenaChunk = 64 << 10

@@ -9,9 +9,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Drops is a snapshot of a subscription's drop log. The leader erases recoverable messages only some time after they have become
-// too old, so every read of such messages must go through Drops, which checks the time limits itself. Drops is safe to use off
-// the loop.
+// Drops is a snapshot of a subscription's drop log, through which the recoverable messages (dropped messages that are still on
+// disk) are read. A message stops being recoverable when it exceeds keep-dropped, max-age or its TTL, but the leader erases the
+// message only some time later. Drops checks these time limits itself, so every read of recoverable messages must go through
+// Drops. Drops is safe to use outside the leader's loop goroutine.
 type Drops struct {
 	*shard.DropLog
 
@@ -19,7 +20,9 @@ type Drops struct {
 	cur      *shard.Cursor
 	filter   *pb.DropFilter
 	timeline *clustertime.Timeline
-	presumed *clustertime.Timeline // for TTLs, which count unconfirmed downtime just as a delivery does
+	// The timeline for checking TTLs. It counts the cluster's downtime as elapsed even before that downtime is confirmed, as the
+	// TTL check for a delivery does.
+	presumed *clustertime.Timeline
 	now      int64
 }
 
@@ -32,7 +35,8 @@ func NewDrops(m *shard.Machine, clock clustertime.Clock, cur *shard.Cursor, filt
 	}
 }
 
-// Selects reports whether the filter selects drops with the given cause that happened between the elapsed times first and last.
+// Selects reports whether the filter selects drops that have the given cause and happened in the period from first to last. Both
+// are elapsed times (milliseconds on the Raft group's clock).
 func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
 	f := d.filter
 	if f == nil {
@@ -44,7 +48,8 @@ func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
 	return hasCause && !tooEarly && !tooLate
 }
 
-// IsRetained reports whether a drop extent is recoverable and younger than keep-dropped.
+// IsRetained reports whether an extent (a range of consecutive dropped messages) is recoverable, and was dropped less than
+// keep-dropped ago.
 func (d *Drops) IsRetained(extent *shard.DropExtent) bool {
 	l := &d.cur.Limits
 	return extent.State == shard.DropRecoverable && l.KeepsDropped() && d.timeline.Age(extent.Last, d.now) < l.KeepDropped().Milliseconds()
@@ -59,9 +64,9 @@ func (d *Drops) IsReadable(m *shard.Message) bool {
 	return !hasExpired && !isOverAge
 }
 
-// ScanRecoverable calls fn for each recoverable message that the filter selects, starting at the seq from. The messages have no
-// payloads. The scan stops when fn returns false, or after one page of records (maxSearchBytes). next is the seq of the message
-// at which the scan stopped, or 0 if the scan is complete.
+// ScanRecoverable calls fn for each recoverable message that the filter selects and whose seq is at least the parameter from. The
+// messages have no payloads. The scan stops when fn returns false, or when it has read maxSearchBytes of metadata. The result
+// next is the seq of the message at which the scan stopped, or 0 if the scan is complete.
 func (d *Drops) ScanRecoverable(from uint64, fn func(*shard.Message, *shard.DropExtent) bool) (next uint64, err error) {
 	it, err := d.machine.Messages(d.cur.Feed, from)
 	if err != nil {

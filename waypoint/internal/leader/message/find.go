@@ -11,10 +11,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Target is a search condition. Once a message reaches the target, all later messages of the feed do too, which allows a binary
-// search. A zero field matches every message.
+// Target is a condition for searching a feed (the log of one address and selector). A message "reaches" the target if it meets
+// the conditions of all fields; a zero field matches every message. Once a message reaches the target, all later messages of the
+// feed do too, which allows a binary search.
 type Target struct {
-	Messages, Bytes uint64 // minimum running totals, including the message
+	Messages, Bytes uint64 // Minimums for the feed's cumulative count and size, up to and including the message.
 	StoredAfter     int64
 	SeqAbove        uint64
 }
@@ -33,7 +34,7 @@ type Finder struct {
 	Cache    *SearchCache
 	Feed     uint64
 	Recent   *Recent // may be nil
-	Applied  uint64  // messages above this seq are only in Appended
+	Applied  uint64  // the last seq on disk; later messages are only in Appended
 	Appended []Message
 	Failed   bool // a read has failed, so "not found" is unreliable
 }
@@ -57,8 +58,8 @@ func (c *SearchCache) Reset() {
 
 // First returns the first message in x that reaches t.
 func (f *Finder) First(x shard.Range, t Target) (Message, bool) {
-	// Search the disk, the cache and Appended, in that order, which is oldest first. A failed read ends the search, because a
-	// later match might not be the first.
+	// Search from oldest to newest: first the applied messages (on disk, then in the cache), and then f.Appended. A failed read
+	// ends the search, because a later match might not be the first.
 	if x.From <= f.Applied {
 		if m, ok := f.firstApplied(x.From, min(x.Through, f.Applied), &t); ok || f.Failed {
 			return m, ok
@@ -71,7 +72,8 @@ func (f *Finder) First(x shard.Range, t Target) (Message, bool) {
 	return Message{}, false
 }
 
-// lastUncached returns the highest seq up to through that has to be read from disk.
+// lastUncached returns the highest seq that has to be read from disk because f.Recent does not cover it. The result is at most
+// the parameter through.
 func (f *Finder) lastUncached(through uint64) uint64 {
 	if f.Recent == nil {
 		return through
@@ -121,8 +123,8 @@ func (f *Finder) firstOnDisk(from, through uint64, t *Target) (Message, bool) {
 func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 	step := uint64(2 * linearSteps)
 	galloping := true
-	// Invariant: no message below low reaches t. The first message that reaches t, if any, is either in found or between low and
-	// high.
+	// Invariant: no message below low reaches t. The first message that reaches t, if any, is either the current value of found
+	// or lies between low and high.
 	for low <= high && !f.Failed {
 		probe := low + (high-low)/2
 		galloping = galloping && step < high-low
@@ -148,8 +150,8 @@ func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 	return found, ok && !f.Failed
 }
 
-// scan reads up to n messages from disk and returns the first match. If there is no match, next is the seq at which to continue,
-// or 0 if the scan has reached the end of the range.
+// scan reads from disk up to n messages with from <= seq <= through, and returns the first match. If there is no match, the
+// result next is the seq at which to continue, or 0 if the scan has reached the end of the range.
 func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (found Message, ok bool, next uint64) {
 	it, err := f.Machine.Messages(f.Feed, from)
 	if err == nil {
@@ -179,15 +181,16 @@ func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (f
 // ExpiredPrefix describes the expired messages at the start of a range. It is zero if the whole range has expired.
 type ExpiredPrefix struct {
 	Last Message // the last expired message; Last.Seq is 0 if there is none
-	Next int64   // when to check the message after Last; shard.Never if that message never expires
+	Next int64   // when the message after Last should be checked again, or shard.Never
 }
 
-// MaxExpiryScan bounds the messages that one search for an ExpiredPrefix examines. The next check continues from there.
+// MaxExpiryScan bounds the messages that one search for an ExpiredPrefix examines. If more messages have expired, a later search
+// finds them.
 const MaxExpiryScan = 4096
 
-// ExpiredPrefix finds the expired messages at the start of x, which must contain only applied messages. Unlike First, the search
-// cannot bisect, because TTLs differ among messages. now is a reading of clock, and stopwatch measures the duration of the
-// search.
+// ExpiredPrefix finds the messages at the start of x whose TTL has expired. x must not extend into f.Appended. Unlike First, the
+// search cannot bisect, because TTLs differ among messages. The parameter now is the current time of clock, the Raft group's
+// clock. stopwatch is a local clock that is used to limit the duration of the search.
 func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
 	key := search{feed: f.Feed, from: x.From, through: x.Through}
 	if cached, ok := f.Cache.prefixes[key]; ok {
@@ -196,7 +199,7 @@ func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock
 	start := stopwatch()
 	steps := 0
 	var last Message
-	// ends reports whether the prefix ends before m, and if so sets the result.
+	// The function ends reports whether the expired prefix stops just before m, and if so sets the result prefix.
 	ends := func(m *Message) bool {
 		steps++
 		switch deadline := m.Expiry.Deadline(m.Time, clock.Timeline()); {

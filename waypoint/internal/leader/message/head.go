@@ -15,8 +15,8 @@ const (
 	maxDeliveryTime = 3 * maxDelay                 // Unix milliseconds, in the year 2269
 )
 
-// Head holds the fields that are copied from a message's payload into its record, so that dispatch and limits need not read the
-// payload.
+// Head holds the fields that are copied from a message's payload into its record (the metadata that is stored separately), so
+// that dispatch and the retention limits need not read the payload.
 type Head struct {
 	Expiry   shard.Expiry
 	Delay    shard.Delay
@@ -69,7 +69,7 @@ func groupOf(s *amqp.Sections) uint64 {
 		return 0
 	}
 	if appID, _ := s.MessageAnnotation(amqp.AnnotationAppID); appID.Is(string(id)) {
-		return 0 // the group-id only names the publisher
+		return 0 // This is not a message group. RabbitMQ converts a publisher's app_id to a group-id, and the annotation marks that case.
 	}
 	return max(xxhash.Sum64(id), 1)
 }

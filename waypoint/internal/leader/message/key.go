@@ -9,7 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// The application properties that hold a message's last-value key. Both are JMS identifiers.
+// These application properties hold a message's last-value key: with last-value, a new message replaces the older message that
+// has the same key. Both names are valid JMS property names, so JMS clients can set them. If a message has both, keyProperty
+// wins.
 const (
 	keyProperty        = "last_value_key"
 	artemisKeyProperty = "_AMQ_LVQ_NAME"
@@ -31,9 +33,9 @@ func keyOf(s *amqp.Sections) (key amqp.Raw) {
 	return key
 }
 
-// hashKey returns the shard.StreamPublish.ValueKey of a message that is published to address, or zero if the key is null or
-// empty. The hash is stored, so the hash function must never change. The function is cryptographic, because a collision would
-// lose a message.
+// hashKey returns the hash that identifies a last-value key on an address (shard.StreamPublish.ValueKey), or zero if the key is
+// null or empty. The hash is stored, so the hash function must never change. The function is cryptographic, because after a
+// collision a message would replace an unrelated message.
 func hashKey(address string, encoded amqp.Raw) model.Digest {
 	if encoded.IsNull() {
 		return model.Digest{}
@@ -59,5 +61,6 @@ func keyBytes(key amqp.Raw) []byte {
 	if n, ok := key.Uint64(); ok {
 		return strconv.AppendUint(nil, n, 10)
 	}
-	return append([]byte{0xff}, key...) // no UTF-8 text starts with this byte
+	// No UTF-8 text starts with 0xff, so a key of another type cannot collide with a text or an integer.
+	return append([]byte{0xff}, key...)
 }

@@ -6,24 +6,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Message is a stored message in memory, with or without its payload. Before and After are the feed's running totals without and
-// with the message. Time is when the message was stored, by the Raft group's clock.
+// Message is a stored message in memory, with or without its payload. The message belongs to a feed, which is the log of one
+// address and selector. Before and After are the feed's cumulative count and bytes, without and with the message. Time is when
+// the message was stored, by the Raft group's clock.
 type Message struct {
 	Seq         uint64
 	Time        int64
 	Expiry      shard.Expiry
 	Delay       shard.Delay
-	Group       uint64       // see shard.StreamPublish.Group
-	ValueKey    model.Digest // see shard.StreamPublish.ValueKey
+	Group       uint64       // the hash of the group-id; 0 if in no group
+	ValueKey    model.Digest // the hash of the last-value key; zero if there is none
 	Before      shard.Totals
 	After       shard.Totals
 	Payload     []byte // nil if the payload is not in memory
 	Priority    shard.Priority
 	Shared      bool         // other feeds store the message too
-	Address     string       // the address of the publish; empty unless the feed has a pattern
-	TailSize    uint64       // the bytes of a large message that follow Payload, which stay on disk
-	Annotations *annotations // set by the subscription that the message was read for; may be nil
-	Copy        *shard.Copy  // nil unless the message is a redelivered copy
+	Address     string       // where it was published; empty unless the feed has a pattern
+	TailSize    uint64       // the size of a large message's remainder after Payload, on disk
+	Annotations *annotations // Set by a consumer of the subscription that the message was read for; may be nil.
+	Copy        *shard.Copy  // Set only if an operator's redelivery made this message as a copy of a dropped message.
 }
 
 // Overhead is the approximate size of a message in memory, without its payload.
@@ -34,24 +35,25 @@ func (m *Message) Range() shard.Range {
 	return shard.Range{From: m.Seq, Through: m.Seq, Before: m.Before, After: m.After}
 }
 
-// Due returns the elapsed time from which the message may be delivered, or 0 if the message was not delayed when stored. The
-// result is valid until the timeline changes; see shard.Delay.Due.
+// Due returns the time on the Raft group's clock from which the message may be delivered, or 0 if the message was not delayed
+// when stored. The timeline relates that clock to the wall clock, so the result is valid only until the timeline changes, as at a
+// clock jump.
 func (m *Message) Due(timeline *clustertime.Timeline) int64 { return m.Delay.Due(m.Time, timeline) }
 
-// DeliveredAge returns the milliseconds that a router subtracts from the TTL in the payload. The result is 0 only if the message
-// has no expiry.
+// DeliveredAge returns the message's age in milliseconds, which a router subtracts from the TTL in the payload so that the
+// consumer sees the remaining TTL. The result is 0 if the message has no expiry, and otherwise at least 1.
 func (m *Message) DeliveredAge(clock clustertime.Clock) uint64 {
 	if m.Expiry == (shard.Expiry{}) {
 		return 0
 	}
 	age := uint64(max(clustertime.Age(clock, m.Time), 1))
 	if m.Copy != nil {
-		age += m.Copy.Age // a copy has the original's payload, including the TTL
+		age += m.Copy.Age // A copy has the original's TTL in its payload, so the original's age counts too.
 	}
 	return age
 }
 
-// Size returns the bytes that the message counts toward a session's delivery window.
+// Size returns the bytes that the message counts toward the limit on deliveries to one router (pb.DeliveryWindow).
 func (m *Message) Size() int {
 	if m.Annotations == nil {
 		return len(m.Payload)

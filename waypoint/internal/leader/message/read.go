@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// MaxRead (messages) and ChunkBytes bound one read. A read is large enough that the number of reads does not slow down a replay,
-// and small enough that many cursors can read at the same time.
+// MaxRead bounds the messages of one read, and ChunkBytes bounds its bytes. A read is large enough that the number of reads does
+// not slow down a replay, and small enough that many cursors can read at the same time.
 const (
 	MaxRead    = 1024
 	ChunkBytes = 256 << 10
@@ -41,13 +41,14 @@ func ReadPayload(m *shard.Machine, msg *shard.Message) ([]byte, error) {
 	return found[0].Payload, nil
 }
 
-// ReadTail reads a chunk of a large message's tail, starting at offset. last is true if the chunk ends the message.
+// ReadTail reads a piece of a large message's tail (the part after the first bytes, which is stored separately), starting at
+// offset. The result last is true if the piece ends the message.
 func ReadTail(m *shard.Machine, feed, seq, offset uint64) (chunk []byte, last bool, err error) {
 	return m.ReadTail(feed, seq, offset)
 }
 
-// ScanBacklog calls fn for each message of a backlog, starting at the seq from, until fn returns false. The message has no
-// payload, and is valid only during the call. atEnd reports that the scan has reached the end of the backlog.
+// ScanBacklog calls fn for each message of a backlog whose seq is at least the parameter from, until fn returns false. The
+// message has no payload, and is valid only during the call. atEnd reports that the scan has reached the end of the backlog.
 func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) bool) (atEnd bool, err error) {
 	it, err := m.Pending(sub, from)
 	if err != nil {
@@ -62,8 +63,8 @@ func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) boo
 	return true, it.Close()
 }
 
-// ReadPending reads up to n messages of a backlog with their annotations, starting at the seq from. It stops early after
-// ChunkBytes. atEnd reports that the backlog has no further messages.
+// ReadPending reads up to n messages of a backlog, with the annotations that consumers have set on them. The parameter from is
+// the seq at which to start. The read stops early after ChunkBytes. atEnd reports that the backlog has no further messages.
 func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message, atEnd bool, err error) {
 	c := NewChunk(m, sub)
 	defer c.Close()
@@ -75,8 +76,8 @@ func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message,
 	return messages, atEnd, err
 }
 
-// ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes, all further messages are
-// omitted, except the message at wanted. deleted lists the seqs that have no message.
+// ReadAt reads the messages at seqs, which must be sorted, with their annotations. Once it has read ChunkBytes, it omits all
+// further messages, except the message whose seq is the parameter wanted. The result deleted lists the seqs that have no message.
 func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
 	found, err := m.MessagesAt(feed, seqs)
 	if err != nil {
@@ -86,12 +87,13 @@ func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (m
 	defer c.Close()
 	hasRoom := true
 	for _, seq := range seqs {
-		// found is the subsequence of seqs that still exists.
+		// The slice found has the messages that still exist, in the order of seqs.
 		if len(found) == 0 || found[0].Seq != seq {
 			deleted = append(deleted, seq)
 			continue
 		}
-		// A consumer is waiting for wanted. If that message were omitted, the same read would be requested again.
+		// Read the message at wanted even if the chunk is full. A consumer is waiting for that message, so the caller would
+		// otherwise request the same read again.
 		if hasRoom || seq == wanted {
 			hasRoom = c.Add(&found[0])
 		}
@@ -111,7 +113,8 @@ type Chunk struct {
 	err      error     // the first error from reading annotations
 }
 
-// chunks is a pool of closed Chunks. Reuse pays off because a Chunk's arrays are larger than the payloads of small messages.
+// chunks is a pool of closed Chunks. With small messages, a Chunk's two slices take more memory than the payloads, so reusing the
+// slices saves most of a read's allocation.
 var chunks = sync.Pool{New: func() any { return new(Chunk) }}
 
 // NewChunk returns an empty chunk. The caller must close it.
@@ -122,7 +125,7 @@ func NewChunk(m *shard.Machine, sub uint64) *Chunk {
 	return c
 }
 
-// Close returns the chunk to its pool. The messages that Finish has returned stay valid.
+// Close puts the chunk back into its pool. The messages that Finish has returned stay valid.
 func (c *Chunk) Close() {
 	*c = Chunk{stored: queue.Emptied(c.stored), messages: queue.Emptied(c.messages)}
 	chunks.Put(c)
@@ -193,7 +196,7 @@ type storedTail struct {
 	feed, seq uint64
 	offset    uint64 // the position of the next chunk in the tail
 	chunk     []byte // read from disk and not yet returned
-	last      bool   // chunk is the end of the message
+	last      bool   // the field chunk holds the last piece of the tail
 }
 
 // OpenTail returns a reader for the tail of a large message. The reader does no disk I/O until Read is called.
@@ -227,7 +230,7 @@ func (t *storedTail) OnReadable(func()) {}
 // Close releases the buffered chunk.
 func (t *storedTail) Close() { t.chunk, t.last = nil, true }
 
-// ReadPrepared reads the publishes of a prepared transaction part.
+// ReadPrepared reads the publishes that a transaction has prepared in this shard: stored, but not yet committed or aborted.
 func ReadPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, error) {
 	payload, err := m.Transactions.ReadPayload(p)
 	if err != nil {
@@ -236,8 +239,8 @@ func ReadPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, er
 	return rpc.DecodePublishes(payload)
 }
 
-// Select returns the messages that match a selector. The input and the result are ordered newest first. As in ingest, a malformed
-// message matches, and every message matches if the selector cannot be parsed.
+// Select returns the messages that match a selector. The input and the result are ordered newest first. A malformed message
+// matches, and every message matches if the selector cannot be parsed. Package ingest applies the same rules to a new publish.
 func Select(m *shard.Machine, expression string, messages []shard.Message) ([]shard.Message, error) {
 	parsed, err := selector.Parse(expression)
 	if err != nil {

@@ -13,15 +13,17 @@ import (
 // others.
 const ReaderGoroutines = 2
 
-// NoUser is the user for jobs that serve the whole shard. A component must queue only one such job at a time.
+// NoUser is the user name for Reader jobs that serve the whole shard. All such jobs share one turn in the Reader's round-robin,
+// so a component must queue only one at a time.
 const NoUser = ""
 
-// Reader is a pool of goroutines that read from disk, so that dispatch never blocks the loop.
+// Reader is a pool of goroutines that read from disk, so that dispatch never blocks the leader's event loop.
 //
-// The queue serves users round-robin, because one user can queue a job for each of many subscriptions and links (G15).
+// The queue serves users round-robin. One user can queue a job for each of many subscriptions and links, and would delay all
+// other users if jobs ran in the order of arrival (G15).
 type Reader struct {
 	machine *shard.Machine
-	hook    func(step string) // Config.TestHook
+	hook    func(step string) // called before each job, so that tests can intervene
 	running []loop.Stopwatch  // times each goroutine's job
 	wg      sync.WaitGroup
 

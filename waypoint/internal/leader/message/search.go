@@ -12,12 +12,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A page of a search ends at the first of these bounds, so that the leader wastes little work if the caller has disconnected.
+// An operator's search is answered in pages, one for each request. A page ends at the first of these bounds, so that the leader
+// wastes little work if the caller has disconnected.
 const (
 	maxSearchBytes = 16 << 20              // read from disk, with Overhead for each message
-	maxSearchWork  = 50 * time.Millisecond // see selector.Message.Work
-	// A caller retries if it gets no answer within 5 s. The page must end before that even on a slow disk, or the searches would
-	// pile up.
+	maxSearchWork  = 50 * time.Millisecond // estimated processor time for evaluating the selector
+	// A caller retries if it gets no answer within 5 s. The page must end before that even on a slow disk, or each retry would
+	// start another search while the earlier searches are still running.
 	maxSearchTime = time.Second
 )
 
@@ -52,7 +53,7 @@ func (s *Search) Exhausted() bool {
 	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork || isLate
 }
 
-// Skip counts a record whose payload is not read.
+// Skip counts a message toward maxSearchBytes when the caller has read only its metadata, and not its payload.
 func (s *Search) Skip() { s.read += Overhead }
 
 // Read loads the payload of m, and reports whether the message still exists and is selected. A malformed message never matches a
@@ -89,8 +90,9 @@ func (s *Search) Read(m *shard.Message) bool {
 	return selected
 }
 
-// droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
-// its address, which may have a leading slash.
+// droppedBy reports whether name, as given by an operator, identifies the source of a dead letter. subscription and address are
+// the source that the dead letter records. An operator names a subscription by its name, and a queue by its address, with or
+// without a leading slash.
 func droppedBy(subscription, address, name string) bool {
 	isQueue := subscription == model.QueueName(address)
 	return subscription == name || (isQueue && address == model.CanonicalQueue(name))

@@ -15,9 +15,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// backlogCollector exports backlogs and stalls while this replica is the leader: as totals for the shard, and for each
-// subscription that seriesSelector chooses. A scrape visits every cursor once. A cursor that is caught up and gets no series is
-// merely counted, which saves copying the cursor's state.
+// backlogCollector exports backlogs and stalls (the reasons why a subscription's messages do not flow) while this replica is the
+// leader. It exports totals for the shard, and separate Prometheus series for each subscription that seriesSelector chooses.
+//
+// A scrape visits every cursor once. A cursor that is caught up and gets no series is merely counted, which saves copying the
+// cursor's state.
 type backlogCollector struct {
 	machine  *shard.Machine
 	clock    clustertime.Clock
@@ -120,7 +122,7 @@ func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 	}
 }
 
-// Collect implements prometheus.Collector. It reads the applied state.
+// Collect implements prometheus.Collector. It reads the state machine, and so does not wait for the leader's event loop.
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
 	var sum, retained shard.Totals
@@ -131,7 +133,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			recoverable += u.DiskBytes
 		}
 		countWithoutSeries := func(sub uint64, hasAcked bool) bool {
-			// Only the first IdleSeries subscriptions get series when caught up.
+			// CursorsExcept calls this function for each caught-up subscription, and skips the subscription if the result is
+			// true. Do not skip the first IdleSeries subscriptions, which always get series, or a subscription whose stalls the
+			// leader has diagnosed. Count any other subscription as idle, and skip it.
 			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
 			}
@@ -143,9 +147,10 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			return true
 		}
 		for cur := range b.machine.CursorsExcept(countWithoutSeries) {
-			cur.Gap.Ranges = nil // No metric needs the ranges, which can be as large as the rest of the cursor.
+			// No metric needs the gap's ranges of dropped messages, which can take as much memory as the rest of the cursor.
+			cur.Gap.Ranges = nil
 			if cur.IsHistory() {
-				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
+				// This cursor only retains messages for replay and has no subscriber, so it does not count as a backlog.
 				retained = retained.Add(cur.Backlog)
 				continue
 			}
@@ -204,8 +209,8 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	}
 }
 
-// stallsOf returns a subscription's stalls. If the inspector has not diagnosed the subscription, the stalls are derived from the
-// state machine alone.
+// stallsOf returns a subscription's stalls. The leader's inspector periodically diagnoses the stalls of busy subscriptions
+// (Metrics.SetStalls). For a subscription that the last diagnosis omitted, stallsOf derives the stalls from the state machine.
 func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if cur.Status.Removed {
 		return nil
@@ -213,10 +218,11 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if list, ok := b.diagnosed(cur.Sub); ok {
 		return list
 	}
-	// The subscription has no messages in flight and is not refusing publishes, or else the inspector would have diagnosed it.
+	// The inspector diagnoses every subscription that has messages in flight or is refusing publishes. It omitted this
+	// subscription, so assume that the whole backlog is waiting and that no publishes are refused.
 	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, inspect.Admission{})
 	if b.metrics.hasLink(cur.Sub) {
-		// The subscription has a link, but was idle at the last diagnosis.
+		// A consumer is attached. The last diagnosis omitted the subscription because it was idle then.
 		return append(stalls, inspect.AttachedStalls(b.machine, cur, b.clock, 0)...)
 	}
 	return append(stalls, inspect.DetachedStalls(b.machine, cur, b.clock, 0)...)

@@ -28,13 +28,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Metrics holds a Leader's Prometheus metrics. All labels have bounded cardinality; see seriesSelector for
-// subscriptions.
+// Metrics holds a Leader's Prometheus metrics. Every label has a bounded number of values. In particular, only the subscriptions
+// that seriesSelector chooses get their own series.
 type Metrics struct {
 	leading    atomic.Bool
 	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
 	backlogs   *backlogCollector
-	linked     sync.Map // the keys are subscription IDs; see SetLinked
+	linked     sync.Map // the set of IDs of the subscriptions that have a link
 	registered []prometheus.Collector
 	registerer prometheus.Registerer
 	log        *slog.Logger
@@ -54,9 +54,10 @@ type Metrics struct {
 	Pressure     prometheus.Gauge
 	Full         prometheus.Gauge
 
-	attached, inFlight prometheus.Gauge // as of the last tick
+	attached, inFlight prometheus.Gauge // as of the last call to Update
 
-	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter // the series of the vector publishes
+	// One counter for each result label of Metrics.publishes.
+	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter
 }
 
 const metricPrefix = "posthouse_leader_"
@@ -68,7 +69,7 @@ type Config struct {
 	Raft       clustertime.Clock
 	Rates      *inspect.Rates
 	MaxSeries  int                   // bounds the non-empty backlogs that get their own series; default: 1,000
-	DedupBound prometheus.Collector  // see boundgauge.New
+	DedupBound prometheus.Collector  // exports how much of the deduplication memory bound is used
 	Registerer prometheus.Registerer // if nil, the metrics are counted but not exported
 	Log        *slog.Logger
 
@@ -127,7 +128,8 @@ func New(cfg Config) *Metrics {
 	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
 		switch cause {
 		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored,
-			model.CauseUpstream, model.CauseFarUpstream, model.CauseSuperseded, model.CauseReplaced: // never counted here
+			// m.Dropped never counts these causes.
+			model.CauseUpstream, model.CauseFarUpstream, model.CauseSuperseded, model.CauseReplaced:
 		default:
 			m.Dropped.WithLabelValues(cause.String())
 		}
@@ -180,7 +182,7 @@ func (m *Metrics) Close() {
 	}
 }
 
-// SetLeading records the start or the end of an epoch, and resets the gauges.
+// SetLeading records that this replica has become the leader or has stopped leading, and resets the gauges.
 func (m *Metrics) SetLeading(leading bool) {
 	m.linked.Clear()
 	m.leading.Store(leading)
@@ -190,13 +192,15 @@ func (m *Metrics) SetLeading(leading bool) {
 	}
 }
 
-// Update copies the numbers of links and of unacknowledged deliveries, so that a scrape never waits for the loop.
+// Update sets the gauges for links and for unacknowledged deliveries. The leader's loop pushes these numbers, so that a scrape
+// never has to wait for the loop.
 func (m *Metrics) Update(links, inFlight int) {
 	m.attached.Set(float64(links))
 	m.inFlight.Set(float64(inFlight))
 }
 
-// SetStalls sets the stalls that a scrape cannot derive from the state machine, by subscription. It takes ownership of the map.
+// SetStalls sets, by subscription, the stalls (the reasons why messages do not flow) that a scrape cannot derive from the state
+// machine. It takes ownership of the map.
 func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
 
 // OmittedBacklogs returns how many non-empty backlogs would get no series in a scrape. It visits all subscriptions.
@@ -224,7 +228,7 @@ func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 	case s == shard.StatusDuplicate:
 		m.duplicate.Inc()
 	case s == shard.StatusNotice:
-		// A notice is not a message, so it is not counted.
+		// The item is a forwarding rule's notice and not a message, so it is not counted.
 	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
 		m.canceled.Inc()
 	case s == shard.StatusRefused && model.Reason(p.Refusal.GetReason()) == model.ReasonDeferred:
@@ -232,8 +236,8 @@ func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 	case s == shard.StatusRefused:
 		m.refused.Inc()
 	default:
-		// The state machine ignored the publish, because the stream number was already used or skips ahead, or the stream does
-		// not exist.
+		// Each router numbers its publishes in a stream. The state machine ignored this publish because its number was already
+		// used or skips ahead, or because the stream does not exist.
 		m.repeated.Inc()
 	}
 }
@@ -257,7 +261,7 @@ func (m *Metrics) Delivered(redelivered bool) {
 
 // Accepted records the milliseconds from sending a message until the consumer accepted the message.
 func (m *Metrics) Accepted(millis int64) {
-	m.ackSeconds.Observe(float64(max(millis, 0)) / 1000) // the wall clock may have been set back
+	m.ackSeconds.Observe(float64(max(millis, 0)) / 1000) // millis is negative if the wall clock was set back
 }
 
 // BatchApplied records the time from the proposal of a command until it was applied.
@@ -265,7 +269,8 @@ func (m *Metrics) BatchApplied(elapsed time.Duration) {
 	m.batchSeconds.Observe(elapsed.Seconds())
 }
 
-// SetLinked records whether a subscription has a link. A scrape needs this for the subscriptions that SetStalls omits.
+// SetLinked records whether a subscription has a link. A scrape needs this to derive the stalls of the subscriptions that are not
+// in the map passed to SetStalls.
 func (m *Metrics) SetLinked(sub uint64, isLinked bool) {
 	if isLinked {
 		m.linked.Store(sub, nil)

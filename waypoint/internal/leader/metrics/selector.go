@@ -18,21 +18,21 @@ const (
 	IdleSeries = 100
 	// defaultMaxSeries is the default of Config.MaxSeries.
 	defaultMaxSeries = 1000
-	// recentLimitDrop is how long an empty backlog keeps its series after a limit drop. The period outlasts the alert's time
-	// window.
+	// recentLimitDrop is how long an empty backlog keeps its series after a retention limit has dropped messages (a limit drop).
+	// The period is longer than the time window of the Prometheus alert on such drops, so that the series does not vanish while
+	// the alert needs it.
 	recentLimitDrop = time.Hour
 )
 
-// seriesSelector bounds the number of series, by choosing the subscriptions that get their own:
-//
+// seriesSelector bounds the number of Prometheus series. It gives separate series only to these subscriptions:
 //   - the first IdleSeries subscriptions;
 //   - up to maxSeries other non-empty backlogs, fullest first;
 //   - up to maxSeries subscriptions with recent limit drops.
 //
 // By default, that is at most 100 + 1,000 + 1,000 subscriptions per shard.
 //
-// The time of a subscription's oldest message is only on disk, so seriesSelector caches the time until the cursor's floor moves.
-// seriesSelector is safe for concurrent use.
+// The storage time of a subscription's oldest message is only on disk. So seriesSelector caches that time until the cursor's
+// floor (the seq up to which all messages are acknowledged or dropped) moves. seriesSelector is safe for concurrent use.
 type seriesSelector struct {
 	machine   *shard.Machine
 	clock     clustertime.Clock
@@ -45,10 +45,11 @@ type seriesSelector struct {
 
 // observation is what a scrape has learned about a subscription.
 type observation struct {
-	seeks, floor uint64 // Cursor.Seeks and Cursor.Floor.Seq
-	oldest       int64  // elapsed time at which the oldest message was stored; 0 if none or not read
+	seeks, floor uint64 // the cursor's seek count and floor, to detect that it has moved
+	oldest       int64  // When the oldest message was stored, by the Raft group's clock; 0 if there is none or it was not read.
 	limitDrops   uint64 // messages dropped by limits
-	// Unix milliseconds of the scrape that saw limitDrops grow, or else of the first limit drop. It is 0 if there was none.
+	// lastLimitDrop estimates when the latest limit drop happened, in Unix milliseconds: it is the time of the last scrape that
+	// saw limitDrops grow. If no scrape has seen that, it is the time of the first limit drop, or 0 if there was none.
 	lastLimitDrop int64
 }
 
@@ -64,8 +65,9 @@ type backlog struct {
 	timeToLimit time.Duration // valid if approaching is set
 }
 
-// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs beyond
-// maxSeries. The slice all must be sorted by subscription ID, and its elements need only Cursor and pinnedBytes.
+// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs that did not
+// fit into maxSeries. The parameter all must be sorted by subscription ID. The caller needs to set only the fields Cursor and
+// pinnedBytes of each element.
 func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -110,7 +112,9 @@ func (s *seriesSelector) observe(b *backlog) {
 	}
 	before, ok := s.previous[b.Sub]
 	if !ok || before.seeks != b.seeks {
-		return // a seek may have moved the cursor to older messages, and has reset the counters
+		// There is no earlier observation, or a seek has invalidated it: a seek resets the drop counters, and may change the
+		// oldest message.
+		return
 	}
 	if before.floor == b.floor && b.Backlog.Messages > 0 {
 		b.oldest = before.oldest

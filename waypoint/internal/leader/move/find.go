@@ -49,7 +49,8 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 			}
 			origin, err := deadletter.Read(stored.Payload)
 			permitted := func(pattern string) bool { return model.Match(pattern, origin.Address) }
-			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // if err is set, the move fails anyway
+			// If err is set, the message has no readable origin to check. Leave it to the move to report that error.
+			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) {
 				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
 					Error: fmt.Sprintf("requeuing it requires the send permission on %q", origin.Address)})
 				return true

@@ -23,24 +23,27 @@ import (
 // maxMoveBytes bounds the payloads that a Job holds in memory. The last message may exceed the bound.
 const maxMoveBytes = 1 << 20
 
-// Job moves some messages of one subscription. A Job runs off the loop, because a move reads from disk and waits for other
-// shards.
+// Job moves some messages of one subscription: it publishes them to a dead-letter queue, or requeues them from such a queue at an
+// operator's request. The leader drops the originals afterward. A Job runs outside the leader's loop goroutine, because a move
+// reads from disk and waits for other shards.
 type Job struct {
 	Machine *shard.Machine
 	Shard   uint32
 	Cursor  shard.Cursor
-	Seeks   uint64 // the cursor's number of seeks when the moves began
-	Now     int64  // Unix milliseconds
-	Moves   []Item
-	Denied  int // set by Run: how many of Moves were discarded because of ErrDenied
+	// The cursor's seek count when the moves began. It is part of the deduplication key, so that a message that a seek replays
+	// can be moved again.
+	Seeks  uint64
+	Now    int64 // Unix milliseconds
+	Moves  []Item
+	Denied int // set by Run: how many of Moves were discarded because of ErrDenied
 }
 
 // Item is one message of a Job.
 type Item struct {
 	Seq       uint64
 	Cause     model.Cause
-	To        string // only for a requeue; "" means the subscription that the dead letter came from
-	Discarded bool   // the message has no Destination, and is dropped without being published
+	To        string // The destination of a requeue; "" means the subscription that the dead letter came from.
+	Discarded bool   // No dead-letter queue takes the message, so it is dropped without being published.
 	Err       error  // set by Run: the result of the move
 }
 
@@ -60,8 +63,9 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	for i := range j.Moves {
 		m := &j.Moves[i]
 		msg, err := j.build(m, mover)
-		// If a message is missing but not settled, a rebind has moved the subscription to another feed. The retry finds the
-		// message there.
+		// A message that is missing from the feed and settled has left the backlog, and needs no move. If it is missing but not
+		// settled, an edit of the subscription has switched the cursor to another feed. The move then fails, and its retry reads
+		// the new feed.
 		wasDropped := errors.Is(err, storage.ErrNotFound) && j.Machine.IsSettled(j.Cursor.Sub, m.Seq)
 		if m.Discarded || wasDropped {
 			continue
@@ -82,7 +86,8 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	}
 }
 
-// build reads a message and adds or removes its dead-letter annotation.
+// build reads a stored message, and returns the message to publish. A dead letter gets an annotation that records its origin (the
+// address and subscription that it came from), and a requeue removes that annotation.
 func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	stored, err := message.Read(j.Machine, j.Cursor.Feed, m.Seq)
 	if err != nil {
@@ -100,7 +105,10 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 			return Message{}, err
 		}
 		if to == "" {
-			m.Discarded = true // The move is denied, or the policy has changed or differs among the addresses of a pattern.
+			// Either the move is denied, or the policy has no dead-letter address for this message. The latter happens if the
+			// policy has changed since the move began, or if only some addresses of the subscription's pattern have a dead-letter
+			// address.
+			m.Discarded = true
 			return Message{}, nil
 		}
 	}
@@ -129,7 +137,8 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 			// The operator has named the destination, so a message without an origin can move unchanged.
 			head, body, err = nil, stored.Payload, nil
 		}
-		if err == nil && (strings.HasPrefix(out.Address, "$") || model.IsPattern(out.Address)) { // any publisher can forge the annotation
+		// Validate the address, because any publisher can forge the annotation that names the origin.
+		if err == nil && (strings.HasPrefix(out.Address, "$") || model.IsPattern(out.Address)) {
 			err = fmt.Errorf("address %q is reserved or has a wildcard", out.Address)
 		}
 		if err != nil {
@@ -142,7 +151,8 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	return out, nil
 }
 
-// wrap adds the dead-letter annotation and the subscriber's own annotations to a payload.
+// wrap adds the dead-letter annotation to a payload, and also the annotations that the subscriber has set with its outcomes. The
+// new payload is head (the rewritten sections) followed by body (the unchanged remainder).
 func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, err error) {
 	encoded, _, err := j.Machine.Annotations(j.Cursor.Sub, m.Seq)
 	if err != nil {
@@ -154,7 +164,8 @@ func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, 
 		Deliveries: j.Machine.Failures(j.Cursor.Sub, m.Seq), Time: time.UnixMilli(j.Now).UTC(),
 	}
 	values := message.DecodeAnnotations(encoded)
-	// A rejection is the last outcome, so its error replaces that of an earlier failure.
+	// Report the subscriber's latest error. If both keys are present, the error of the outcome "rejected" wins, because a
+	// rejection always comes after any failed deliveries.
 	for _, key := range []amqp.Symbol{amqp.AnnotationDeliveryError, message.RejectionKey} {
 		if text, ok := values[key].(string); ok {
 			origin.Error = text
@@ -168,22 +179,24 @@ func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, 
 	head, body, err = deadletter.Wrap(nil, payload, changes, origin)
 	switch {
 	case err != nil && encoded != nil:
-		// The payload has a duplicate of a key that the subscriber changes. Omit the subscriber's annotations.
+		// The subscriber's annotations cannot be applied, because one of their keys occurs twice in the payload. Omit them.
 		return deadletter.Wrap(nil, payload, nil, origin)
 	case len(head)+len(body) > maxAnnotatedBytes:
-		// A subscriber's annotations survive a requeue, and so can accumulate over several rounds. Omit the new annotations.
+		// The dead letter would be too large, so omit the subscriber's new annotations. Earlier annotations stay in the payload
+		// after a requeue, so they accumulate if a message is dead-lettered and requeued repeatedly.
 		return deadletter.Wrap(nil, payload, nil, origin)
 	}
 	return head, body, err
 }
 
-// maxAnnotatedBytes is the maximum size of a dead letter's head that includes the subscriber's annotations. The rest of
-// rpc.MaxMovedBytes is reserved for the origin: an address, two names, and an error from an outcome of at most
-// rpc.MaxOutcomeBytes.
+// maxAnnotatedBytes is the size above which wrap omits the subscriber's annotations from a dead letter. It leaves 32 KiB of
+// rpc.MaxMovedBytes for the annotation that records the origin, which holds an address, two names, and an error from an outcome
+// of at most rpc.MaxOutcomeBytes.
 const maxAnnotatedBytes = rpc.MaxMovedBytes - 32<<10
 
-// moveDedupWindow is how long the destination shard remembers a moved message. The window must last until the source shard has
-// committed the drop, which can take long if the source has no quorum, or has many other messages to move first.
+// moveDedupWindow is how long the destination shard remembers a moved message, in order to discard a repeat of the move. A move
+// can be repeated until the source shard has committed the drop of the original. That can take long if the source has no quorum,
+// or has many other messages to move first.
 var moveDedupWindow = model.DedupWindow{Millis: uint64((30 * 24 * time.Hour).Milliseconds()), Messages: model.DefaultDedupWindow.Messages}
 
 func digest(label string, numbers ...uint64) (d model.Digest) {

@@ -24,14 +24,14 @@ import (
 
 // Mover publishes messages to other addresses on a Leader's behalf.
 type Mover interface {
-	// DeadLetterAddress returns the dead-letter address for the messages that a subscription on address drops for cause, or "" if
-	// such messages are discarded. model.DeadLetterQueue turns the result into the address of a queue. DeadLetterAddress must not
-	// block.
+	// DeadLetterAddress returns the dead-letter address that the policy sets for messages of the given address that are dropped
+	// for the given cause, or "" if such messages are discarded. The result is not yet the address of a queue;
+	// model.DeadLetterQueue derives that. DeadLetterAddress must not block.
 	DeadLetterAddress(address string, cause model.Cause) string
 	// IsDeadLetterAddress reports whether the policy sends dead letters to address. It must not block.
 	IsDeadLetterAddress(address string) bool
-	// CheckDeadLetter returns ErrDenied if the subscription cur must not move a message from address to the dead-letter address
-	// to. Any other error means that the check cannot be made yet. CheckDeadLetter must not block.
+	// CheckDeadLetter returns ErrDenied if the subscription cur must not move a message of the given address to the dead-letter
+	// address in the parameter to. Any other error means that the check cannot be made yet. CheckDeadLetter must not block.
 	CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error
 	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
 	// block until ctx is done.
@@ -41,8 +41,9 @@ type Mover interface {
 // ErrDenied means that a dead letter would give a user a message that the user may not receive (G13).
 var ErrDenied = errors.New("the user may not receive from the message's address")
 
-// Destination returns the dead-letter queue for a message of address that a subscription drops for cause, or "" if there is none.
-// If Mover.CheckDeadLetter fails, Destination returns "" and that error.
+// Destination returns the dead-letter queue for a message that was published to address, and that the subscription cur drops for
+// the given cause. It returns "" if there is no such queue. If Mover.CheckDeadLetter fails, Destination returns "" and that
+// error.
 func Destination(mover Mover, cur *shard.Cursor, address string, cause model.Cause) (string, error) {
 	owner, source := cur.RuleKey(address)
 	to := mover.DeadLetterAddress(source, cause)
@@ -58,7 +59,7 @@ func Destination(mover Mover, cur *shard.Cursor, address string, cause model.Cau
 // Message is a message for Mover.Move to publish.
 type Message struct {
 	Address   string
-	User      string // see rpc.MovedFor
+	User      string // the user who is charged, with the prefix rpc.MovedFor
 	Payload   []byte
 	Tail      store.Tail     // the remainder of a large message, or nil
 	Key       model.DedupKey // deduplicates repeated moves of the same message

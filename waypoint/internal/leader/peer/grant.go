@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A router that is not a cluster member is restricted by its grant, so the leader checks each publish and link of such a router.
-// When the users or grants change, the waypoint resets the router's session, so that the links are checked again.
+// A router that is not a cluster member is restricted by its grant (the users and addresses that the router may serve), so the
+// leader checks each publish and link of such a router. A link is checked only when it attaches. So when the users or grants
+// change, the waypoint closes the router's session, which makes the router attach all its links again.
 
 // MayPublish reports whether the router may publish to address, and may use the user-id in payload. payload may be nil.
 func (s *Session) MayPublish(address string, payload []byte) bool {
@@ -40,14 +41,14 @@ func (s *Session) CheckAttach(sub uint64) error {
 	}
 	cur, ok := s.table.cfg.Machine.Cursor(sub)
 	if !ok {
-		return nil // the caller refuses the link as deleted
+		return nil // The subscription does not exist. The caller detects that too, and refuses the link.
 	}
 	p := s.table.cfg.Guard.Router(s.Router)
 	var err error
 	if cur.BoundQueue != "" {
 		err = p.Check(auth.Receive, cur.BoundQueue)
 	} else if cur.Owner != auth.QueueOwner {
-		// A subscription belongs to a user, for whom the router must be allowed to act. A queue belongs to no user.
+		// This is a user's subscription and not a queue, so the router must also be allowed to act for the subscription's owner.
 		p = s.table.cfg.Guard.UserAt(cur.Owner, s.Router)
 		err = p.CheckUser(cur.Owner)
 	}
@@ -57,7 +58,8 @@ func (s *Session) CheckAttach(sub uint64) error {
 	return s.denied(p.CheckBacklog(cur.StoredAddresses))
 }
 
-// denied returns err. A non-nil err is counted as a denial, and is written to the audit log at most once per second and session.
+// denied records a failed permission check, and returns err unchanged. If err is nil, nothing is recorded. Every denial is
+// counted, but each session writes at most one denial per second to the audit log.
 func (s *Session) denied(err error) error {
 	guard := s.table.cfg.Guard
 	actor := auth.Actor{Via: auth.ViaRouter, Router: s.Router}

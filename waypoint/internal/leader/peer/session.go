@@ -41,12 +41,12 @@ type RouterID struct {
 	Incarnation uint64
 }
 
-// Session is a session with one router's store client.
+// Session is the leader's connection with one router, over which the router publishes and receives stored messages.
 type Session struct {
 	RouterID
-	Welcomed   bool // SendWelcome has been called; read-only
+	Welcomed   bool // SendWelcome has been called; callers must not set it
 	Reattached bool // the router has reattached all of its links; set by the caller
-	Closed     bool // read-only
+	Closed     bool // the session has ended; callers must not set it
 
 	conn       Conn
 	table      *Table
@@ -83,7 +83,7 @@ func (t *Table) NewSession(conn Conn, id RouterID, onClose func()) *Session {
 	return &Session{RouterID: id, conn: conn, table: t, onClose: onClose, restricted: !t.cfg.Guard.Trusts(id.Router)}
 }
 
-// Find returns a router's open session, whatever its incarnation, or nil.
+// Find returns a router's open session, whichever process of the router it belongs to, or nil.
 func (t *Table) Find(router string) *Session { return t.byRouter[router] }
 
 // Add registers a new session, or refuses the session and returns false. term is the highest Raft term that the router has seen.
@@ -107,7 +107,8 @@ func (t *Table) Add(s *Session, term uint64) bool {
 	return true
 }
 
-// Remove forgets a session that has been closed.
+// Remove marks a session whose transport has ended as closed, removes it from the table, and calls its onClose. A second call
+// does nothing.
 func (t *Table) Remove(s *Session) {
 	if s.Closed {
 		return
@@ -176,16 +177,16 @@ func (s *Session) Send(m rpc.Message) {
 	}
 }
 
-// These limits bound the lists in messages. A message above rpc.MaxPacketBytes would end the session, and the next session would
-// start with the same message.
+// These limits bound the lists in the protocol messages to a router, so that no message exceeds rpc.MaxPacketBytes. A larger
+// message would end the session, and the router could never recover, because the next session would start with the same message.
 const (
 	maxListBytes       = rpc.BatchBytes
-	maxWelcomeBytes    = 1 << 20 // bounds the refusals in a Welcome that name their subscription
+	maxWelcomeBytes    = 1 << 20 // Beyond this size, the refusals in a Welcome omit their subscription names.
 	MaxOutcomeAckItems = 4096
 )
 
-// SendWelcome completes the handshake. A Welcome must list all refusals, so the refusals beyond maxWelcomeBytes are shortened by
-// omitting the subscription's name.
+// SendWelcome completes the handshake. A Welcome lists the router's earlier publishes that were refused. It can neither be split
+// nor leave out a refusal, so the refusals beyond maxWelcomeBytes are shortened by omitting the subscription's name.
 func (s *Session) SendWelcome(w *pb.Welcome) {
 	size := 0
 	for i := range w.Refused {
@@ -198,7 +199,9 @@ func (s *Session) SendWelcome(w *pb.Welcome) {
 	s.Send(w)
 }
 
-// SendPublishAck sends ack, split into several messages if its exceptions exceed maxListBytes.
+// SendPublishAck sends ack, which acknowledges all publishes up to ack.Through as stored, apart from the listed exceptions
+// (publishes that were refused or matched no subscription). If the exceptions exceed maxListBytes, ack is split into several
+// messages.
 func (s *Session) SendPublishAck(ack *rpc.PublishAck) {
 	from := 0 // the first exception that is not sent yet
 	size := 0
@@ -209,8 +212,8 @@ func (s *Session) SendPublishAck(ack *rpc.PublishAck) {
 			size += pressure.RefusalBytes(x.Refusal)
 		}
 		if size >= maxListBytes && i+1 < len(ack.Exceptions) {
-			// A partial ack must end at its last exception. Otherwise the router would treat the publishes of the later
-			// exceptions as accepted.
+			// Acknowledge only up to the last exception in this message. With a higher Through, the router would treat the
+			// publishes whose exceptions are not sent yet as accepted.
 			s.Send(&rpc.PublishAck{Through: x.StreamSeq, Exceptions: ack.Exceptions[from : i+1]})
 			from = i + 1
 			size = 0

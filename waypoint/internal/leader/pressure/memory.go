@@ -7,11 +7,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Memory bounds the bytes of the publishes that are queued at all leaders of a node. The routers' windows are not enough, because
-// a window covers only one router and one leader, and the node does not control how many there are. Memory is safe for concurrent
-// use.
+// Memory bounds the bytes of the publishes that are queued at all leaders of a node. Each router already limits its
+// unacknowledged publishes to each leader, but that does not bound the sum, because the node does not control the number of
+// routers and leaders. Memory is safe for concurrent use.
 type Memory struct {
-	// Wide holds the publishers that have a wide transaction in progress at a leader of the node; see work.WideSlots.
+	// Wide holds the publishers that have a wide (very costly) transaction in progress at a leader of the node. Each publisher
+	// may have only one at a time; see work.WideSlots.
 	Wide work.NodeSlots
 
 	low, full int64
@@ -22,9 +23,12 @@ type Memory struct {
 // NewMemory returns a Memory that throttles publishers above low bytes, and refuses them above full.
 func NewMemory(low, full int64) *Memory { return &Memory{low: low, full: full} }
 
-// Level returns the current pressure level. To avoid flapping, a level ends one step (a quarter of low) below the usage at which
-// the level begins. For example, if low is 64 MiB, LevelWarn begins above 48 MiB and ends at 32 MiB, and LevelLow begins above 64
-// MiB and ends at 48 MiB.
+// Level returns the current memory pressure, which says whether publishers are warned (LevelWarn), throttled (LevelLow) or
+// refused (LevelFull).
+//
+// To avoid flapping, a level ends only when the usage has fallen a quarter of m.low below the usage at which the level begins.
+// For example, if m.low is 64 MiB, LevelWarn begins above 48 MiB and ends at 32 MiB, and LevelLow begins above 64 MiB and ends at
+// 48 MiB.
 func (m *Memory) Level() rpc.Level {
 	step := m.low / 4
 	full := m.full

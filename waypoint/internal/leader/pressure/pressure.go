@@ -42,13 +42,13 @@ type Config struct {
 
 // Backpressure tracks when publishers are throttled or refused, and keeps all routers informed, so that a router can refuse a
 // publish without asking the leader. There are two causes:
-//
 //   - The node is low on disk space or memory (Config.Pressure).
-//   - A subscription with overflow reject has reached a limit. The subscription's feed then refuses publishes until the backlog
-//     has fallen to the low mark: with max-messages 1,000, until 900 messages are left.
+//   - A subscription with overflow reject has reached a limit. The subscription's feed (the log of its address and selector) then
+//     refuses publishes until the backlog has fallen to the low mark: with max-messages 1,000, until 900 messages are left.
 //
-// A full subscription with last-value still accepts updates to existing keys, which only the leader can recognize. So such a
-// subscription does not make its feed refuse, and ingest decides on each publish.
+// A last-value subscription at its limit still accepts a message that replaces an older message with the same key, and only the
+// leader knows the keys. So such a subscription does not make its feed refuse. Instead, package ingest accepts or refuses each
+// publish.
 type Backpressure struct {
 	cfg    Config
 	alarms *alarm.Alarms
@@ -58,9 +58,9 @@ type Backpressure struct {
 	refusing  []*refusingFeed
 	byFeed    map[uint64]*refusingFeed
 
-	// rejections has an entry for each subscription that has rejected a publish and still has no room for that publish. The feed
-	// may accept other publishes meanwhile, either because the subscription has last-value, or because the rejected message or
-	// transaction was too large even for a backlog below the low mark.
+	// rejections has an entry for each subscription that has rejected a publish and still has no room for that publish. An entry
+	// does not imply that the feed is in Backpressure.refusing. The feed keeps accepting other publishes if the subscription has
+	// last-value, or if the backlog is below the low mark and the rejected message or transaction was simply too large.
 	rejections map[uint64]rejection
 }
 
@@ -70,8 +70,8 @@ type rejection struct {
 	at     time.Time    // when the last publish was rejected
 }
 
-// rejectionPeriod is how long a rejection is reported if the backlog has room for a message of average size. Without this bound,
-// a single oversized message would be reported forever.
+// rejectionPeriod is how long a rejection is still reported to operators if the backlog has room for a message of average size,
+// but not for the rejected publish. Without this bound, a single oversized message would be reported forever.
 const rejectionPeriod = time.Minute
 
 // refusingFeed is a feed that refuses publishes.
@@ -90,9 +90,9 @@ func (t *refusingFeed) refusal() *pb.Refusal {
 	return t.refusals[lowest]
 }
 
-// New returns a Backpressure that continues the previous leader's refusals. The refusals are restored from the persisted alarms,
-// not from the backlog sizes, because a backlog between the low mark and the limit refuses only if it has reached the limit
-// before.
+// New returns a Backpressure that continues the previous leader's refusals. It restores them from the alarms, which are the
+// persisted records of the subscriptions that have reached a limit. The backlog sizes would not be enough: a backlog between the
+// low mark and the limit refuses publishes if it is draining from the limit, but not if it is still growing toward the limit.
 func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
 	p := &Backpressure{cfg: cfg, alarms: alarms, byFeed: map[uint64]*refusingFeed{}, rejections: map[uint64]rejection{}}
 	for _, sub := range cfg.Machine.AtLimit() {
@@ -136,9 +136,10 @@ func (p *Backpressure) NodeRefusal() *pb.Refusal {
 // that a router had already admitted.
 const noticeTime = time.Second
 
-// PublishRefusal is like NodeRefusal, but returns nil for noticeTime after the disk has become full. A router cannot make a
-// message wait once the message is admitted, and a refusal at that point costs the publisher its connection (G16). These messages
-// use the free space that remains below the threshold disk.full.
+// PublishRefusal is like NodeRefusal, but returns nil for noticeTime after the disk has become full, so that the publishes that
+// routers have already admitted are still stored. A router can hold back a publisher only before admitting its message. A refusal
+// after that costs the publisher its connection (G16). There is room for these messages, because the disk counts as full at the
+// threshold disk.full, when some space is still free.
 func (p *Backpressure) PublishRefusal() *pb.Refusal {
 	if p.pressure.Reason == model.ReasonDisk && time.Since(p.fullSince) < noticeTime {
 		return nil
@@ -155,8 +156,8 @@ func (p *Backpressure) FeedRefusal(feed uint64) *pb.Refusal {
 	return t.refusal()
 }
 
-// LimitRefusal returns the refusal of a subscription that has reached a limit. limit and used are both in messages or both in
-// bytes.
+// LimitRefusal returns the refusal of a subscription that has reached a limit. The parameters limit and used are the limit and
+// the backlog's size, either both in messages or both in bytes.
 func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: rpc.OverLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
@@ -244,7 +245,8 @@ func (p *Backpressure) ForgetResolvedRejections() {
 	}
 }
 
-// LimitsChanged starts refusing publishes, as a new leader would, if a subscription at its limit has changed to overflow reject.
+// LimitsChanged must be called when a subscription's limits have changed. If the subscription had reached a limit and now has
+// overflow reject, its feed starts refusing publishes, just as New would arrange after a leader change.
 func (p *Backpressure) LimitsChanged(cur *shard.Cursor) {
 	if p.alarms.AtLimit(cur.Sub) {
 		p.LimitReached(cur.Sub)
@@ -263,26 +265,27 @@ func (p *Backpressure) Update() {
 			}
 			delete(t.refusals, sub)
 			if backlog, limits, ok := p.cfg.Machine.Usage(sub); ok && !shard.AboveLowMark(limits, backlog) {
-				p.alarms.FellBelowLimit(sub) // otherwise the next leader could resume the refusal
+				p.alarms.FellBelowLimit(sub) // Clear the persisted alarm, or else the next leader could restore the refusal from it.
 			}
 		}
 		if len(t.refusals) > 0 {
 			i++
 		} else {
-			p.stopRefusing(t) // removes element i
+			p.stopRefusing(t) // This removes t from p.refusing, so i already indexes the next feed.
 		}
 	}
 }
 
-// Rebound ends the refusal for the view that a subscription had before a rebind. LimitsChanged starts the refusal for the new
-// view.
+// Rebound must be called after a rebind, which gives a subscription another address or selector. It ends the subscription's
+// refusal for the old address and selector. LimitsChanged starts the refusal for the new ones.
 func (p *Backpressure) Rebound(before, after *shard.Cursor) {
 	t := p.byFeed[before.Feed]
 	if t == nil {
 		return
 	}
 	delete(t.refusals, before.Sub)
-	// If the rebind has changed the view of the feed itself, the feed has no other subscription.
+	// Stop if no other subscription makes the feed refuse. Also stop if the subscription has kept its feed: the rebind has then
+	// changed the feed's own address or selector, which happens only to a feed without other subscriptions.
 	if len(t.refusals) == 0 || after.Feed == before.Feed {
 		p.stopRefusing(t)
 	}
@@ -300,8 +303,8 @@ func (p *Backpressure) stopRefusing(t *refusingFeed) {
 	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingFeed) bool { return other == t })
 	for _, other := range p.refusing {
 		if other.view.Address == t.view.Address && other.view.Selector == t.view.Selector {
-			// One of the two feeds belongs to a rebound subscription. Routers know only the address and the selector, and must
-			// keep refusing.
+			// Another refusing feed has the same address and selector, which is possible after a rebind. Routers cannot tell the
+			// two feeds apart, and must keep refusing. So announce the other feed's refusal instead of the end of this one.
 			p.announce(other, other.refusal())
 			return
 		}

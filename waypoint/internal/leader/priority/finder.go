@@ -1,11 +1,12 @@
-// Package priority finds the next message of each priority in a backlog, for the lanes of package dispatch.
+// Package priority finds the next message of each priority in a backlog, so that package dispatch can send higher priorities
+// first.
 //
 // There is no index by priority, so that backlogs without priority delivery pay nothing, and the setting can be turned on at any
-// time. Instead, a Finder reads message records, without payloads: recent records from the cache, and older records from disk,
-// off the loop.
+// time. Instead, a Finder reads the messages' records (their metadata, without payloads): recent records from the cache, and
+// older records from disk, outside the leader's loop goroutine.
 //
 // One search fills a buffer for each priority. When a buffer is full, that priority drops out of the search, and a later search
-// continues from there after dispatch has taken the buffered messages. So a record is read once if urgent messages are rare, and
+// continues from there after dispatch has taken the buffered messages. So a record is read once if high priorities are rare, and
 // at worst once for each priority in use.
 //
 // For example, a backlog has 10,000 messages of priority 5, and then one of priority 9. The search for priority 9 reads all
@@ -14,9 +15,10 @@
 //
 // # Terms
 //
-// The Terms of package leader define loop, seq, record, feed, settled and scan.
+// The Terms of package leader define loop, seq, record, feed and settled.
 //
-//   - urgent message: a message whose priority lets it overtake older messages, and so be sent ahead of the cursor's scan.
+//   - scan: dispatch's pass over the backlog in seq order, regardless of priority.
+//   - urgent message: a message whose priority lets it overtake older messages, and so be sent ahead of the scan.
 //   - lane: dispatch's position in the backlog for one priority, which can be ahead of the scan.
 //   - level: the Finder's buffer for one priority.
 //   - search: one pass over a range of records, which fills the levels (Search).
@@ -35,28 +37,29 @@ const (
 	maxFound = dispatch.LaneBatch
 	// maxDiskRecords bounds the records that one disk search reads, so that other users' searches wait only for milliseconds.
 	maxDiskRecords = 32 << 10
-	// maxWait bounds how long searches may delay a delivery (G8), and how long Finder.horizon or a Pause may prevent searches.
+	// maxWait is the longest time that a cursor delays a delivery to wait for searches (G8). It is also how long searches stay
+	// suspended after Finder.Pause, or after they have reached Finder.horizon.
 	maxWait = time.Second
 )
 
-// A Finder holds the search state of one cursor, and must be used only on the loop. The Finder must be replaced when a seek
-// returns messages to the backlog. The zero value is ready to use.
+// A Finder holds the search state of one cursor, and must be used only on the loop. The Finder must be replaced when a seek puts
+// messages back into the backlog. The zero value is ready to use.
 type Finder struct {
 	levels  [shard.NumPriorities]level
 	running bool // a disk search is in progress
 	visited int  // records read from the cache since the last TakeVisited
 
-	// horizon is where the backlog ended when a disk search first reached the backlog's end, or 0. No disk search starts beyond
-	// horizon, because publishers that outrun the cache could otherwise keep the cursor searching forever (G14). horizon is reset
-	// by the next delivery, or after maxWait without a search.
+	// horizon is the seq at which the backlog ended when a disk search first reached that end, or 0. No disk search starts beyond
+	// horizon. Otherwise, if publishers were so fast that new messages left the cache before being searched, the cursor could
+	// keep searching the disk and never send (G14). horizon is reset by the next delivery, or after maxWait without a search.
 	horizon     uint64
-	began       time.Time // when the current series of searches began; zero after a delivery has ended it
+	began       time.Time // When the cursor began to wait for searches; zero after a delivery has ended the wait.
 	finished    time.Time // when the last search finished
 	pausedUntil time.Time
 }
 
-// level is the buffer of one priority. found holds every unsettled message of that priority with after < seq <= through, and may
-// also hold settled messages.
+// level is the buffer of one priority. The field found holds every unsettled message of that priority with after < seq <=
+// through, and may also hold settled messages.
 type level struct {
 	after, through uint64
 	found          []message.Message
@@ -82,12 +85,14 @@ type Backlog struct {
 	Recent       *message.Recent
 }
 
-// Next returns the first message with a seq above after that has priority p and no group. m is valid until the next call. If m is
-// nil and atEnd is false, the caller must call Begin.
+// Next returns the first message of priority p whose seq exceeds the parameter after. It skips the messages of message groups,
+// which must stay in order. m is valid until the next call. If m is nil, then either b has no such message and atEnd is true, or
+// the caller must call Begin to search the disk.
 func (f *Finder) Next(p shard.Priority, after uint64, b Backlog) (m *message.Message, atEnd bool) {
 	l := &f.levels[p.Level()]
 	if after < l.after {
-		*l = level{after: after, through: after} // the lane has moved back
+		// The caller asks for messages from before the start of the buffer, so discard the buffer.
+		*l = level{after: after, through: after}
 	}
 	l.skipTo(after)
 	if len(l.found) == 0 && l.through < b.End && !f.running && b.Recent.Covers(l.through) {
@@ -108,11 +113,15 @@ func (f *Finder) TakeVisited() int {
 	return n
 }
 
-// Begin returns the next disk search for priority p, or nil if none is due. The caller must call Search.Run and then Finish. wait
-// is true if the cursor should wait for a search, and false if the cursor must send other messages meanwhile.
+// Begin returns the next disk search for priority p. It returns nil if a search is already running, if the Finder is paused, or
+// if p has been searched up to the horizon. If s is not nil, the caller must call Search.Run and then Finish.
+//
+// The result wait is true if the cursor should send nothing until the running search has finished, and false if the cursor must
+// send other messages meanwhile.
 func (f *Finder) Begin(p shard.Priority, b Backlog, now time.Time) (s *Search, wait bool) {
 	if !f.running && now.Sub(f.finished) >= maxWait {
-		// The earlier searches ended at least maxWait ago, so horizon and began must not count against this search.
+		// The last search ended at least maxWait ago, so start afresh: forget the old horizon, and let the cursor wait for up to
+		// maxWait again.
 		f.horizon = 0
 		f.began = now
 	}
@@ -130,8 +139,8 @@ func (f *Finder) Begin(p shard.Priority, b Backlog, now time.Time) (s *Search, w
 	return s, now.Sub(f.began) < maxWait
 }
 
-// Pause prevents disk searches for maxWait, during which the cursor keeps sending. Call Pause when the next search would be
-// futile.
+// Pause prevents disk searches for maxWait, during which the cursor keeps sending. Call Pause when an immediate search would be
+// futile, as after a failed read, or after the buffers were released to save memory.
 func (f *Finder) Pause(now time.Time) { f.pausedUntil = now.Add(maxWait) }
 
 // Finish merges the result of a search into the buffers. Even if Search.Run has failed, the partial result is valid.
@@ -150,7 +159,8 @@ func (f *Finder) Sent() {
 		return
 	}
 	f.horizon = 0
-	// If a search is still running, keep began, so that the next message does not wait for another maxWait.
+	// A delivery ends the cursor's wait for searches, unless a search is still running. In that case keep f.began, or else the
+	// next message would wait up to another maxWait for the same search.
 	if !f.running {
 		f.began = time.Time{}
 	}
@@ -162,7 +172,8 @@ func (f *Finder) newSearch(p shard.Priority, b Backlog) Search {
 		l := &f.levels[i]
 		l.skipTo(b.Scanned)
 		s.parts[i].after = l.through
-		// A level that is behind the start of the search cannot take part, because the level would miss the messages in between.
+		// Collect messages only for the levels that have been searched up to where this search starts. Any other level would miss
+		// the messages between its own end and that start.
 		if l.through >= s.through {
 			s.parts[i].room = maxFound - len(l.found)
 		}
@@ -174,7 +185,7 @@ func (f *Finder) merge(s *Search) {
 	for i, part := range s.parts {
 		l := &f.levels[i]
 		if l.through < part.after {
-			continue // the level has moved back during the search
+			continue // The level was reset to an earlier seq during the search, so adding this result would leave a hole.
 		}
 		for len(part.found) > 0 && part.found[0].Seq <= l.through {
 			part.found = part.found[1:] // the cursor's scan has passed the message meanwhile
@@ -224,7 +235,8 @@ type part struct {
 	found []message.Message
 }
 
-// visit advances the search to the message at seq, and reports whether the caller should add the message.
+// visit advances the search to the message at seq, and reports whether the message belongs in the buffer of its priority, in
+// which case the caller must call Search.add.
 func (s *Search) visit(seq, group uint64, p shard.Priority) bool {
 	s.through = seq
 	part := &s.parts[p.Level()]

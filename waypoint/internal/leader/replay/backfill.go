@@ -15,12 +15,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Backfill extends a feed backward with records from its history (see shard/history.go), so that a cursor can seek to before the
-// start of the feed. The whole shard handles one small chunk at a time, which is read off the loop, so a backfill adds little to
-// any command or to the latency of live messages.
+// Backfill lets a cursor seek to before the start of its feed (the log of its address and selector). It prepends the missing
+// records (message metadata) to the feed. The records are copied from the sources, which are the feeds in which the address's
+// history is retained; see shard/history.go.
 //
-// For example, a feed starts at seq 2,001, the history has a message at every seq, and a cursor seeks to 801. Without pacing,
-// three commands prepend the 1,200 records, newest first: 512, 512 and 176.
+// Each command prepends one small chunk of records. The whole shard handles one chunk at a time, and reads it outside the
+// leader's loop goroutine, so a backfill adds little to any command or to the latency of live messages.
+//
+// For example, a feed starts at seq 2,001, the history has a message at every seq, and a cursor seeks to 801. Unless the Pacer
+// throttles the backfill, three commands prepend the 1,200 records, newest first: 512, 512 and 176.
 type Backfill struct {
 	machine  *shard.Machine
 	epoch    *loop.Epoch
@@ -36,7 +39,7 @@ func NewBackfill(m *shard.Machine, epoch *loop.Epoch, pacer *Pacer) *Backfill {
 	return &Backfill{machine: m, epoch: epoch, pacer: pacer}
 }
 
-// backfillRequest asks for one chunk of the messages between the seq after and the start of feed.
+// backfillRequest asks for one chunk of the messages that precede the start of the feed. Only seqs above after are wanted.
 type backfillRequest struct {
 	feed, after uint64
 	sources     []shard.HistorySource
@@ -47,11 +50,11 @@ type backfillRequest struct {
 // bounds the payloads that are read.
 const MaxBackfillMessages = 512
 
-// Extend extends the feed of t backward by one chunk, toward the seq after. It calls done when the chunk has been applied or has
-// turned out to be stale.
+// Extend extends the feed of t backward by one chunk, but only with messages whose seq exceeds the parameter after. It calls done
+// when the chunk has been applied, or has been ignored because the feed or a source changed after the chunk was read.
 func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
 	f.waiting.Push(t.cursor.Payer, &backfillRequest{t.feed.ID, after, t.history.Sources, done})
-	// If another request is in progress, finish starts the next read.
+	// Start reading only if no request is in progress. Otherwise Backfill.finish starts the next read when that request ends.
 	if f.current == nil {
 		f.read()
 	}
@@ -127,8 +130,8 @@ type sourcedMessage struct {
 }
 
 // readBackfill reads about n messages from the sources: the newest messages before the start of feed. The returned chunk has the
-// messages that belong to the feed's view. If a source is trimmed during the read, the chunk is incomplete, but is then ignored
-// as stale.
+// messages that match the feed's address and selector. If a source deletes old messages during the read, the chunk may be
+// incomplete. That is harmless, because the state machine detects the source's change and ignores the chunk.
 func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int) (*shard.Prepend, error) {
 	chunk := &shard.Prepend{Feed: feed.ID, After: req.after, Through: feed.Trimmed.Seq}
 	var all []sourcedMessage
@@ -141,7 +144,9 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 			return nil, err
 		}
 		if after > source.Floor {
-			chunk.After = after // This source has older messages, so the chunk must stop here for all sources.
+			// This source may have older messages that were not read. The chunk must be complete for its range, so it cannot go
+			// further back for any source.
+			chunk.After = after
 		}
 		for _, msg := range messages {
 			all = append(all, sourcedMessage{msg, len(chunk.Sources)})
@@ -149,22 +154,22 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 		chunk.Sources = append(chunk.Sources, &pb.ShardPrepend_Source{Feed: source.Feed, Floor: source.Floor})
 	}
 
-	// Nested histories have messages in common.
+	// Sort newest first and remove duplicates. Two sources have the same message if their patterns overlap.
 	slices.SortFunc(all, func(a, b sourcedMessage) int { return cmp.Compare(b.Seq, a.Seq) })
 	all = slices.CompactFunc(all, func(a, b sourcedMessage) bool { return a.Seq == b.Seq })
 	var size shard.Totals
 	for _, msg := range all {
 		if msg.Seq <= chunk.After {
-			break // msg was read before a later source shortened the chunk
+			break // The remaining messages are too old: a later source raised chunk.After after they were read.
 		}
 		prepended := msg.Prepended()
 		prepended.Source = uint32(msg.source)
 		chunk.Messages = append(chunk.Messages, prepended)
 		size = size.Add(msg.Range().Totals())
 	}
-	// The running totals of the prepended messages count down from the start of the feed, and must not go below zero. To leave
-	// room, a new feed's totals start at the size of all histories (shard/history.go), so the chunk should fit. The state machine
-	// would not apply a chunk that does not fit.
+	// Each record has the feed's running totals (its cumulative count and bytes). The totals of prepended records count down from
+	// the start of the feed, and must not go below zero. The chunk should fit, because a new feed's totals start at the size of
+	// all histories (shard/history.go). If it does not, fail the seek, because the state machine would not apply the chunk.
 	if !feed.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)
@@ -172,8 +177,9 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 	return chunk, nil
 }
 
-// readSource reads up to n messages of a source between the seq after and the start of feed, newest first. It returns the
-// messages that belong to the feed's view, and the seq after which the result is complete.
+// readSource reads up to n messages of a source, newest first, going back from the start of feed and stopping above the seq in
+// the parameter after. It returns the messages that match the feed's address and selector, and the seq above which the result is
+// complete.
 func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
 	messages, err := m.MessagesBefore(source.Feed, after, feed.Trimmed.Seq, n)
 	if err != nil {
@@ -187,7 +193,8 @@ func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, 
 		messages[i].Address = cmp.Or(messages[i].Address, source.Address) // only a pattern's feed stores the address
 	}
 	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool {
-		// A redelivered copy was not published, so it is not part of a history.
+		// Omit the messages of other addresses. Also omit the copies that an operator's redelivery has made of dropped messages:
+		// a copy was not published, so it is not part of a history.
 		return msg.Copy != nil || !model.Subscribes(feed.Address, msg.Address)
 	})
 	if feed.Selector == "" {

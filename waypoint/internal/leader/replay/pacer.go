@@ -9,15 +9,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// While the shard has live traffic, all replays and backfills together get one small read per replayInterval. For example, a
-// single replay reads 64 messages every 8 ms, or 8,000 per second. If two users replay, each gets 4,000 per second.
+// While the shard has live traffic (new messages for subscribers that are caught up), reads of old messages are paced. All
+// replays (cursors that have been moved back by a seek) and the Backfill together get one small read, a turn, per replayInterval.
+// For example, a single replay reads 64 messages every 8 ms, or 8,000 per second. If two users replay, each gets 4,000 per
+// second.
 //
-// Each read has a fixed cost, because it wakes the router and the subscriber, or commits a command. At the same message rate,
-// smaller and more frequent reads would therefore delay live messages more. "go run ./test/bench replay" measures that delay.
+// The reads are not made smaller still, because each read has a fixed cost: it wakes the router and the subscriber, or commits a
+// command. At the same message rate, more frequent reads would delay live messages more. "go run ./test/bench replay" measures
+// that delay.
 const (
 	replayInterval        = 8 * time.Millisecond
 	PacedReadMessages     = 64
-	pacedBackfillMessages = 96 // a chunk also enlarges a command, which delays live publishes
+	pacedBackfillMessages = 96 // The records per backfill read. They also enlarge a command, which delays live publishes.
 	// LiveTrafficWindow is how long after its last live message a shard counts as having live traffic.
 	LiveTrafficWindow = time.Second
 )
@@ -43,7 +46,8 @@ type fairnessKey struct {
 	backfill bool
 }
 
-// A waiter is called on the loop when the turn comes, and returns false to pass the turn on. A waiter must not call the Pacer.
+// A waiter is called on the leader's loop when its turn to read comes. It returns false if it no longer needs the turn, which
+// then goes to the next waiter. A waiter must not call the Pacer.
 type waiter func() (taken bool)
 
 // NewPacer returns a pacer whose reads run on r.
@@ -51,7 +55,8 @@ func NewPacer(epoch *loop.Epoch, r *message.Reader) *Pacer {
 	return &Pacer{epoch: epoch, reader: r}
 }
 
-// RecordLiveTraffic records that a new message has woken a subscriber that had received everything.
+// RecordLiveTraffic records that a new message has arrived for a subscriber that was caught up. Replays are then paced for
+// LiveTrafficWindow.
 func (p *Pacer) RecordLiveTraffic() { p.liveUntil = p.epoch.Now().Add(LiveTrafficWindow) }
 
 // Active reports whether replays are paced now.
@@ -76,7 +81,7 @@ func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 	return t.due
 }
 
-// Use records that the replay has started a read.
+// Use spends the turn when the replay starts a read. The replay's next read must wait for a new turn.
 func (t *Turn) Use() { t.due = false }
 
 // readForBackfill runs f off the loop: immediately, or in the backfill's next turn if paced is set.

@@ -37,9 +37,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Target finds and checks the position for one seek, and must be used only while no command is in flight. A cursor can move
-// anywhere in its history or its backlog. Messages that are stored only for other subscriptions may be deleted at any time, and
-// are therefore out of reach.
+// Target finds and checks the position for one seek, and must be used only while no command is in flight. The caller first calls
+// Resolve to turn the requested position into a seq. While NeedsBackfill reports that the seq precedes the cursor's feed (the log
+// of its address and selector), the caller extends the feed with a Backfill. Plan then checks the seek and computes its effect.
+//
+// A cursor can move anywhere in its history or its backlog. It cannot move to messages that are stored only for other
+// subscriptions, because those may be deleted at any time.
 type Target struct {
 	machine *shard.Machine
 	clock   clustertime.Clock
@@ -48,17 +51,20 @@ type Target struct {
 	cursor   *shard.Cursor
 	feed     *shard.Feed
 	history  shard.History
-	retained bool           // a history covers the cursor, so history, whole and parts are valid
-	whole    shard.Coverage // see Machine.Coverage
-	parts    []shard.Coverage
+	retained bool // A history retains the cursor's messages. If not, the fields history, whole and parts are not valid.
+	// The field whole says since when the history has every message of the cursor. The field parts says the same for each address
+	// or pattern in the history that overlaps the cursor's addresses.
+	whole shard.Coverage
+	parts []shard.Coverage
 
-	mayAdjust  bool        // pb.SeekRequest.Adjust
+	mayAdjust  bool        // accept a position even if the history lacks some later messages
 	Adjusted   bool        // Resolve has accepted a position although the history lacks some later messages
-	GapCause   model.Cause // why the history dropped any of the missing messages; 0 if it dropped none
+	GapCause   model.Cause // If Adjusted is set: why the history dropped the missing messages, or 0 if they were never retained.
 	readFailed bool        // a search has failed, so the result of resolveTime is invalid
 }
 
-// NewTarget prepares a seek of cur. mayAdjust is pb.SeekRequest.Adjust.
+// NewTarget prepares a seek of cur. If mayAdjust is set (pb.SeekRequest.Adjust), the seek proceeds even if the history lacks some
+// of the messages since the requested position.
 func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur *shard.Cursor, mayAdjust bool) *Target {
 	feed, _ := m.Feed(cur.Feed)
 	t := &Target{machine: m, clock: clock, log: log, cursor: cur, feed: &feed, mayAdjust: mayAdjust}
@@ -69,28 +75,31 @@ func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur 
 	return t
 }
 
-// maxClockSkew is how far a target may lie in the future and still mean "latest".
+// maxClockSkew is how far a requested time may lie in the future and still mean "latest".
 const maxClockSkew = time.Minute
 
 // backlogStart returns the seq after which the feed stores every message, even without a history, because the cursor's own
 // backlog keeps the messages from being deleted.
 func (t *Target) backlogStart() uint64 { return max(t.cursor.Floor.Seq, t.feed.Contiguous) }
 
-// earliest returns the lowest seq after which the cursor can continue.
+// earliest returns the furthest that the cursor can move back, as the seq after which the new backlog would start.
 func (t *Target) earliest() uint64 {
 	if !t.retained {
 		return t.backlogStart()
 	}
-	// The part of the feed before the last rebind lacks messages of the current view.
+	// The cursor cannot move back past feed.Since, the last rebind (a change of address or selector), because the feed's earlier
+	// messages were stored for a different address or selector.
 	floor := max(t.history.Floor, t.feed.Since)
-	if t.feed.Contiguous > t.feed.Trimmed.Seq { // a backfill cannot fill a hole
+	// The feed has a hole, and the cursor cannot move back past it, because a backfill only prepends to a feed.
+	if t.feed.Contiguous > t.feed.Trimmed.Seq {
 		floor = max(floor, t.feed.Contiguous)
 	}
 	return min(floor, t.backlogStart())
 }
 
-// completeAfter returns the lowest seq after which the cursor would miss no message. The result is above earliest if the history
-// has inherited older messages for only some of the cursor's addresses.
+// completeAfter returns the lowest seq after which the cursor would miss no message. That is later than Target.earliest if the
+// history goes further back for some of the cursor's addresses than for others, because it has inherited the messages of a
+// narrower history.
 func (t *Target) completeAfter() uint64 {
 	return max(t.earliest(), min(t.whole.Floor, t.backlogStart()))
 }
@@ -101,12 +110,14 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	case start.Earliest && !t.retained:
 		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed, "cannot start at earliest: %s", t.remedy())
 	case t.history.Growing && !t.cursor.IsHistory() && start != model.Start{}:
-		// The history is still inheriting messages, so its start is not final. Only a seek to latest, and the history's own seek,
-		// do not depend on that start.
+		// A new history is still inheriting messages from older histories, so its start is not final and the seek must wait. Two
+		// seeks are exempt, because they do not depend on that start: a seek to latest (the zero model.Start), and the seek by
+		// which the history itself inherits.
 		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
 	case t.cursor.IsHistory() && (t.history.Blocked || t.earliest() > t.history.Floor):
-		// This is a history's own seek, and a hole in the history's feed prevents it from inheriting some older messages. The
-		// source histories are removed after this seek, so the seek must wait until all messages can be inherited.
+		// This is the seek by which a new history inherits older messages, but a hole in its feed keeps it from reaching all of
+		// them. The seek must wait, because the older histories are removed afterward, and the messages that were not inherited
+		// would be lost.
 		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
 	case start.Earliest && t.isCutByRebind():
 		return 0, t.errTooOld("the start of the history", fmt.Sprint("sequence ", t.earliest()+1))
@@ -135,8 +146,9 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	}
 }
 
-// resolveTime returns the seq after which the messages stored since at begin. It searches the backlog and then the history, and
-// uses the first that provably has every message since that time.
+// resolveTime converts the time in the parameter at to a position: it returns the seq just before the first message that was
+// stored at or after that time. It tries the backlog and then the history, and uses the first of the two that provably has every
+// message since that time.
 func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 	timeline := t.clock.Timeline()
 	now := t.clock.Now()
@@ -144,7 +156,8 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
 	}
-	// Convert at to an elapsed time. The seek wants the messages that were stored after cutoff.
+	// Convert the requested wall-clock time to cutoff, an elapsed time (milliseconds on the Raft group's clock). The seek wants
+	// the messages that were stored after cutoff.
 	cutoff := int64(sort.Search(int(now), func(i int) bool { return timeline.Wall(int64(i)+1) >= at.UnixMilli() }))
 
 	type candidate struct {
@@ -176,7 +189,7 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 		return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
 	}
 	t.adjust(func(part shard.Coverage) bool { return cutoff < t.coveredSince(part) })
-	return max(after, t.earliest()), nil // after is from the history, which is the last candidate
+	return max(after, t.earliest()), nil // The variable after holds the history's result, because the history is the last candidate.
 }
 
 // coveredSince returns the elapsed time after which the history has every message for part.Address.
@@ -185,8 +198,9 @@ func (t *Target) coveredSince(part shard.Coverage) int64 {
 	return t.completeSince(t.history.Sources[0].Feed, part.Floor, known)
 }
 
-// completeSince returns the elapsed time after which a feed lacks no message, given that the feed lacks none above the seq after.
-// The result is at most known.
+// completeSince converts a bound on seqs to a bound on time. Given that a feed has every message with a seq above the parameter
+// after, it returns an elapsed time after which the feed has every message. The parameter known is such a time that the caller
+// already has, and is returned if it is earlier.
 func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	if first, ok := t.first(feed, after, message.Target{}); ok {
 		return min(known, first.Time-1)
@@ -194,7 +208,8 @@ func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	return known
 }
 
-// first returns the feed's first message that has a seq above after and reaches want. If a read fails, it sets readFailed.
+// first returns the feed's first message whose seq exceeds the parameter after, and that meets the condition want. If a read
+// fails, it sets t.readFailed.
 func (t *Target) first(feed, after uint64, want message.Target) (message.Message, bool) {
 	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: feed, Applied: t.machine.LastSeq()}
 	m, ok := f.First(shard.Range{From: after + 1, Through: f.Applied}, want)
@@ -209,8 +224,9 @@ func (t *Target) isAdjustable() bool {
 	return t.mayAdjust && t.retained && t.earliest() <= t.history.Floor
 }
 
-// adjust records that the cursor will miss messages. Messages that the history has dropped count as a gap, but messages that were
-// never retained do not. beginsLater reports whether a part of the history begins after the requested position.
+// adjust records that the cursor will miss messages. If the history had retained the messages and then dropped them, adjust sets
+// GapCause, so that the subscriber gets a gap report. Messages that were never retained are not a gap. beginsLater reports
+// whether a part of the history begins after the requested position.
 func (t *Target) adjust(beginsLater func(shard.Coverage) bool) {
 	t.Adjusted = true
 	for _, part := range t.parts {
@@ -231,11 +247,12 @@ func (t *Target) errTooOld(target, earliest string) error {
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
 }
 
-// isCutByRebind reports whether the history has messages from before the rebind that gave the cursor its current view.
+// isCutByRebind reports whether the cursor's last rebind, rather than the start of the history, limits how far back the cursor
+// can move.
 func (t *Target) isCutByRebind() bool { return t.retained && t.feed.Since > t.history.Floor }
 
-// isNoLocal reports whether the cursor excludes the messages of one client. Such a cursor has no history, because a stored
-// message does not record the publishing client.
+// isNoLocal reports whether the subscription has no-local, which excludes the messages that one client publishes. Such a cursor
+// cannot replay a history, because a stored message does not record the publishing client.
 func (t *Target) isNoLocal() bool {
 	client, _ := selector.CutExcluded(t.cursor.Selector)
 	return client != 0
@@ -262,7 +279,8 @@ func (t *Target) remedy() string {
 func (t *Target) NeedsBackfill(after uint64) bool { return after < t.feed.Trimmed.Seq }
 
 // CheckBackfill returns an error if further backfill would be wasted, because the messages that the feed has so far already
-// exceed the subscription's size limits. As in Plan, a history is exempt.
+// exceed the subscription's size limits. The seek by which a history inherits messages is never refused for its size, because the
+// limiter drops the excess afterward.
 func (t *Target) CheckBackfill() error {
 	if t.cursor.IsHistory() {
 		return nil
@@ -282,9 +300,10 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
 	}
 	if found && to.Totals.Messages > cur.End.Totals.Messages {
-		// The cursor is suspended before the target, so the seek drops the range from cur.End to the target. A range is valid
-		// only if it spans at least one seq per message. The totals in to may count redelivered copies that were deleted and had
-		// seqs above to.Seq, so move to.Seq forward until just before the first stored message.
+		// The seek jumps beyond the end of a suspended backlog, and so drops the range from cur.End to the new position. A range
+		// is valid only if it spans at least as many seqs as it has messages. But to.Totals may count messages with seqs above
+		// to.Seq: copies that an operator's redelivery made, and that have since been deleted. So raise to.Seq to just before the
+		// next stored message, which makes the range include their seqs.
 		to.Seq = first.Seq - 1
 	}
 	skipped, ok := t.machine.Skipped(cur.Sub, to)
@@ -292,7 +311,8 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	case !ok:
 		return to, nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q cannot move to sequence %d", cur.Name, after+1)
 	case start.Earliest && skipped.Messages > 0:
-		// A request for earliest asks for more messages, so it must not drop any by moving the cursor forward.
+		// Here "earliest" would move the cursor forward, because the backlog starts before the history. Refuse, because the
+		// caller wants more messages and would lose some instead.
 		return to, nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d messages in the backlog of %q are older than its retained history; "+
 			"let the consumer finish them, or seek to %d to drop them", skipped.Messages, cur.Name, after+1)
 	}
@@ -305,20 +325,22 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 		response.FirstStored = t.clock.Timeline().Wall(first.Time)
 	}
 	if response.Replayed.Messages == 0 {
-		return to, response, nil // the backlog does not grow
+		return to, response, nil // The backlog does not grow, so the limits need no check.
 	}
 	if cur.IsHistory() {
-		return to, response, nil // the limiter drops what a history inherits beyond its limits
+		return to, response, nil // A history inherits messages regardless of its limits. The limiter drops the excess afterward.
 	}
 	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.Time))
 }
 
-// checkSize returns an error if a backlog exceeds the subscription's size limits. The error text has qualifier before the size.
+// checkSize returns an error if a backlog exceeds the subscription's size limits. qualifier is "" or "at least ", and is put
+// before the size in the error text.
 func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
 	l := t.cursor.Limits
-	// With last-value, the number of distinct keys is unknown until the keys are loaded. The limiter then drops any excess, which
-	// is acceptable only under drop-oldest, because the newest messages must stay.
+	// With last-value, the backlog will shrink to one message per key, but the number of keys is unknown until they are loaded.
+	// So skip the check of max-messages, and let the limiter drop any excess later. That is acceptable only under drop-oldest,
+	// the only overflow mode that removes an excess and keeps the newest messages.
 	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject && !shard.SuspendsAtLimit(l)
 	switch over := shard.Excess(l, backlog); {
 	case over.Messages > 0 && !isCountedLater:
@@ -336,7 +358,8 @@ func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 }
 
 // checkAge returns an error if a message stored at the given time exceeds max-age. It tolerates one extra second, because a
-// history with the same age limit drops its messages slightly late.
+// history drops its messages slightly late. Otherwise a seek to the start of a history could fail when the history's age limit
+// equals max-age.
 func (t *Target) checkAge(stored int64) error {
 	limit := t.cursor.Limits.MaxAge()
 	oldest := time.Duration(clustertime.Age(t.clock, stored)) * time.Millisecond

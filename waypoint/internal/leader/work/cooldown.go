@@ -8,22 +8,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Some work cannot be split to fit MaxBatch: a wide transaction, or one message for thousands of subscriptions at their limits.
-// With Turns alone, a publisher could put such work into every command. Other users need several consecutive commands to
-// subscribe or to receive a message, and would be delayed at each step.
+// A command normally holds at most MaxBatch of work (estimated processor time). But some work cannot be split: a very large
+// transaction, or one message for thousands of subscriptions at their limits. The round-robin among publishers (Turns) does not
+// prevent a publisher from putting such work into every command. Other users need several consecutive commands to subscribe or to
+// receive a message, and would be delayed by each of those commands.
 //
-// So after a long command, its publisher is in cooldown: the leader defers the publisher's items, in all sessions, for twice as
-// long as the command took, up to maxCooldown (G15).
+// So after such a long command, its publisher is in cooldown for twice as long as the command took, up to maxCooldown (G15).
+// During the cooldown, the leader defers the publisher's items (publishes and transactions) from all routers: it tells the router
+// to resend them later.
 //
 // For example, a transaction writes 25,000 records. At 4 µs per Record, the estimated work is 100 ms, which exceeds LongCommand
 // (40 ms). If the command then takes 300 ms, the cooldown is 600 ms, so the publisher gets 300 of every 900 ms. If a slow disk
 // stretches the command to 1.5 s, the cooldown is capped at 2 s.
 const (
-	LongCommand       = MaxBatch // the work of a single item that makes a command long
+	LongCommand       = MaxBatch // a command is long if a single item has this much work
 	LongCommandVisits = 2500     // a publisher also makes a command long by touching this many nearly full backlogs
 
-	// cooldownFactor limits a publisher to a third of a shard's time. Half would be too much, because a node also applies the
-	// long commands of the leaders on two other nodes.
+	// cooldownFactor is the ratio of the cooldown to the command's duration. The value 2 limits a publisher to a third of a
+	// shard's time. Half would be too much, because a node also applies the long commands of the leaders on two other nodes.
 	cooldownFactor = 2
 	maxCooldown    = 2 * time.Second // capped, because a slow disk may have prolonged the command
 )

@@ -9,15 +9,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// WideRetryDelay is the cooldown of a publisher that already has a wide transaction in progress at another leader of the node.
+// WideRetryDelay is how long a publisher must wait to retry a wide (very costly) transaction, when it already has another in
+// progress at a different leader of the node.
 const WideRetryDelay = 200 * time.Millisecond
 
 // WideSlots limits each publisher to one wide transaction in progress among the leaders of a node (G15). A transaction is wide if
-// its work is at least LongCommand.
+// its work (estimated processor time) is at least LongCommand. Each publisher has one slot per node, which a leader holds while
+// its batch contains a wide transaction of that publisher.
 //
 // A wide transaction takes up to 50 MB on every replica. MaxTransaction applies per shard, so without WideSlots a user could
-// multiply that memory by the number of shards: 400 MB with 8 shards. A single bound for all users would make users wait for each
-// other.
+// multiply that memory by the number of shards: 400 MB with 8 shards. The limit is per publisher, because a single limit for all
+// users would make users wait for each other.
 type WideSlots struct {
 	node *NodeSlots      // nil if there is no bound
 	held []rpc.Publisher // the publishers whose slots the current batch holds

@@ -1,26 +1,29 @@
 // Package work estimates the cost of publishes, and keeps a costly publisher from delaying the others (G15).
 //
 // The byte limits already bound the cost of a message that is stored in one view (an address and a selector). Any further cost is
-// counted as work: an estimate of processor time, computed from counts while the message is matched. A command's memory is
-// proportional to its work. There are four bounds:
+// counted as work: an estimate of processor time, computed by counting the steps of matching and storing the message. A command's
+// memory is proportional to its work.
 //
-//  1. Meta bounds the views and selectors of an address, and therefore the work of one message. A transaction cannot be split, so
-//     it is refused if its work exceeds MaxTransaction.
+// Each router has a session with the leader, in which it sends a numbered stream of items (publishes and transactions) from many
+// publishers. There are four bounds:
+//  1. The meta group bounds the views and selectors of an address, and therefore the work of one message. A transaction cannot be
+//     split, so it is refused if its work exceeds MaxTransaction.
 //  2. A batch takes no more publishes once its work has reached MaxBatch.
-//  3. Sessions are served round-robin. A session that exceeds its quantum is skipped until the other sessions have caught up.
-//  4. Within a session, each publisher may cause maxTurn of work per round. A round consists of the items that were queued when
-//     the round began. A stream cannot be reordered, so the leader defers the publisher's further items: it refuses them without
-//     examining them, until an item has rpc.PublishItem.Resumes. The router resends the deferred items behind the items of other
-//     publishers (storeclient/deferred.go).
+//  3. Sessions are served round-robin, with one quantum of work per visit. A session that exceeds its quantum is skipped until
+//     the other sessions have caught up.
+//  4. Within a session, each publisher may cause maxTurn of work (one turn) per round. A round consists of the items that were
+//     queued when the round began. The leader cannot reorder a stream, so it defers the publisher's further items: it refuses
+//     them without examining them. The router resends the deferred items behind the items of other publishers
+//     (storeclient/deferred.go), and sets rpc.PublishItem.Resumes on the first, which ends the deferral.
 //
-// So an item waits for at most two turns of each other publisher in its stream. For example, publisher A has queued 100 messages
-// of 10 ms each, ahead of a message from B. After 5 messages, A has used maxTurn (50 ms), and the other 95 are deferred. B waits
-// for 50 ms of work instead of 1 s.
+// So an item waits for at most two turns of each other publisher in its stream: one in the current round, and one in the item's
+// own round. For example, publisher A has queued 100 messages of 10 ms each, ahead of a message from B. After 5 messages, A has
+// used maxTurn (50 ms), and the other 95 are deferred. B waits for 50 ms of work instead of 1 s.
 //
 // Cooldowns spaces out the commands that exceed MaxBatch despite these bounds.
 //
-// A rejected alternative was to skip the selectors of a costly message. If such a message were stored as though it matched, it
-// would evict messages that really match.
+// A rejected alternative was to store a costly message without evaluating the selectors, as though all of them matched. In a
+// backlog at its limit, such a message would evict messages that really match.
 //
 // # Terms
 //
@@ -57,18 +60,19 @@ const (
 	Record      = 4 * time.Microsecond  // writing a record: a message or its key in a view, a drop, or a settlement
 	ViewLookup  = 300 * time.Nanosecond // finding one view of an address
 	Segment     = 40 * time.Nanosecond  // comparing a segment of an address with one of a pattern
-	Recipient   = 40 * time.Nanosecond  // checking whether a subscription gets a message that others drop
+	Recipient   = 40 * time.Nanosecond  // checking one subscription for a message that only some get
 	KeyCopy     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
 	listByte    = 4 * time.Nanosecond   // scanning or hashing a byte of a view's address list
 	addressByte = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
 
-	shortAddress = 64 // address bytes that the other estimates already include
+	shortAddress = 64 // the first bytes of an address, which cost no addressByte
 )
 
 // Times returns the work of n steps.
 func Times(n int, work time.Duration) time.Duration { return time.Duration(n) * work }
 
-// List returns the additional work of one pass over a view's address, or 0 if the address is not a list.
+// List returns the additional work of one pass over a view's address if that is a list of several addresses or patterns, and
+// otherwise 0.
 func List(address string) time.Duration {
 	if !model.IsList(address) {
 		return 0
@@ -87,7 +91,7 @@ type Turns struct {
 	roundEnd uint64                          // the stream number of the round's last item
 	work     map[rpc.Publisher]time.Duration // each publisher's work in this round
 	deferred map[rpc.Publisher]bool
-	debt     time.Duration // the session's work that no quantum has covered yet
+	debt     time.Duration // the session's work so far, less one quantum per visit
 }
 
 // StartQuantum begins the leader's round-robin visit to the session, and subtracts one quantum from the session's debt.
@@ -105,16 +109,17 @@ func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, inCooldown bool
 		clear(t.work)
 	}
 	if len(t.work)+len(t.deferred) == 0 && !inCooldown {
-		// This is the usual case, in which no publisher has done any work beyond storing its messages.
+		// This is the usual case: no publisher has been charged any work in this round, or is being deferred.
 		return false
 	}
 	publisher := item.Publisher()
 	if item.Resumes {
-		// The router has gone back to the first deferred item, so accepting this item does not reorder the publisher's messages.
+		// The router is resending the publisher's items from the first deferred item on. So the deferral can end without
+		// reordering the publisher's messages.
 		delete(t.deferred, publisher)
 	}
 	if item.Canceled {
-		return false // a canceled item costs nothing, and the router would not resend it
+		return false // Never defer a canceled item: it costs nothing, and the router would not resend it.
 	}
 	if t.work[publisher] >= maxTurn || inCooldown {
 		t.StartDeferring(publisher)

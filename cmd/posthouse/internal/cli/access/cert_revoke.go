@@ -68,8 +68,8 @@ func identifyCertificate(fileOrSerial string) (serial, user string, err error) {
 	case c.IsCA:
 		return "", "", fmt.Errorf("%s is a CA's certificate; name a user's, or remove the CA from amqp.tls.client-ca", fileOrSerial)
 	case certs.LooksLikeNode(c):
-		// Revocation does not affect connections between nodes, so reporting success would leave the operator believing that the
-		// node is locked out.
+		// Refuse what looks like a node's certificate. Revocation does not affect connections between nodes, so success would
+		// wrongly suggest that the node is locked out.
 		return "", "", fmt.Errorf("%s has DNS names and is valid for servers, like a node's certificate; "+
 			"remove that member or router grant instead. If it is a user's, pass its serial number %s", fileOrSerial, auth.Serial(c))
 	}

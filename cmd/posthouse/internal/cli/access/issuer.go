@@ -43,7 +43,8 @@ func printIssuers(w io.Writer, issuers []admin.Issuer) {
 		case i.FetchedAt != nil:
 			fetched = output.Ago(*i.FetchedAt) + " ago"
 		case len(i.Keys) > 0:
-			// The keys were fetched before the current meta leader took over, or before the issuer's ca setting changed.
+			// There are keys but no fetch time. The keys were fetched before the current meta leader took over, or before the
+			// issuer's setting "ca" changed.
 			fetched = "unknown"
 		}
 		t.Row(i.Name, i.URL, i.Audience, len(i.Keys), fetched)

@@ -121,7 +121,8 @@ func previewUserUpdate(ctx context.Context, env *command.Env, request admin.Upda
 	}
 }
 
-// previewRevocation returns a preview that lists action, followed by the connections that the action would close.
+// previewRevocation returns the text of a confirmation prompt: the description in action, followed by the connections that would
+// be closed because they match the login in ended.
 func previewRevocation(ctx context.Context, env *command.Env, action string, ended loss.Login) (command.Preview, error) {
 	closed, err := loss.OfLogins(ctx, env.Admin, ended)
 	if len(closed) == 0 {

@@ -68,7 +68,7 @@ files and any backups beyond the newest N, so run only one command at a time on 
 	keep := cmd.Flags().Int("keep", 0, "treat FILE as a directory of backups, and keep only the newest `N` in it")
 	cmd.MarkFlagsMutuallyExclusive("force", "keep")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
-		if !signal.Ignored(syscall.SIGHUP) { // SIGHUP stays ignored under nohup
+		if !signal.Ignored(syscall.SIGHUP) { // Under nohup, SIGHUP is ignored, and catching it would undo that.
 			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // Cancel on SIGHUP, so that the partial file is removed.
 			defer stop()
 			cmd.SetContext(ctx)

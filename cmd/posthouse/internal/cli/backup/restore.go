@@ -107,7 +107,8 @@ func verifyForRestore(cmd *cobra.Command, in io.Reader, n offline.Node) (s backu
 	return s, node.CheckRestore(n.Config, s.Header, s.DataBytes)
 }
 
-// rereader reads a stream, and provides a file with the bytes read so far, so that a backup can be verified and then restored.
+// rereader lets a backup be read twice, first to verify it and then to restore it, even if it comes from a pipe. The first pass
+// uses Reader. The second pass uses file, which holds at least the bytes that Reader has returned.
 type rereader struct {
 	io.Reader
 	file  *os.File

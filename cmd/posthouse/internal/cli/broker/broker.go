@@ -99,7 +99,7 @@ func printBrokerList(w io.Writer, list admin.BrokerList) {
 	}
 }
 
-// printBridges prints a row for each bridge, followed by their last errors.
+// printBridges prints a row for each bridge (one direction of a rule), followed by the bridges' notes and last errors.
 func printBridges(w io.Writer, rules []admin.BrokerRuleStatus) {
 	t := output.NewTable(w, "RULE", "MODE", "FROM", "TO", "STATE", "NODE", "MSG/S",
 		"ACCEPTED", "UNSETTLED", "REFUSED", "LOOPED", "DISCARDED")

@@ -36,8 +36,9 @@ func ruleLosses(change admin.BrokerRuleChange) []string {
 	return append(loss.OfBrokerRule(change), loss.OfUnmatched(change)...)
 }
 
-// warnOfLosses prints how a change that has been made can lose messages, because --yes skips the preview. It also prints a note
-// if the rule will wait before taking messages from the broker.
+// warnOfLosses prints how a change that has been made can lose messages. The confirmation prompt says the same, but an operator
+// who passes --yes never sees the prompt. warnOfLosses also prints a note if the rule will wait before taking messages from the
+// broker.
 func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
 	if losses := ruleLosses(change); len(losses) > 0 {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: this command%s\n", command.ListLosses(losses))
@@ -63,7 +64,7 @@ func awaitBridges(ctx context.Context, env *command.Env, rules ...model.BrokerRu
 	for deadline := time.Now().Add(3 * time.Second); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
 		list, err := env.Admin.Brokers(ctx)
 		if err != nil {
-			break // not an error, because the change has already been made
+			break // Report the status so far instead of failing, because the rules have already been enabled.
 		}
 		for i := range all {
 			if j := slices.IndexFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Name == all[i].Name }); j >= 0 {

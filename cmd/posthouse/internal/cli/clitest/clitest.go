@@ -1,6 +1,6 @@
 // Package clitest runs command lines in the test's process, and fakes the admin API and a terminal.
 //
-// A family's tests begin with:
+// The tests of a command package, such as access or backup, begin with:
 //
 //	var posthouse = clitest.Of(Commands)
 //
@@ -71,7 +71,7 @@ type Invocation struct {
 	Want []string
 }
 
-// Check runs the command line that consists of first and i.Args, and checks the exit code and the output.
+// Check runs a command line, and checks the exit code and the output. The arguments in the parameter first precede i.Args.
 func (i Invocation) Check(t *testing.T, c CLI, first ...string) (stdout string) {
 	t.Helper()
 	code, out, stderr := c.Run(append(first, i.Args...)...)
@@ -114,8 +114,8 @@ func FakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 	return s.URL, &requests
 }
 
-// FakeNode serves an admin API whose readiness check responds with the HTTP status readiness. serve handles all other requests.
-// FakeNode returns the server's URL.
+// FakeNode starts a fake admin API, and returns its URL. The parameter readiness is the HTTP status with which the readiness
+// check responds. The handler serve gets all other requests.
 func FakeNode(t *testing.T, readiness int, serve http.HandlerFunc) string {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != admin.PathReady {

@@ -28,7 +28,7 @@ type changeRun struct {
 	cmd     *cobra.Command
 	confirm *command.Confirmation
 	noWait  bool
-	wait    time.Duration // 0 means no limit
+	wait    time.Duration // --wait; 0 means no limit
 
 	change  memberChange
 	watcher *clusterWatcher
@@ -75,7 +75,8 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	req := r.change.ChangeMembersRequest
 	req.DryRun = true
 	result := changeResult{DryRun: r.confirm.DryRun}
-	// Switch to a member that stays before the dry run, because a node that is already leaving may exit at any time.
+	// If the node at --api is being removed, direct all requests to a member that stays. Do this before the dry run, because a
+	// node that is already leaving may exit at any time.
 	if !r.noWait && !r.confirm.DryRun {
 		if err := r.watcher.avoid(ctx, view, req.Remove); err != nil {
 			return err
@@ -128,8 +129,9 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	return r.print(result, r.change.describe(true)+"; "+toleranceText(view))
 }
 
-// addFirst adds the node that replaces the only member, and waits until the new node is ready. This is a separate step so that
-// the watcher learns the new node's admin API before the node at --api exits.
+// addFirst handles the replacement of a cluster's only member. It adds the new node, without removing the old node, and waits
+// until the new node is ready. This is a separate step so that the watcher learns the new node's admin API before the old node,
+// which is at --api, exits.
 func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error) {
 	add := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: r.change.Add}}
 	change, err := r.watcher.client().ChangeMembers(ctx, add.ChangeMembersRequest)
@@ -146,8 +148,8 @@ func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error
 	return view, nil
 }
 
-// commit sends the change. Unless --no-wait is set, it first drains the members that leave and have clients, because
-// the other members disconnect a node as soon as it is removed.
+// commit sends the change. The other members disconnect a node as soon as it is removed, so commit first drains the members that
+// are to be removed and still have clients. --no-wait skips the drain.
 func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
 	var drain []string
 	for _, m := range view.Nodes {
@@ -166,7 +168,7 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.Ch
 			})
 		}
 		if errors.Is(err, admin.ErrConflict) || errors.Is(err, errUnfinished) {
-			err = nil // the removal disconnects the remaining clients
+			err = nil // A refused or unfinished drain does not stop the change. The removal itself disconnects the remaining clients.
 		}
 	}
 	if err == nil {
@@ -181,7 +183,7 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.Ch
 	return change, nil
 }
 
-// await watches the cluster until the change has finished, and returns the last view.
+// await watches the cluster until the change has finished, and returns the last view (the cluster's status).
 func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin.Cluster, error) {
 	moves := moveProgress{planned: change.Moves, notYetLive: peerNames(r.change.Add), removed: r.change.Remove}
 	leaving := r.change.Remove
@@ -206,7 +208,8 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 	return view, err
 }
 
-// replaceDisk guides the operator through `replace NAME`. The member list does not change.
+// replaceDisk guides the operator through `replace NAME`, which gives a member an empty data directory. The member list does not
+// change.
 func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 	name := r.change.newDisk
 	if err := checkNewDisk(view, name); err != nil {

@@ -92,8 +92,8 @@ whether the cluster can tolerate the loss of a whole zone.`,
 	return cmd
 }
 
-// awaitHealth polls until the cluster is not degraded, and returns that view. When limit has passed or the node refuses the user,
-// it returns the result of the last poll.
+// awaitHealth polls the cluster's status until the cluster is not degraded, the time limit has passed, or the node refuses the
+// user. It returns the result of the last poll.
 func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (admin.Cluster, error) {
 	for deadline := time.Now().Add(limit); ; {
 		s, err := api.ClusterDetails(ctx)
@@ -108,7 +108,7 @@ func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (a
 }
 
 func printCluster(w io.Writer, s admin.Cluster, showsRaft bool) {
-	hasJoined := s.Version > 0 // otherwise the node knows nothing about the members
+	hasJoined := s.Version > 0 // A node that has not joined yet has no member list, and reports version 0.
 	fmt.Fprintf(w, "cluster %s is %s, as seen from node %s\n", s.ID, healthText(s), s.Node)
 	if hasJoined {
 		fmt.Fprintln(w, toleranceText(s))
@@ -132,7 +132,7 @@ func healthText(s admin.Cluster) string {
 	if s.Health == admin.Healthy || s.Health == admin.Degraded {
 		return s.Health
 	}
-	return "unhealthy (" + s.Health + ")" // the kind of a critical condition
+	return "unhealthy (" + s.Health + ")" // Any other value of Health is the kind of a critical condition.
 }
 
 func printSummary(w io.Writer, s admin.Cluster) {
@@ -181,7 +181,9 @@ func printMembers(w io.Writer, s admin.Cluster) {
 func printGroups(w io.Writer, s admin.Cluster, showsRaft bool) {
 	sizeHeader := "LOG"
 	if s.HasPlacement() {
-		sizeHeader = "SIZE" // the node has no log for shards that it does not store
+		// The queried node has no log for the shards that it does not store, so show the size of each group's largest live
+		// replica.
+		sizeHeader = "SIZE"
 	}
 	header := []any{"GROUP", "LEADER", "VOTERS"}
 	if showsRaft {

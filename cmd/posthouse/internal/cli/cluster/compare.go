@@ -57,7 +57,7 @@ any difference as a bug, with a support bundle. Then:
 	return cmd
 }
 
-// compareReplicas starts a comparison, waits for it to finish, and returns the view that contains the result.
+// compareReplicas starts a comparison, waits for it to finish, and returns the cluster's status, which contains the result.
 func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluster, error) {
 	change, err := watcher.client().ChangeMembers(ctx, admin.ChangeMembersRequest{Compare: true})
 	if err != nil {

@@ -33,7 +33,8 @@ func (e changeEffect) String() string {
 	return b.String()
 }
 
-// moves returns the moves that the command waits for.
+// moves returns the replica moves that the command waits for: the moves in the dry run's result, or nil for a change that cannot
+// move replicas, such as a drain.
 func (e changeEffect) moves() []admin.ReplicaMove {
 	if !e.change.placesShards() {
 		return nil
@@ -48,7 +49,7 @@ func replicasName(replicas int) string {
 	return fmt.Sprint(replicas)
 }
 
-// copies returns how many of the members store each shard.
+// copies returns how many of the members store each shard. If replicas is 0, all members do.
 func copies(replicas, members int) int { return min(cmp.Or(replicas, members), members) }
 
 // warnings returns the weaknesses of the cluster after the change, and the side effects of the change.
@@ -76,7 +77,7 @@ func (e changeEffect) warnings() (warnings []string) {
 // command does not ask again.
 func (e changeEffect) losses() (losses []string) {
 	if slices.ContainsFunc(e.before.Nodes, e.removesOrMoves) {
-		// The number of failures tolerated is already printed above the prompt.
+		// The loss need not mention a lower failure tolerance, because changeEffect.String shows the tolerance above the prompt.
 		return []string{"removes or moves a member"}
 	}
 	before := copies(e.before.Replicas, len(e.after.Nodes))

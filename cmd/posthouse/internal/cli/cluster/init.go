@@ -135,8 +135,8 @@ run "posthouse cluster add".`,
 	return cmd
 }
 
-// warnOfSharedHost warns if a majority of the nodes are on one host, whose failure would lose the quorum. Loopback hosts are
-// exempt.
+// warnOfSharedHost warns if a majority of the nodes are on one host, because the cluster loses its quorum if that host fails.
+// There is no warning for a loopback host.
 func warnOfSharedHost(stderr io.Writer, members []member) {
 	onHost := map[string]int{}
 	for _, m := range members {
@@ -176,7 +176,7 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 	if err := os.MkdirAll(i.dir, 0o700); err != nil {
 		return files, err
 	}
-	// If two runs use the same directory concurrently, this Mkdir succeeds for only one.
+	// Unlike MkdirAll, Mkdir fails if the directory exists, so only one of two concurrent runs in the same --dir continues.
 	if err := os.Mkdir(filepath.Join(i.dir, caDir), 0o700); err != nil {
 		return files, err
 	}
@@ -223,7 +223,6 @@ func (i *clusterInit) removeFiles(members []member) {
 	}
 }
 
-// write creates the CA, the password file and the nodes' directories.
 func (i *clusterInit) write(members []member, plan shardPlan, password string, validity time.Duration) (clusterFiles, error) {
 	files := clusterFiles{Name: i.name, Dir: i.dir, User: firstAdmin, PasswordFile: filepath.Join(i.dir, passwordFileName)}
 	ca, err := certs.InitCA(filepath.Join(i.dir, caDir), i.name, caValidity)

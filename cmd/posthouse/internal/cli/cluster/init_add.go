@@ -59,7 +59,8 @@ func readTemplate(dir string) (t clusterTemplate, err error) {
 	return t, err
 }
 
-// existingMembers returns the names, hosts and port offsets of the template's nodes.
+// existingMembers returns the names, hosts and port offsets of the template's nodes. A port offset is the number that cluster
+// init has added to each of the node's conventional ports.
 func (t *clusterTemplate) existingMembers() (all []member) {
 	for _, n := range t.nodes {
 		host, text, _ := net.SplitHostPort(n.Raft) // config.Load has validated the address

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// The conventional ports of a node.
+// The conventional ports of a node. So that nodes can share a host, each node adds its port offset to all of these ports.
 const (
 	portAMQPS   = 5671
 	portAMQP    = 5672
@@ -25,7 +25,7 @@ const (
 	portAdmin   = 8672
 	portMetrics = 9672
 
-	portStride = 10 // the port offset between nodes on the same host
+	portStride = 10 // the difference between the port offsets of nodes on the same host
 )
 
 const defaultDataDir = "/var/lib/posthouse"
@@ -57,7 +57,7 @@ func (m *member) address(host string, port int) string {
 	return net.JoinHostPort(host, strconv.Itoa(port+m.portOffset))
 }
 
-// hostKey returns the same key for nodes on the same host, whose ports could collide.
+// hostKey returns a key that is equal for nodes on the same host. Such nodes need different ports.
 func (m *member) hostKey() string {
 	if m.Host == "localhost" {
 		return "127.0.0.1"
@@ -122,8 +122,8 @@ func parseMembers(flag string, nodes []string, existing []member) ([]member, err
 		if err := cmp.Or(command.CheckName(flag, name), checkHost(flag, m.Host)); err != nil {
 			return nil, err
 		}
-		// Names are case-insensitive, as in certificates. The name localhost is reserved because every node's certificate
-		// contains it.
+		// Node names go into certificates, where case is ignored, so compare the names without case. No node may be named
+		// localhost, because every node's certificate contains that name.
 		sameName := func(other member) bool { return strings.EqualFold(other.Name, name) }
 		switch {
 		case slices.Contains([]string{caDir, passwordFileName, "localhost", "127.0.0.1"}, strings.ToLower(name)):
@@ -156,7 +156,7 @@ func nodeConfig(t clusterTemplate, m member) []byte {
 	var b []byte
 	add := func(format string, args ...any) { b = fmt.Appendf(b, format+"\n", args...) }
 	local := target.IsLoopback(m.Host)
-	bind, loopback := "0.0.0.0", "127.0.0.1" // Go's wildcard listeners accept IPv6 too
+	bind, loopback := "0.0.0.0", "127.0.0.1" // in Go, a listener on 0.0.0.0 accepts IPv6 too
 	if local {
 		bind, loopback = m.Host, m.Host
 	}

@@ -76,7 +76,8 @@ func (s *shardFlags) plan(nodes int) (shardPlan, error) {
 	if !s.set.Changed("replicas") && s.growTo > growingReplicas {
 		p.Replicas = growingReplicas
 	}
-	// An even number of nodes tolerates no more failures than one node fewer, so the last node is useful only if it adds space.
+	// Refuse an even number of nodes, because 4 nodes, for example, tolerate no more failures than 3. The exception is a cluster
+	// with more nodes than replicas, where the extra node adds disk space.
 	if nodes%2 == 0 && !p.spreadsOver(nodes) {
 		return p, exit.Usagef("--nodes: %d nodes tolerate no more failures than %d; list an odd number, usually 3, "+
 			"or 4 or 6 with --replicas 3", nodes, nodes-1)
@@ -104,7 +105,6 @@ func (s *shardFlags) plan(nodes int) (shardPlan, error) {
 // spreadsOver reports whether, in a cluster of the given size, each shard is on only some of the members.
 func (p shardPlan) spreadsOver(members int) bool { return p.Replicas > 0 && members > p.Replicas }
 
-// printShards explains the plan.
 func (p shardPlan) printShards(w io.Writer) {
 	fmt.Fprintf(w, "\nThe cluster has %s, %s.\n", human.Plural(p.Shards, "shard"), p.reason)
 	fmt.Fprintln(w, "That number cannot be changed after the first start, not even by a restore.")

@@ -50,7 +50,7 @@ func warnOfZones(stderr io.Writer, zones []string, plan shardPlan) {
 	}
 	switch unset := inZone[""]; {
 	case unset == len(zones) && plan.Replicas == 0:
-		// Every member stores everything, and the operator has not asked for zones.
+		// No warning is needed, because every member stores every shard, and the operator has not asked for zones.
 	case unset > 0:
 		fmt.Fprintf(stderr, "warning: no zone is set for %s, so the replicas of a shard may share a rack or data center; "+
 			"set zone in each node's %s\n", human.Plural(unset, "node"), configFileName)
@@ -58,7 +58,8 @@ func warnOfZones(stderr io.Writer, zones []string, plan shardPlan) {
 		fmt.Fprintf(stderr, "warning: the nodes are in only %s, so losing one zone can stop the cluster; use at least %d\n",
 			human.Plural(len(inZone), "zone"), minZones)
 	default:
-		// The meta group has a replica on every member, so meta needs a majority of all nodes, however the shards are placed.
+		// Warn of a zone that has at least half of the nodes. The meta group has a replica on every member, so meta loses its
+		// quorum with such a zone, however the shards are placed.
 		for _, zone := range slices.Sorted(maps.Keys(inZone)) {
 			if 2*inZone[zone] >= len(zones) {
 				fmt.Fprintf(stderr, "warning: zone %s has %d of the %d nodes, so the others are no quorum if it fails; "+

@@ -24,7 +24,6 @@ change, and you can run the command again to keep watching. The change needs a q
 "posthouse cluster recover --help".`
 )
 
-// newMemberCommands returns the commands that change the member list.
 func newMemberCommands(env *command.Env) []*cobra.Command {
 	return []*cobra.Command{
 		newClusterAdd(env), newClusterRemove(env), newClusterReplace(env), newClusterDrain(env), newClusterResume(env), newClusterRebalance(env),
@@ -204,14 +203,14 @@ func parsePeer(text string) (admin.Peer, error) {
 // memberChange is the change that a command line asks for.
 type memberChange struct {
 	admin.ChangeMembersRequest
-	newDisk  string // the member whose data directory is replaced; the request is then empty
+	newDisk  string // For `replace NAME`, newDisk is the member that gets an empty data directory. ChangeMembersRequest is then empty.
 	hasMoves bool   // the dry run has found replicas to move
 }
 
 func (m memberChange) resizes() bool { return len(m.Add)+len(m.Remove) > 0 }
 
-// placesShards reports whether the change can move replicas. Only such a change waits for moves, including moves that an earlier
-// change started.
+// placesShards reports whether the change can move replicas between members. If so, the command waits for all moves, including
+// moves that an earlier change started. If not, the command waits for no moves.
 func (m memberChange) placesShards() bool { return m.resizes() || (m.Rebalance && len(m.Resume) == 0) }
 
 // arriving returns the members that must be healthy voters when the change has finished.
@@ -281,7 +280,6 @@ func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []st
 		"On routers and edges that connect to the cluster, update connectors.")
 }
 
-// keepRunning returns a warning not to stop the leaving members until the change has finished.
 func keepRunning(leaving []string) string {
 	return fmt.Sprintf("Do not stop %s or delete any data yet: the cluster may still need that copy. A removed node exits with 78 "+
 		"by itself\n  when the change has finished, and `posthouse cluster status` then no longer lists it.", strings.Join(leaving, ", "))
@@ -295,7 +293,7 @@ func nodeList(members []admin.Peer) (list string) {
 	return list
 }
 
-// warnings returns the side effects that the change would have on the cluster that view describes.
+// warnings returns the side effects that the change would have. view is the cluster's current status.
 func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 	for _, member := range view.Nodes {
 		removed, leaving := slices.Contains(m.Remove, member.Name), member.State == admin.MemberLeaving
@@ -334,7 +332,8 @@ func checkNewDisk(view admin.Cluster, name string) error {
 			return fmt.Errorf("do not empty the data directory of %s: without it, %s has %d of its %s, which is not a quorum\n%s",
 				name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(problems, advice))
 		}
-		// Enough other voters are running, but they may have full disks, or may be unable to reach each other.
+		// Counting the other voters is not enough, because they may have full disks, or may be unable to reach each other. So
+		// also refuse to empty a healthy voter if the group reports that it tolerates no failure.
 		own, isLive := g.LiveReplica(name)
 		isHealthyVoter := isLive && replicaState(own) == "" && member.Disk != "full"
 		if isHealthyVoter && g.FailuresTolerated == 0 {
@@ -344,7 +343,6 @@ func checkNewDisk(view admin.Cluster, name string) error {
 	return nil
 }
 
-// newDiskSteps lists the steps that give a member an empty data directory.
 func newDiskSteps(name string, members []admin.Peer) string {
 	return fmt.Sprintf(`The other members have a quorum without %s. To replace its data, unless you already have:
   1. Required: make sure that cluster.nodes in the configuration of %[1]s is this list. With an older one, %[1]s may form a

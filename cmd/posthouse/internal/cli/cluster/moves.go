@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// movesSummary formats the number of moves and the total size to copy.
+// movesSummary formats the number of moves (transfers of a replica between members) and the total size to copy.
 func movesSummary(moves []admin.ReplicaMove) string {
 	var bytes int64
 	for _, m := range moves {
@@ -25,7 +25,7 @@ func movesSummary(moves []admin.ReplicaMove) string {
 	return fmt.Sprintf("%s, about %s to copy", human.Plural(len(moves), "move"), config.FormatSize(bytes))
 }
 
-// printMoves prints a table of the moves, if there are any. view supplies the progress of each move.
+// printMoves prints a table of the moves, if there are any. The progress of each move comes from view, the cluster's status.
 func printMoves(w io.Writer, view admin.Cluster, moves []admin.ReplicaMove) {
 	if len(moves) == 0 {
 		return
@@ -48,7 +48,6 @@ func moveName(m admin.ReplicaMove) string {
 	return fmt.Sprintf("shard %d from %s to %s", m.Shard, m.From, m.To)
 }
 
-// moveState describes the progress of a move.
 func moveState(view admin.Cluster, m admin.ReplicaMove) string {
 	g, _ := view.Group(m.Shard)
 	replica, exists := g.LiveReplica(m.To)
@@ -93,7 +92,9 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	shown := map[string]bool{} // Each reason is shown only once, because a member that is down blocks many moves for the same reason.
 	for i, m := range view.Moves {
 		if slices.ContainsFunc(p.notYetLive, func(name string) bool { return isMovingTo(view, m.Shard, name) }) {
-			m.Blocked = "" // A new member appears to be down until it is first polled. pendingArrival already reports that wait.
+			// Do not report the move as blocked. Its destination is a new member, which appears to be down until it is first
+			// polled, and pendingArrival already reports that the command is waiting for that member.
+			m.Blocked = ""
 		}
 		hasNewObstacle := m.Blocked != "" && !shown[m.Blocked]
 		if i == 0 || m.Started || hasNewObstacle {
@@ -104,8 +105,9 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	return lines
 }
 
-// unreported describes the moves that have finished, but that view.Groups does not reflect yet. A member that does not store a
-// shard learns the shard's new voters a moment later, and until then reports too few tolerated failures.
+// unreported describes the moves that have finished, but that view.Groups does not reflect yet. The command waits for these moves
+// too, because a member that does not store a shard learns the shard's new voters a moment late. Until then, the member's view
+// understates how many failures the cluster tolerates.
 func (p *moveProgress) unreported(view admin.Cluster) (lines []string) {
 	for _, m := range p.planned {
 		if slices.ContainsFunc(view.Moves, func(left admin.ReplicaMove) bool { return left.Shard == m.Shard }) {

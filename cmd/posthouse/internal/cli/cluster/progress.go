@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// pending returns a line for each part of the change that is unfinished in view. It returns an error if a later change has undone
-// m.
+// pending returns a line of text for each part of the change that is still unfinished according to view, the cluster's status. It
+// returns an error if a later change has undone this change.
 func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	for _, name := range m.arriving() {
 		member, ok := view.Member(name)
@@ -20,7 +20,9 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 		}
 		lines = append(lines, pendingArrival(view, member)...)
 	}
-	replaces := len(m.Add) > 0 && len(m.Remove) > 0 // The new node may also take over from a member that was already leaving.
+	// A replacement waits for every leaving member, not only for those in m.Remove, because the new node may also take over from
+	// a member that was already leaving.
+	replaces := len(m.Add) > 0 && len(m.Remove) > 0
 	for _, member := range view.Nodes {
 		drain, resume := slices.Contains(m.Drain, member.Name), slices.Contains(m.Resume, member.Name)
 		switch {
@@ -37,7 +39,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	lines = append(lines, pendingClients(view, m.Drain)...)
 	for _, g := range view.Groups {
 		isMisplaced := g.Leader != "" && g.PreferredLeader != "" && g.Leader != g.PreferredLeader
-		// The preferred leaders are final only once the replicas have moved.
+		// Wait for the leaders only after all replicas have moved, because a move can change a group's preferred leader.
 		if m.Rebalance && isMisplaced && len(view.Moves) == 0 {
 			lines = append(lines, fmt.Sprintf("%s: moving the leader from %s to %s", g.Name, g.Leader, g.PreferredLeader))
 		}
@@ -59,8 +61,9 @@ func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int
 	return left
 }
 
-// canHandOver reports whether the group has a live, undrained voter after the change. For a group that every member stores
-// (Placement is nil), the cluster itself ensures that there is such a voter.
+// canHandOver reports whether the group has a voter that can take over the leadership: a voter that is live, and is not drained
+// after the change. For a group that every member stores (Placement is nil), the cluster itself ensures that there is such a
+// voter.
 func (m memberChange) canHandOver(view admin.Cluster, g admin.Group) bool {
 	return g.Placement == nil || slices.ContainsFunc(g.Voters, func(name string) bool {
 		member, _ := view.Member(name)
@@ -74,7 +77,7 @@ func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 		return []string{fmt.Sprintf("%s: waiting for the node to respond at %s", m.Name, m.Raft)}
 	}
 	for _, g := range view.Groups {
-		if !g.PlacedOn(m.Name) || isMovingTo(view, g.ID, m.Name) { // moveProgress describes the moves
+		if !g.PlacedOn(m.Name) || isMovingTo(view, g.ID, m.Name) { // moveProgress reports on replicas that are moving
 			continue
 		}
 		text := "starting"
@@ -106,7 +109,8 @@ func copyText(r admin.Replica) string {
 		return fmt.Sprintf("copied %s of about %s", config.FormatSize(r.CopiedBytes), config.FormatSize(r.TotalBytes))
 	case r.Problem != "":
 		return "the replica " + r.Problem
-	case r.Lag > 0 && r.Applied == 0: // the lag counts the entries that a snapshot will replace
+	case r.Lag > 0 && r.Applied == 0:
+		// Do not show the lag of an empty replica, because it counts log entries that a snapshot will replace.
 		return "waiting for the first data"
 	case r.Lag > 0:
 		return "log entries left to copy: " + human.Count(r.Lag)
@@ -114,7 +118,6 @@ func copyText(r admin.Replica) string {
 	return "copied; becoming a voter"
 }
 
-// pendingRemoval describes a member that is leaving.
 func pendingRemoval(view admin.Cluster, m admin.Member) string {
 	votes := 0
 	for _, g := range view.Groups {

@@ -221,9 +221,9 @@ func printRecovered(w io.Writer, r recoveryResult) {
 // recoveryProgress shows the step that a recovery is working on.
 type recoveryProgress struct {
 	w       io.Writer
-	step    string            // the step that the bytes field reports on
-	bytes   *offline.Progress // nil unless a step counts bytes
-	printed time.Time         // when applying was first called, or last printed a line
+	step    string            // the step whose progress the field bytes shows
+	bytes   *offline.Progress // the progress display; nil unless the current step counts bytes
+	printed time.Time         // when the method applying was first called, or last printed a line
 }
 
 func (p *recoveryProgress) set(step string, done, total int64) {

@@ -17,14 +17,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// recoveryResult is the output of cluster recover.
+// recoveryResult is the output of cluster recover. It describes the best surviving copy of each Raft group, and the state of the
+// other members. Copies come from this node's data directory, or from exports (the files that cluster export-shards writes on
+// other members). newRecoveryResult also runs the check methods, which decide whether the recovery is refused.
 type recoveryResult struct {
 	Cluster     string                   `json:"cluster"`
 	Node        string                   `json:"node"`
 	Data        string                   `json:"data"`
 	Groups      []recoveryGroup          `json:"groups"`
 	Members     []recoveryMember         `json:"members,omitempty"`  // the other members
-	Contents    *waypoint.RecoveryReport `json:"contents,omitempty"` // nil until the needed groups are imported
+	Contents    *waypoint.RecoveryReport `json:"contents,omitempty"` // nil in a preview if groups must first be imported
 	ImportBytes int64                    `json:"importBytes,omitempty"`
 	Warnings    []string                 `json:"warnings,omitempty"`
 	Refused     string                   `json:"refused,omitempty"` // why the command does not recover this directory
@@ -92,7 +94,7 @@ func newRecoveryResult(n offline.Node, p node.RecoveryPreview, flags recoveryFla
 	}
 	r.Refused = cmp.Or(r.Refused, r.checkStale(p, flags), r.checkMissing(flags), r.checkIncomplete(flags))
 	if p.Merged && r.Refused != "" {
-		r.Contents = nil // the report would show the absent shards as empty
+		r.Contents = nil // Omit the contents, which would show the shards that have not been imported as empty.
 	}
 	return r
 }
@@ -123,7 +125,8 @@ func (r *recoveryResult) checkFlags(flags recoveryFlags) string {
 func (r *recoveryResult) checkExports(p node.RecoveryPreview) string {
 	var groupProblems []string
 	for i, a := range p.Replicas {
-		// A member that runs with an empty directory must also be named in --lost, because its volume may merely be unmounted.
+		// Only --lost excuses a member from exporting. Running with an empty directory does not, because the member's data may be
+		// on a volume that is merely unmounted.
 		needExport := slices.DeleteFunc(slices.Clone(a.Unchecked), func(name string) bool { return r.memberState(name) == "lost" })
 		if len(needExport) == 0 {
 			continue
@@ -191,7 +194,8 @@ const betterCopy = "import another node's copy (see `posthouse cluster export-sh
 func (r *recoveryResult) checkIncomplete(flags recoveryFlags) string {
 	var problems []string
 	for _, g := range r.Groups {
-		// --give-up-shard does not apply to meta, because the recovery rebuilds the subscriptions from the shards.
+		// A lost meta group needs --allow-incomplete instead of --give-up-shard, because the loss is only partial: the recovery
+		// rebuilds the subscriptions from the shards.
 		lacksMeta := g.Name == "meta" && !g.hasCopy()
 		if lacksMeta || g.State == "incomplete" {
 			problems = append(problems, g.Name+" is "+g.State)
@@ -214,8 +218,8 @@ func (r *recoveryResult) addCommands(cmd *cobra.Command, flags recoveryFlags) {
 		}
 		return " --" + name + " " + shellWord(cmd.Flag(name).Value.String())
 	}
-	// The other nodes probably use the same --config path, except for a node name in the path, as in node-a.yaml or
-	// a/posthouse.yaml.
+	// Guess the other node's --config path from this node's path. If the path contains this node's name, as in node-a.yaml or
+	// a/posthouse.yaml, substitute the other node's name.
 	namedAfterNode := regexp.MustCompile(`([ /-])` + regexp.QuoteMeta(r.Node) + `([./])`)
 	files := slices.Clone(flags.imports)
 	for _, name := range r.needExport {
@@ -246,7 +250,7 @@ func shellWord(s string) string {
 
 func (g recoveryGroup) hasCopy() bool { return g.State != "missing" && g.State != "damaged" }
 
-// memberState returns the state of another member, or "" for any other name.
+// memberState returns the state of the named member, or "" if the name is unknown or is this node's own name.
 func (r *recoveryResult) memberState(name string) string {
 	for _, m := range r.Members {
 		if m.Name == name {

@@ -24,9 +24,9 @@ import (
 // cpuProfileTime is how long a node records its CPU profile before it answers.
 const cpuProfileTime = 2 * time.Second
 
-// bundleSources maps each file in a node's directory of the archive to the admin API path that supplies the file. Every node is
-// asked for cluster.json, because the nodes' views differ during an outage. Profiles contain call stacks, not the contents of
-// memory.
+// bundleSources lists the files that the support bundle, a zip archive, contains for each node, with the admin API path that
+// supplies each file. Every node is asked for cluster.json, because the nodes disagree about the cluster's status during an
+// outage. The profiles reveal no secrets, because they contain call stacks, not the contents of memory.
 var bundleSources = map[string]string{
 	"node.json":      admin.PathNode,
 	"cluster.json":   admin.PathCluster + "?details=true",
@@ -35,12 +35,12 @@ var bundleSources = map[string]string{
 	"settings.json":  admin.PathSettings,
 	"log.txt":        admin.PathLog,
 	"metrics.txt":    admin.PathMetrics,
-	"goroutines.txt": admin.PathProfiles + "goroutine?debug=1", // debug=2 would print the arguments of calls
+	"goroutines.txt": admin.PathProfiles + "goroutine?debug=1", // not debug=2, which would reveal the arguments of calls
 	"heap.pprof":     admin.PathProfiles + "heap",
 	"cpu.pprof":      admin.PathProfiles + fmt.Sprintf("profile?seconds=%.0f", cpuProfileTime.Seconds()),
 }
 
-// administratorsFiles are the sources that need the role administrator.
+// administratorsFiles are the files in bundleSources that need the role administrator.
 var administratorsFiles = []string{"settings.json", "log.txt", "goroutines.txt", "heap.pprof", "cpu.pprof"}
 
 // bundle holds the collected files, and the errors of the missing files. The keys of both maps are paths in the archive. A node
@@ -49,7 +49,7 @@ type bundle struct {
 	env     *command.Env
 	files   map[string][]byte
 	missing map[string]error
-	skipped []string // the sources that the user may not read
+	skipped []string // the files that are not requested, because the user may not read them
 }
 
 // nodeResponses holds one node's responses and errors, keyed by the file names in bundleSources.
@@ -62,7 +62,8 @@ type nodeResponses struct {
 // collect fetches the files of the nodes in --api, and then of the other nodes that their responses mention. It fails only if no
 // node responds.
 func (b *bundle) collect(ctx context.Context) error {
-	// If WhoAmI fails, request everything, because a refused request is better than a missing profile.
+	// Skip the files that the user may not read. If WhoAmI fails, the user's roles are unknown, so request every file: a refused
+	// request is better than a missing profile.
 	if me, err := b.env.Admin.WhoAmI(ctx); err == nil && !target.HasLevel(me, auth.Administrator) {
 		b.skipped = administratorsFiles
 	}
@@ -81,7 +82,8 @@ func (b *bundle) collect(ctx context.Context) error {
 	maps.DeleteFunc(others, func(name, _ string) bool { return answered[name] != nil })
 	b.fetch(ctx, b.peerURLs(others))
 
-	// Fetch the subscriptions once, and last: the list is the same on every node, and building it would distort the CPU profiles.
+	// Fetch the subscriptions from only one node, because the list is the same on all nodes. Fetch the list after the CPU
+	// profiles, which would otherwise show the work of building it.
 	if list, err := b.env.Admin.Get(ctx, admin.PathSubscriptions); err != nil {
 		b.missing["subscriptions.json"] = err
 	} else {
@@ -115,8 +117,8 @@ func memberAdminAddress(m admin.Member) string {
 	return net.JoinHostPort(host, port)
 }
 
-// peerURLs returns the URLs of the discovered nodes. A node whose address is unknown, or that may not be sent the login, is
-// recorded as missing instead.
+// peerURLs returns the URLs of the discovered nodes. A node is recorded as missing instead if its address is unknown, or if
+// Target.PeerURL does not trust that address with the user's credentials.
 func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
 	urls := map[string]string{}
 	for name, address := range addresses {
@@ -206,7 +208,6 @@ func decodeResponse[T any](r *nodeResponses, file string) (v T) {
 	return v
 }
 
-// bundleDirectory returns a node's directory in the archive.
 func bundleDirectory(node string) string {
 	return "nodes/" + url.PathEscape(strings.ReplaceAll(node, ":", "_"))
 }

@@ -56,7 +56,7 @@ this command.`,
 	return cmd
 }
 
-// checkUpgraded returns an error unless the view shows which feature level all members support.
+// checkUpgraded returns an error if a member prevents raising the feature level, or if the queried node does not know the level.
 func checkUpgraded(view admin.Cluster) error {
 	switch {
 	case len(view.FeatureLevelBlockers) > 0:

@@ -20,7 +20,7 @@ import (
 
 const (
 	watchInterval = 200 * time.Millisecond
-	// watchTimeout limits each request for a view, so that the watcher fails over from a member that hangs.
+	// watchTimeout limits each request for the cluster's status, so that the watcher fails over from a member that hangs.
 	watchTimeout = 8 * time.Second
 	// plainInterval is the minimum time between two progress reports when the output is not a terminal.
 	plainInterval = 2 * time.Second
@@ -31,17 +31,20 @@ var errUnfinished = errors.New("not finished")
 
 // clusterWatcher polls the cluster's status (a "view") and shows the progress of a change.
 //
-// The change itself may stop the node that is being polled, so the watcher keeps a list of sources. It starts with the node at
-// --api, and adds the members that each view lists. The watcher polls the first source every 200 ms. It fails over to the next
-// source if the poll fails or takes 8 s, or if the view has an old member list or a group without a leader.
+// The change itself may stop the node that is being polled, so the watcher keeps a list of nodes that it can poll (the
+// "sources"). The list starts with the node at --api, and gains the members that each view lists. The watcher polls the first
+// source every 200 ms. It fails over to the next source if the poll fails or takes 8 s, or if the view has an old member list or
+// a group without a leader.
 type clusterWatcher struct {
-	id            string      // the cluster's ID
-	first         string      // the member that produced the first view
-	sources       []apiSource // sources[0] is the one being polled
-	out           io.Writer
-	Env           *command.Env
-	leaving       []string // members being removed, which must not become sources
-	sourceLeaving bool     // the node at --api is leaving, and no remaining member was running
+	id      string      // the cluster's ID
+	first   string      // the member that produced the first view
+	sources []apiSource // sources[0] is the one being polled
+	out     io.Writer
+	Env     *command.Env
+	leaving []string // members being removed, which must not become sources
+	// sourceLeaving means that the node at --api is being removed, but must still be polled, because none of the members that
+	// stay was running when the command started.
+	sourceLeaving bool
 
 	shown   []string // the last progress report
 	shownAt time.Time
@@ -49,7 +52,7 @@ type clusterWatcher struct {
 
 // apiSource is a node that the watcher can poll.
 type apiSource struct {
-	member string // empty if the node at --api is not a member
+	member string // the member's name; empty for the initial source, the node at --api
 	client *admin.Client
 }
 
@@ -69,7 +72,7 @@ func (w *clusterWatcher) learn(view admin.Cluster) {
 		if address == "" {
 			continue
 		}
-		// PeerURL fails if the login may not be sent to that address. The watcher then does without this member.
+		// Skip the member if PeerURL fails, which means that the address is not trusted with the user's credentials.
 		if peerURL, err := w.Env.Target.PeerURL(address); err == nil {
 			client := *w.Env.Admin
 			client.URL = peerURL
@@ -93,15 +96,15 @@ func adminAddress(m admin.Member) string {
 	return net.JoinHostPort(host, port)
 }
 
-// client returns the admin client of the current source.
 func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
 
-// avoid stops polling the members that are about to be removed. It returns an error if some remaining members are running, but
-// none of them responds. If no remaining member is running yet, the watcher keeps polling the node at --api, and learns the new
-// members' addresses from that node.
+// avoid stops polling the members that are about to be removed. If the node at --api is among them, avoid switches to a member
+// that stays, and returns an error if no such member responds. The exception is that none of the members that stay is running
+// yet. The watcher then keeps polling the node at --api, and learns the new members' addresses from that node.
 func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
 	for _, m := range view.Nodes {
-		if len(leaving) > 0 && m.State == admin.MemberLeaving { // the change may let an earlier removal finish
+		// Also avoid a member that was already leaving, because this change may let its removal finish.
+		if len(leaving) > 0 && m.State == admin.MemberLeaving {
 			leaving = append(slices.Clip(leaving), m.Name)
 		}
 	}
@@ -141,8 +144,9 @@ func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
 	return view, err
 }
 
-// watch polls until a view has at least the given version of the member list, and pending returns no lines for that view. Until
-// then, watch shows the lines as progress. If limit is not 0, watch returns errUnfinished after that time.
+// watch polls until a view has at least the given version of the member list, and the function pending, which describes the
+// unfinished work, returns no lines for that view. Until then, watch shows the lines as progress. If limit is not 0, watch
+// returns errUnfinished after that time.
 func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version uint64,
 	pending func(admin.Cluster) ([]string, error)) (admin.Cluster, error) {
 	defer w.clear()
@@ -171,7 +175,8 @@ func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version
 				return view, err
 			}
 		}
-		if err != nil || view.Version < version || leaderless(view) { // the node may be partitioned from the others
+		// Poll the next source, because this node may be partitioned from the other members.
+		if err != nil || view.Version < version || leaderless(view) {
 			w.sources = append(w.sources[1:], w.sources[0])
 		}
 		if limit > 0 && time.Since(start) >= limit {

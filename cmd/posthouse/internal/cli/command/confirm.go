@@ -19,11 +19,12 @@ import (
 
 // Confirmation guards a destructive command, so that all such commands behave alike:
 //
-//   - --dry-run prints the preview, and changes nothing.
+//   - --dry-run prints what the command would do (its Preview), and changes nothing.
 //   - --yes proceeds without a preview.
-//   - Otherwise, if there are losses, the command lists them and prompts on the terminal. Without a terminal, the command fails.
-//   - Backlogs can grow while the prompt waits. If the user confirms 100 drops and Preview.Recount then finds more than 200
-//     (twice as many), the command asks again.
+//   - Otherwise, if the preview lists losses (effects such as dropped messages), the command shows them and prompts on the
+//     terminal. Without a terminal, the command fails.
+//   - Backlogs can grow while the prompt waits, so the command counts again afterwards (Preview.Recount). If the user agreed to
+//     drop 100 messages and the count is now more than 200 (twice as many), the command asks again.
 type Confirmation struct {
 	cmd         *cobra.Command
 	Yes, DryRun bool // the values of --yes and --dry-run
@@ -135,8 +136,8 @@ func (env *Env) PreviewLosses(losses ...string) Preview {
 	return env.PreviewOf(dryRunResult{DryRun: true, Losses: append([]string{}, losses...)}, losses...)
 }
 
-// NewRemove makes cmd a command that takes a name, asks for confirmation and calls remove. loss and done are format strings with
-// one verb for the name: loss is shown in the prompt, and done after the removal.
+// NewRemove makes cmd a command that takes a name, asks for confirmation and calls remove. The parameters loss and done are
+// format strings, each with one placeholder for the name. The prompt shows loss, and done is printed after the removal.
 func NewRemove(env *Env, cmd *cobra.Command, loss, done string,
 	remove func(context.Context, admin.DeleteRequest) (any, error)) *cobra.Command {
 	confirm := NewConfirmation(cmd)

@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Env holds the state that the commands under one root share: the global flags, and the running command's connection. Commands
-// are built before the flags are parsed, so a command may read Env only in RunE.
+// Env holds the state that all subcommands of one root command share: the global flags, and the running command's connection.
+// Commands are built before the flags are parsed, so a command may read Env only in RunE.
 type Env struct {
 	Server  target.Flags   // the flags that select a node and a login
 	Out     output.Printer // --output, and the command's standard output
@@ -27,7 +27,8 @@ type Env struct {
 // Offline is the annotation that marks a command that needs no node. UseAdminAPI skips such a command.
 const Offline = "offline"
 
-// UseAdminAPI makes the given commands and their subcommands set env.Target and env.Admin before they run. It returns commands.
+// UseAdminAPI makes the given commands and their subcommands set env.Target and env.Admin before they run. It returns its
+// arguments.
 func (env *Env) UseAdminAPI(commands ...*cobra.Command) []*cobra.Command {
 	for _, cmd := range commands {
 		if cmd.HasSubCommands() {
@@ -57,7 +58,6 @@ func (env *Env) connectFirst(cmd *cobra.Command) {
 	}
 }
 
-// openAdmin sets env.Target and env.Admin.
 func (env *Env) openAdmin(cmd *cobra.Command) error {
 	if err := env.Server.CheckUserFilter(cmd); err != nil {
 		return err

@@ -33,7 +33,7 @@ func (d *Duration) Type() string { return "duration" }
 // String implements pflag.Value.
 func (d *Duration) String() string {
 	if *d == 0 {
-		return "0" // so that the help shows no default
+		return "0" // the help would show "0s" as a default, but omits "0"
 	}
 	return time.Duration(*d).String()
 }
@@ -45,7 +45,7 @@ func (d *Duration) Set(text string) error {
 	return err
 }
 
-// numberFlag wraps an integer or duration flag so that the flag accepts the syntax of settings, such as 50,000 and 1w.
+// numberFlag wraps an integer or duration flag so that the flag accepts the same syntax as settings do, such as 50,000 and 1w.
 type numberFlag struct{ pflag.Value }
 
 // Set implements pflag.Value. Text in any other syntax, such as a negative number, goes to the wrapped flag unchanged.
@@ -64,7 +64,7 @@ func useNumberFlags(cmd *cobra.Command) {
 		if slices.Contains([]string{"int", "int32", "int64", "uint", "uint32", "uint64", "duration"}, f.Value.Type()) {
 			f.Value = numberFlag{f.Value}
 			if f.DefValue == "0s" {
-				f.DefValue = "0" // so that the help shows no default
+				f.DefValue = "0" // the help would show "0s" as a default, but omits "0"
 			}
 		}
 	})
@@ -73,9 +73,8 @@ func useNumberFlags(cmd *cobra.Command) {
 	}
 }
 
-// Replacement returns the new value of a stored list, such as a user's roles, for a flag that replaces the whole list. The result
-// is values without the empty strings, so an empty flag clears the list. The result is nil if the flag is absent, which leaves
-// the list unchanged.
+// Replacement interprets a flag that replaces a whole stored list, such as a user's roles. If the flag is absent, the result is
+// nil, which leaves the list unchanged. Otherwise the result is the flag's non-empty values, so an empty flag clears the list.
 func Replacement(cmd *cobra.Command, flag string, values []string) *[]string {
 	if !cmd.Flags().Changed(flag) {
 		return nil
@@ -98,8 +97,8 @@ func ParseValidity(s string) (time.Duration, error) {
 // validName matches the names of contexts, clusters and nodes.
 var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
 
-// CheckName returns a usage error unless name is valid for a context, a cluster or a node. The argument what is the error's
-// prefix.
+// CheckName returns a usage error unless name is valid for a context, a cluster or a node. The error starts with the parameter
+// what, such as "--name".
 func CheckName(what, name string) error {
 	if !validName.MatchString(name) {
 		return exit.Usagef("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)

@@ -126,12 +126,14 @@ func printFlags(w io.Writer, cmd *cobra.Command) {
 	}
 }
 
-// maxSuggestions limits the commands that an error suggests, because a verb such as ls exists in most groups.
+// maxSuggestions limits how many commands an unknown-command error suggests, because a name such as ls exists under most
+// commands.
 const maxSuggestions = 3
 
 // unknownCommand returns the error for a name that is not a subcommand of cmd.
 func unknownCommand(cmd *cobra.Command, name string) error {
-	// The user has more likely omitted the group, as in "status" for "cluster status", than misspelled the name.
+	// The user has more likely omitted a parent command, as in "status" for "cluster status", than misspelled the name. So look
+	// for the name one level down before looking for similar spellings.
 	var suggestions []string
 	for _, group := range listedSubcommands(cmd) {
 		if verb, _, err := group.Find([]string{name}); err == nil && verb != group {

@@ -1,5 +1,6 @@
-// Package command provides what all families of commands share: the global flags and the [Env] that holds their values, the help,
-// common flag types, and the [Confirmation] of destructive commands. [Assemble] builds a root command, and [Main] runs it.
+// Package command provides what all families of commands share (a family is the commands of one package): the global flags and
+// the [Env] that holds their values, the help, common flag types, and the [Confirmation] of destructive commands. [Assemble]
+// builds a root command, and [Main] runs it.
 //
 // A root command can be run only once, because the flags and the Env keep their values afterwards.
 package command
@@ -39,7 +40,8 @@ func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 	}
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 {
-			// The subcommand is unknown. Report that instead, because the flag may be valid for the intended subcommand.
+			// The subcommand is unknown. Report that instead of the flag error, because the flag may be valid for the intended
+			// subcommand.
 			return unknownCommand(cmd, args[0])
 		}
 		return exit.Usagef("%w; `%s --help` lists the flags", err, cmd.CommandPath())
@@ -56,12 +58,12 @@ func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 // checkCommandLine makes the checks that apply to every command, and normalizes --output.
 func (env *Env) checkCommandLine(cmd *cobra.Command) error {
 	for _, arg := range append(cmd.Flags().Args(), flagValues(cmd, "owner", "selector", "as")...) {
-		if !utf8.ValidString(arg) && cmd.Name() != "pub" { // a body may be binary
+		if !utf8.ValidString(arg) && cmd.Name() != "pub" { // pub's message body may be binary
 			return exit.Usagef("%q is not valid UTF-8", arg)
 		}
 	}
-	// An empty value usually comes from an unset shell variable. Treating the flag as absent could make the command affect more
-	// than the user intended.
+	// Refuse an empty value for these flags. Such a value usually comes from an unset shell variable, and treating the flag as
+	// absent could make the command affect more than the user intended.
 	for _, name := range []string{"api", "as", "cause", "context", "durable", "idle", "message-id", "overflow", "owner",
 		"password-file", "since", "subscription", "to", "token-file", "until", "url", "user"} {
 		if f := cmd.Flags().Lookup(name); f != nil && f.Changed && f.Value.String() == "" {
@@ -98,7 +100,6 @@ func explainArgErrors(cmd *cobra.Command) {
 	}
 }
 
-// flagValues returns the values of the named flags, skipping flags that cmd does not have.
 func flagValues(cmd *cobra.Command, names ...string) (values []string) {
 	for _, name := range names {
 		if f := cmd.Flags().Lookup(name); f != nil {
@@ -115,7 +116,6 @@ func Group(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// onlyHelp prints the help, or reports an unknown subcommand.
 func onlyHelp(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return cmd.Help()
@@ -133,10 +133,10 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 	return exit.Report(stderr, err)
 }
 
-// takeHiddenGlobalFlags handles global flags that the command shadows with a flag of the same name. If such a flag precedes the
-// command's name, the function sets the global flag and removes the flag from the returned arguments. This is needed because
-// cobra ignores the position of a flag: `posthouse --user admin connection ls` would list the connections of admin instead of
-// logging in as that user.
+// takeHiddenGlobalFlags handles global flags that the command shadows with a flag of the same name. For example, --user is the
+// login, but in `connection ls` it is a filter. Cobra ignores the position of a flag, so `posthouse --user admin connection ls`
+// would list the connections of admin instead of logging in as that user. If a shadowed flag precedes the command's name, this
+// function therefore sets the global flag, and removes the flag from the returned arguments.
 func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, err error) {
 	cmd, _, err := root.Find(args)
 	if err != nil {

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// LimitFlags declares a flag for each limit. It returns a function that parses the flags into l.
+// LimitFlags declares a flag for each limit of a subscription or queue. It returns a function that parses the flags into l.
 func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
 	text := map[string]*string{}
 	for _, f := range model.LimitFields() {
@@ -51,7 +51,7 @@ const SelectorUsage = "only messages that match this JMS selector `EXPRESSION`, 
 const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 08:00, or RFC 3339), or a duration ago (-2h)"
 
 // ParsePosition converts the value of a flag to the text form of a model.Start. Beyond the syntax of model.ParseStart, it accepts
-// a local time, and a duration without the minus sign.
+// a local time, and a duration without the minus sign (2h for -2h).
 func ParsePosition(flag, text string) (string, error) {
 	text = FromLocalTime(text)
 	if strings.HasPrefix(strings.TrimPrefix(text, "-"), "+") {
@@ -75,8 +75,8 @@ func FromLocalTime(text string) string {
 	return text
 }
 
-// WarnOfSelector prints any warning about --selector, and is the PreRun of commands that read messages with a selector. For a
-// selector that an operator stores, the node gives the warning instead.
+// WarnOfSelector prints any warning about --selector, and is the PreRun of commands that read messages with a selector. Commands
+// that save a selector in a subscription do not need WarnOfSelector, because the node returns the warning to them.
 func WarnOfSelector(cmd *cobra.Command, _ []string) {
 	if warning := selector.Warning(cmd.Flag("selector").Value.String()); warning != "" {
 		cmd.PrintErrln("warning:", human.Escape(warning))

@@ -61,7 +61,8 @@ it again. KIND is one of:
 	return cmd
 }
 
-// printDeletion prints the deleted objects with their losses, because --yes skips the prompt that lists the losses.
+// printDeletion prints each deleted object, and what was lost with it. A user who passed --yes has not seen these losses in a
+// prompt.
 func printDeletion(w io.Writer, o outcome) {
 	for _, c := range o.Changes {
 		fmt.Fprintf(w, "%s %s\nthis %s\n", title(c), c.Action, human.Escape(c.Loss))

@@ -188,7 +188,8 @@ revocation of a certificate.
 		}); !ok {
 			return err
 		}
-		// Send the preview's plan, because the user has confirmed only the previewed changes.
+		// The user has confirmed only the previewed changes, so send their fingerprint (Plan). The cluster refuses the request if
+		// applying the manifest would now make different changes.
 		result, err := in.send(cmd.Context(), admin.ApplyRequest{Plan: previewed.Plan})
 		if err != nil {
 			return err
@@ -224,7 +225,6 @@ type input struct {
 	file  *manifest.File // set by read
 }
 
-// newInput adds --filename and --prune to cmd.
 func newInput(env *command.Env, cmd *cobra.Command) *input {
 	in := &input{env: env}
 	cmd.Flags().StringVarP(&in.path, "filename", "f", "", "the manifest, YAML or JSON; - reads standard input")
@@ -259,8 +259,9 @@ func (in *input) preview(ctx context.Context) (result admin.ApplyResult, closed 
 	return result, closed, err
 }
 
-// send adds the manifest to req, and sends req. If manifest.Read or the cluster finds problems, nothing is changed, and the error
-// lists the problems from both.
+// send adds the manifest to req, and sends req. If manifest.Read has found problems in the file, req is sent only as a dry run,
+// so that the cluster can add the problems that it finds. If there is any problem, nothing is changed, and the error lists all
+// problems.
 func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
 	req.Manifest = in.file.Manifest
 	req.Prune = in.prune
@@ -270,7 +271,8 @@ func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyR
 		return result, in.invalid(problems, in.env.Target.ExplainAPI(err))
 	}
 	if _, isRefusal := errors.AsType[*admin.Error](err); err != nil && !isRefusal && !req.DryRun {
-		// Do not wrap err, because connectFirst calls ExplainAPI again, which would replace the whole text.
+		// Return a new error instead of wrapping err. Env.UseAdminAPI passes every command's error through ExplainAPI, which
+		// would recognize a wrapped err and replace the whole text, including the advice added here.
 		return result, errors.New(in.env.Target.ExplainAPI(err).Error() +
 			"\nthe file may have been applied, in whole or in part; it is safe to apply it again")
 	}

@@ -21,7 +21,7 @@ type outcome struct {
 	Losses []string `json:"losses"`
 }
 
-// report prints the result's warnings to standard error, and then the result with printText or as JSON.
+// report prints the result's warnings to standard error. It then prints the result itself, either with printText or as JSON.
 func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, printText func(io.Writer, outcome), moreLosses ...string) error {
 	warnings := slices.Concat(result.Warnings, result.Effect.Warnings)
 	for _, name := range result.Effect.UnknownUsers {
@@ -34,7 +34,6 @@ func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, pri
 	return output.Print(env.Out, outcome{result, append(losses, moreLosses...)}, printText)
 }
 
-// title returns the kind and name of the changed object, with the owner if there is one.
 func title(c admin.Change) string {
 	if c.Owner != "" && c.Owner != auth.Anonymous {
 		return human.Escape(fmt.Sprintf("%s %s (owner %s)", c.Kind, c.Name, c.Owner))
@@ -83,7 +82,7 @@ func printEffect(w io.Writer, o outcome) {
 		printLimitsChanges(w, &o.Effect)
 		printPendingDeadLetters(w, &o.Effect)
 	}
-	// Print the losses after a real change too, because --yes skips the prompt that lists them.
+	// Print the losses even if this is not a dry run, because a user who passed --yes has not seen them in a prompt.
 	for _, text := range o.Losses {
 		fmt.Fprintf(w, "applying the file %s\n", human.Escape(text))
 	}

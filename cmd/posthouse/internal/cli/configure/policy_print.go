@@ -47,8 +47,8 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 	fmt.Fprintln(w, text)
 }
 
-// printPendingDeadLetters lists the subscriptions with messages waiting to move to a dead-letter address that the new policy
-// changes.
+// printPendingDeadLetters lists the subscriptions whose dead-letter address the new policy changes while messages are still
+// waiting to move to that address.
 func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) {
 	if len(change.DeadLetters) == 0 {
 		return
@@ -100,7 +100,6 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 	fmt.Fprintf(w, "\n%s\n%s\n", namespaceText(e), text)
 }
 
-// namespaceText describes an address's namespace, and its shard if that is known.
 func namespaceText(e admin.Explanation) string {
 	text := "its namespace is " + human.Namespace(e.Namespace)
 	if e.NamespaceRule != "" {

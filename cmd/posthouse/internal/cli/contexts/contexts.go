@@ -300,7 +300,7 @@ func newContextRemove(env *command.Env) *cobra.Command {
 			}
 			if ok, err := confirm.Proceed(func() (command.Preview, error) {
 				if s.Password == "" && s.Token == "" {
-					return env.PreviewLosses(), nil // without a secret, the context can be added again
+					return env.PreviewLosses(), nil // No confirmation is needed, because a context without a secret is easy to add again.
 				}
 				return env.PreviewLosses("removes the context " + name + " with its password or token"), nil
 			}); !ok {

@@ -23,7 +23,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// prefixCheckTimeout limits the wait for the admin API, which a firewall may block.
+// prefixCheckTimeout limits how long bench waits for the admin API when checking whether --prefix already has receivers. A
+// firewall may block that API.
 const prefixCheckTimeout = 5 * time.Second
 
 type benchmark struct {
@@ -79,8 +80,8 @@ func (b *benchmark) configure() error {
 	if err != nil {
 		return err
 	}
-	// An address list or a pattern would subscribe to other applications' messages, and /queues/ would create a queue that
-	// outlives the benchmark.
+	// Accept only a plain topic as the prefix. With an address list or a pattern, the benchmark would subscribe to other
+	// applications' messages. With /queues/, it would create a queue that outlives the benchmark.
 	isTopic := cfg.Prefix != "" && !strings.ContainsAny(cfg.Prefix, "*#,:") && !strings.HasPrefix(cfg.Prefix, "/")
 	if !isTopic {
 		return exit.Usagef("--prefix: %q must be a plain address, such as team-a/bench", cfg.Prefix)
@@ -143,7 +144,8 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 		return []string{fmt.Sprintf("can flood a wildcard subscription, forwarding rule or history that matches %s/*, "+
 			"and push out its messages; another --prefix avoids that", b.cfg.Prefix)}
 	case !checked && cmd.Flags().Changed("prefix"):
-		// Unlike the default prefix, a prefix that the user chose is probably among an application's addresses.
+		// The check has failed, so ask for confirmation: unlike the default prefix, a prefix that the user chose probably
+		// overlaps an application's addresses.
 		return []string{fmt.Sprintf("can push out the messages of any wildcard subscription, forwarding rule or history that matches %s/*; "+
 			"checking for those needs a reachable --api and the monitor role", b.cfg.Prefix)}
 	case !checked:
@@ -171,7 +173,8 @@ func (b *benchmark) prefixIsMatched(ctx context.Context) (matched, checked bool)
 		return false, false
 	}
 	if paths.Distribution == "shared" {
-		// The policy makes addresses under the prefix queues, so the benchmark is refused before it sends anything.
+		// The policy declares the addresses under the prefix to be queues. No receiver can be harmed, because the node refuses
+		// the benchmark before any message is sent.
 		return false, true
 	}
 	return paths.Store != nil || len(paths.To) > 0, true

@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// hintConnectTime is the minimum time that the admin API gets to accept a connection, counted from startHints.
+	// hintConnectTime is the minimum time that the admin API gets to accept a connection, counted from startHints. A hint is an
+	// optional warning from that API, so the command does not wait long.
 	hintConnectTime = 50 * time.Millisecond
 	// hintTimeout limits the wait for a hint once the admin API has accepted the connection.
 	hintTimeout = 500 * time.Millisecond
@@ -26,8 +27,8 @@ const (
 // must work without that API, hints logs in concurrently with the command's own work, and any failure only means that no hint is
 // shown. A nil *hints is valid, and gives no hints.
 type hints struct {
-	reached context.Context    // done once a connection is open, or the login has failed
-	giveUp  time.Time          // the deadline for waiting on reached
+	reached context.Context    // done once a connection to the admin API is open, or the login has failed
+	giveUp  time.Time          // when to stop waiting for that connection
 	api     chan *admin.Client // yields the result of openAsMonitor, and is then closed
 }
 
@@ -52,7 +53,7 @@ func startHints(ctx context.Context, t *target.Target, timeout time.Duration) *h
 // openAsMonitor logs in to t. It returns nil if the login fails, or if the user lacks the role monitor or a higher role.
 func openAsMonitor(ctx context.Context, t *target.Target, timeout time.Duration) *admin.Client {
 	api := t.OpenAdmin(ctx, timeout)
-	// Check the roles first, so that an application's user leaves no refused requests in the audit log.
+	// Check the roles before any other request. Otherwise a user without the role would leave refused requests in the audit log.
 	if me, err := api.WhoAmI(ctx); err != nil || !target.HasLevel(me, auth.Monitor) {
 		return nil
 	}
@@ -70,7 +71,8 @@ func (h *hints) client(ctx context.Context) *admin.Client {
 	case <-time.After(time.Until(h.giveUp)):
 	}
 	if h.reached.Err() == nil {
-		// AMQP has completed several round trips in this time, so a firewall is probably dropping the packets to the admin API.
+		// The admin API has not accepted the connection, although the AMQP connection has completed several round trips
+		// meanwhile. A firewall is probably dropping the packets, so stop waiting.
 		return nil
 	}
 	select {
@@ -86,7 +88,7 @@ func (h *hints) client(ctx context.Context) *admin.Client {
 func (h *hints) noReceiver(ctx context.Context, address, containerID string) (warning string, checked bool) {
 	address = strings.TrimPrefix(address, "topic://")
 	if amqp.CheckPlainAddress(address) != nil {
-		// The admin API does not understand the address syntax of other brokers.
+		// Skip an address in another broker's syntax, which AMQP clients may use but the admin API does not understand.
 		return "", false
 	}
 	ctx, cancel := context.WithTimeout(ctx, hintTimeout)

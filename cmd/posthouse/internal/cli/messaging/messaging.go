@@ -28,7 +28,7 @@ type connector struct {
 	*command.Env
 	frames frameTracer
 	stderr io.Writer // set by prepare; safe for concurrent use
-	hints  *hints    // set by connect; may be nil
+	hints  *hints    // optional warnings from the admin API; set by connect, and may be nil
 }
 
 // connect connects to the selected nodes. name is both the container-id and the producer name; if empty, a random name is used.

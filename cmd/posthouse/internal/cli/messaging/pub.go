@@ -43,7 +43,7 @@ type pub struct {
 	from       int
 
 	dedup    dedupTracker // used with --producer
-	imported []uint64     // with --import, the "sequence" of each line that has been read
+	imported []uint64     // with --import, the sequence number of each exported message that has been read
 	expired  int          // with --import, how many of the messages read had already expired
 }
 
@@ -193,7 +193,8 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
 	err = p.print(args[0], result, advice, checked || p.isImport())
 	if p.isImport() && result.Accepted > 0 {
-		// Also check an import that stopped early, because the run that continues the import does not check the earlier messages.
+		// Verify that the accepted messages were stored, even if the import stopped early. A later run that continues the import
+		// verifies only its own messages.
 		warnings, notStored := importedTo.checkStored(cmd.Context(), uint64(result.Accepted))
 		fmt.Fprint(p.stderr, warnings)
 		if lost := errors.Join(notStored, p.checkExpiry()); lost != nil {
@@ -222,7 +223,8 @@ func (p *pub) print(address string, r *pubResult, advice string, receiversChecke
 	}
 	caveat := ""
 	if r.Accepted > 0 && !receiversChecked {
-		// Add a caveat, because a message to a misspelled address is accepted like any other.
+		// The command has not checked that the address has a receiver. Add a caveat, because the node also accepts messages to a
+		// misspelled address.
 		caveat = " (on a topic, only for current subscribers, if any)"
 	}
 	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),

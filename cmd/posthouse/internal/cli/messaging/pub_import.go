@@ -25,8 +25,8 @@ import (
 
 func (p *pub) isImport() bool { return p.importFile != "" }
 
-// importsFromPipe reports whether the input is standard input or a pipe. A second run may then read different input, so line
-// numbers cannot be used to continue.
+// importsFromPipe reports whether the input is standard input or a pipe. Such an import cannot be continued at a line number
+// (--from), because a second run may read different input.
 func (p *pub) importsFromPipe() bool {
 	info, err := os.Stat(p.importFile) // run reports any error when it opens the file
 	return p.importFile == "-" || (err == nil && !info.Mode().IsRegular())
@@ -42,7 +42,8 @@ func (p *pub) checkImportFlags(cmd *cobra.Command) error {
 			"to continue an import, use --from")
 	}
 	if p.importsFromPipe() && cmd.Flags().Changed("from") {
-		// A second export starts at a different message if messages have been consumed or have expired in the meantime.
+		// Line numbers are not stable in a pipe: a repeated export starts at a different message if messages have been consumed
+		// or have expired in the meantime.
 		return exit.Usagef("--from cannot be used when the import reads a pipe, because it could skip messages that were never imported; " +
 			"continue the export with --at instead, or import a file")
 	}
@@ -97,8 +98,9 @@ func hasExpired(encoded []byte) bool {
 	return expiry != 0 && expiry <= time.Now().UnixMilli()
 }
 
-// checkExpiry returns an error if the import has read expired messages. The destination's counters would show this loss too late,
-// because a backlog first stores an expired message, and drops it a little later.
+// checkExpiry returns an error if the import has read expired messages. The import counts these messages itself, because the drop
+// counters of the receiving backlogs would show the loss too late: a backlog first stores an expired message, and drops it a
+// little later.
 func (p *pub) checkExpiry() error {
 	if p.expired == 0 {
 		return nil

@@ -1,14 +1,14 @@
 package messaging
 
 // A node accepts a message even if the message has no receiver, matches no selector, or is dropped by a limit. The user may
-// delete the originals after an import, so the import uses the admin API to verify that the messages were stored:
+// delete the original messages after pub --import, so the import uses the admin API to verify that the messages were stored:
 //
 //  1. Before publishing, inspectDestination checks that the address has a receiver, and records the counters of each backlog.
 //  2. Afterwards, checkStored compares the counters with the number of accepted messages.
 //
 // For example, 100 messages are accepted on an address with two subscriptions, and no limit drops any. If either subscription has
 // stored 100, the import succeeded. If they stored 60 and 30, at least 10 messages are lost, and the import fails. If they stored
-// 60 and 40, the import only warns, because the two selectors may overlap.
+// 60 and 40, the import only warns, because both may have stored some of the same messages while other messages were lost.
 
 import (
 	"context"
@@ -30,10 +30,11 @@ type destination struct {
 	before  map[uint64]admin.Subscription // the queue and durable subscriptions before the import, by ID
 }
 
-// inspectDestination records the state of address before an import. The publisher with containerID must already be attached.
+// inspectDestination records the state of address before an import. The publisher with containerID must already be attached,
+// because finding its link proves that the admin API describes the right cluster and address.
 //
-// It returns an error unless address is known to have a backlog or a subscriber. As an exception, it returns nil, nil if address
-// has the form /queues/NAME and the admin API cannot be used.
+// It returns an error unless address is known to have a backlog or a subscriber. As an exception, it returns nil, nil if the
+// admin API cannot be used but address has the form /queues/NAME, which creates the queue if necessary.
 func (p *pub) inspectDestination(ctx context.Context, address, containerID string) (*destination, error) {
 	encodedName, isQueue := strings.CutPrefix(address, "/queues/")
 	if isQueue {
@@ -77,15 +78,15 @@ func (d *destination) hasReceiver(ctx context.Context, containerID string) (bool
 	case err != nil:
 		return false, err
 	case !found.Truncated && !slices.ContainsFunc(found.PublisherLinks, isOwn):
-		// The API belongs to another cluster, such as the source of the export, or does not understand this syntax for the
-		// address.
+		// The admin API does not list the import's own link, so its answer cannot be trusted. Either the API belongs to another
+		// cluster, such as the source of the export, or it does not understand the address's syntax.
 		return false, fmt.Errorf("the admin API at %s does not list this publisher under that name", d.api.URL)
 	case found.Subscriptions+found.Subscribers > 0:
 		return true, nil
 	case found.ClusterError != "":
 		return false, errors.New(found.ClusterError)
 	}
-	// A queue that the policy declares does not exist until its first use.
+	// A queue that the policy declares also counts as a receiver, but is not listed until its first use, so ask the policy.
 	policy, err := d.api.Explain(ctx, admin.ExplainRequest{Address: d.address})
 	return err == nil && policy.QueueLimits != nil, nil
 }
@@ -99,7 +100,8 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 	if found.ClusterError != "" {
 		return nil, errors.New(found.ClusterError)
 	}
-	// The summaries come from a cache, so read each backlog again, and also look for a queue that is too new to be listed.
+	// found.Backlogs comes from a cache, so fetch each backlog's current counters. Also ask for the address's queue by name, in
+	// case the queue is too new to be in the cache.
 	refs := []admin.SubscriptionRef{{Name: d.address, Owner: admin.QueueOwner}}
 	for _, summary := range found.Backlogs {
 		refs = append(refs, admin.SubscriptionRef{Name: summary.Name, Owner: summary.Owner, ID: summary.ID})
@@ -120,11 +122,14 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 	return backlogs, nil
 }
 
-// checkStored compares the backlogs with their state before the import. It returns an error if some accepted messages are in no
-// backlog, or if a limit has dropped messages and no other backlog has stored the whole import. If a backlog has dropped messages
-// but another backlog has the whole import, or if the counters prove nothing, the result is warnings, one per line. d may be nil.
+// checkStored compares the backlogs with their state before the import. d may be nil. The result is:
 //
-// The counters include other publishers' messages, which can hide imported messages that no selector has matched.
+//   - an error, if some accepted messages are in no backlog;
+//   - an error, if a limit has dropped messages and no other backlog has stored the whole import;
+//   - warnings, one per line, if a limit has dropped messages but another backlog has the whole import;
+//   - a warning, if the counters prove nothing.
+//
+// The check can miss a loss, because the counters also include other publishers' messages.
 func (d *destination) checkStored(ctx context.Context, accepted uint64) (warnings string, err error) {
 	const unchecked = "warning: cannot check that every message was stored, because %v; check that before you delete the originals\n"
 	if d == nil {
@@ -160,7 +165,8 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: the backlogs on %q stored only %d of %d, "+
 			"probably because no selector matches the others; see `posthouse address show %s`", d.address, storedInAll, accepted, d.address)
 	case storedInOne < accepted:
-		// The selectors may divide the messages among the subscriptions, but may also overlap and miss some messages.
+		// The total is high enough, but proves nothing: several subscriptions may have stored the same messages, while other
+		// messages matched no selector.
 		return fmt.Sprintf(unchecked, fmt.Sprintf("no single subscription has stored more than %d of the %d", storedInOne, accepted)), nil
 	}
 	for _, text := range drops {

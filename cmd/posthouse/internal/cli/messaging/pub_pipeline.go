@@ -24,7 +24,8 @@ type pubResult struct {
 	acceptedPrefix int // the number of messages before the first failure
 }
 
-// pipeline publishes up to window messages without waiting for their outcomes, and counts the outcomes in publishing order.
+// pipeline publishes messages asynchronously, and counts their outcomes in publishing order. At most pipeline.window messages
+// await an outcome at a time.
 type pipeline struct {
 	publisher *client.Publisher
 	window    int
@@ -63,8 +64,8 @@ func (p *pipeline) run(ctx context.Context, next func() (client.Message, error))
 }
 
 func (p *pipeline) publish(ctx context.Context, m client.Message) {
-	// Wait for room in the window here. PublishAsync would also wait, but would then send m even if the room had been freed by
-	// messages that timed out.
+	// Wait for room in the window here, so that a failure of an earlier message can stop the pipeline before m is sent.
+	// PublishAsync also waits for room, but would send m even if the earlier messages had timed out.
 	p.collect(p.window - 1)
 	if p.stopped {
 		p.result.Unsent++
@@ -91,7 +92,7 @@ func (p *pipeline) collect(limit int) {
 			}
 		}
 		p.pending = p.pending[1:]
-		p.count(oldest.Wait(context.Background())) // --timeout and Abort bound the wait
+		p.count(oldest.Wait(context.Background())) // The wait needs no deadline, because --timeout or Publisher.Abort ends it.
 	}
 }
 

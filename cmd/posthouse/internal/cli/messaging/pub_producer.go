@@ -14,8 +14,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// withMessageIDs wraps next to skip the messages before --from, and to give each message an ID made of its number and a hash of
-// its content. A rerun thus repeats the same IDs, but two equal lines get different IDs, and so does a line that has changed.
+// withMessageIDs implements --producer. It wraps the function next, which yields the messages, so that the messages before --from
+// are skipped, and each message gets an ID made of its number and a hash of its content. A rerun repeats the same IDs, so the
+// node discards the duplicates. The number keeps two equal lines apart, and the hash gives a line a new ID if it was edited
+// between runs.
 func (p *pub) withMessageIDs(next func() (client.Message, error)) (func() (client.Message, error), error) {
 	switch {
 	case p.producer == "":
@@ -72,7 +74,8 @@ func (p *dedupTracker) outsideWindow() bool {
 	return p.messages > p.window.Messages || time.Since(p.start) >= p.window.Time
 }
 
-// advice tells the user how to safely publish the messages that were not accepted. from is the value of --from.
+// advice returns text that tells the user how to safely publish the messages that were not accepted. The parameter from is the
+// value of --from.
 func (p *dedupTracker) advice(from int, r *pubResult) string {
 	switch {
 	case p.window == (client.DedupWindow{}):

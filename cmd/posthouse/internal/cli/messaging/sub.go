@@ -184,8 +184,9 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 // countHint is for users who know --max-messages from Kafka's console consumer, where the flag means --count.
 const countHint = "to read only N messages, use --count N"
 
-// subscribe attaches the consumer, and asks for confirmation if the attach would lower a limit. The user may have no access to
-// the admin API, so the node compares the limits: it refuses the first attach, and subscribe retries once the user has confirmed.
+// subscribe attaches the consumer, and asks for confirmation if the attach would lower a limit of an existing subscription. The
+// command cannot look up the current limits, because the user may have no access to the admin API. Instead, the first attach asks
+// the node to refuse lower limits. If the node does refuse, subscribe prompts the user, and attaches again without that request.
 func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (*client.Consumer, error) {
 	subscription := client.Subscription{
 		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
@@ -250,10 +251,13 @@ func viewOf(d *client.Delivery, stderr io.Writer) output.MessageView {
 			human.Escape(d.DecodeError.Error()))
 		described, _ := output.DecodeMessage(d.Encoded)
 		view = output.NewMessageView(described)
-		view.Encoded = d.Encoded // after the acknowledgement, the output may be the only copy
+		view.Encoded = d.Encoded // Include the raw message, because the output may be the only copy once the message is acknowledged.
 	}
-	view.Gap = d.Gap                 // unlike the annotation, d.Gap accounts for failovers
-	view.Redelivered = d.Redelivered // a direct message's header is set by the publisher, not the node
+	// NewMessageView read the gap from the message's annotation. Use d.Gap instead, which also accounts for failovers.
+	view.Gap = d.Gap
+	// NewMessageView read Redelivered from the message's header. Use d.Redelivered instead, because a direct message's header is
+	// set by the publisher, and says nothing about redelivery.
+	view.Redelivered = d.Redelivered
 	return view
 }
 
@@ -305,8 +309,8 @@ func (s *sub) printMessage(view output.MessageView, out, stderr io.Writer) error
 	return err
 }
 
-// printGap reports the messages lost before a delivery. The number lost at partitioned nodes is an upper bound, and may not be
-// known yet.
+// printGap reports the messages lost before a delivery. Messages can also bypass a subscription, at nodes that were partitioned
+// when the subscription was created. Their number is only an upper bound and may not be known yet, so it is reported separately.
 func printGap(w io.Writer, g *client.Gap) {
 	partitioned := g.Causes[client.CausePartitioned]
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
@@ -342,7 +346,8 @@ func printGapRanges(w io.Writer, ranges []client.GapRange) {
 		continuesRun := last >= 0 && runs[last].Cause == r.Cause && runs[last].Through+1 == r.From
 		switch {
 		case r.Cause == client.CauseUpstream, r.Cause == client.CauseFarUpstream, r.Cause == client.CauseReplaced:
-			// Another cluster or subscription has dropped these messages, so they have no sequence numbers here.
+			// Skip the range. These messages were lost in a cluster that forwards to this cluster, or in an earlier subscription
+			// that this subscription has replaced, so they have no sequence numbers here.
 		case continuesRun:
 			runs[last].Through = r.Through
 			runs[last].Messages += r.Messages

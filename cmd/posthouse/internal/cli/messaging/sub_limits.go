@@ -15,7 +15,7 @@ import (
 type property struct {
 	Key    string
 	Number int64
-	Text   string // replaces Number if not empty
+	Text   string // the limit's value if it is a word; Number is then unused
 	Flag   string // the same limit as a command-line flag
 }
 
@@ -50,7 +50,6 @@ func clientField(f model.LimitField) (name string, unit int64) {
 	return name, 1
 }
 
-// clientLimits converts limits to the client's type.
 func clientLimits(l model.Limits) client.Limits {
 	converted := client.Limits{Overflow: client.Overflow(l.Overflow.String())}
 	for _, f := range model.LimitFields() {

@@ -18,7 +18,8 @@ import (
 //go:embed snippets
 var snippets embed.FS
 
-// languages are the values of --print. Each language has a template in snippets.
+// languages are the values of sub --print, which prints the source of an equivalent consumer program. Each language has a
+// template in the directory snippets.
 var languages = []string{"go", "jms", "python", "rhea"}
 
 // snippet is the data for the templates of sub --print.

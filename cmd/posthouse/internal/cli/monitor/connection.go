@@ -17,7 +17,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ratedConnection is a connection with its measured rates.
 type ratedConnection struct {
 	admin.Connection
 	Rates *connectionRates `json:"rates,omitempty"`
@@ -129,7 +128,6 @@ func newConnectionShow(env *command.Env) *cobra.Command {
 	}
 }
 
-// connectionDetails is a connection with its links.
 type connectionDetails struct {
 	admin.Connection
 	LinkList []ratedLink `json:"linkList"`
@@ -188,7 +186,6 @@ messages are redelivered. Most clients reconnect automatically. To keep a client
 	return cmd
 }
 
-// connectionRef parses a connection ID from the command line.
 func connectionRef(id string) (admin.ConnectionRef, error) {
 	ref, err := admin.ParseConnectionID(id)
 	if err != nil {

@@ -52,9 +52,9 @@ func (t fittedTable) lines(width int, rows [][]string) []string {
 	return out
 }
 
-// abbreviate shortens s to width, like truncate. If another value in the column would then look the same, abbreviate instead
-// keeps the end of s and the part where the values begin to differ. At width 12, "subscription-orders-eu" next to
-// "subscription-orders-us" becomes "subsc…ers-eu".
+// abbreviate shortens s to width, normally by cutting off the end. If another value in the column would then look the same,
+// abbreviate instead keeps the end of s and the part where the values begin to differ. At width 12, "subscription-orders-eu" next
+// to "subscription-orders-us" becomes "subsc…ers-eu".
 func abbreviate(s string, width int, column []string) string {
 	short, runes := truncate(s, width), []rune(s)
 	if short == s {

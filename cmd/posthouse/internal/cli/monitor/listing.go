@@ -95,7 +95,7 @@ func missingNodes(missing []admin.Unreachable) error {
 	}
 	var texts []string
 	for _, m := range missing {
-		// Most of the API's errors already begin with these words.
+		// Most of the API's errors already begin with this prefix, so avoid printing it twice.
 		prefix := fmt.Sprintf("node %s is unreachable: ", m.Node)
 		texts = append(texts, prefix+strings.TrimPrefix(m.Error, prefix))
 	}

@@ -44,7 +44,6 @@ Exits with 1 if a node is unreachable.`,
 	}
 }
 
-// unreachableError returns an error that names the unreachable nodes, or nil.
 func unreachableError(n *admin.Network) error {
 	var names []string
 	for _, x := range n.Nodes {

@@ -64,8 +64,9 @@ The exit code is 1 if part of the report is unavailable.`,
 	return cmd
 }
 
-// top holds the latest data for each part of the screen. The parts are polled independently, so that a request that hangs because
-// a group has no leader does not block the cluster part, which shows the cause.
+// top holds the latest data for each part of the screen: the cluster, the subscriptions and the links, or with --traffic only the
+// traffic. Each part is polled by its own goroutine. When a Raft group has no leader, another part's request may hang, but the
+// cluster part still updates and shows the cause.
 type top struct {
 	*command.Env
 	interval     time.Duration
@@ -185,7 +186,7 @@ func (t *top) once(cmd *cobra.Command) error {
 		wg.Go(func() { t.refresh(cmd.Context(), part, poll) })
 	}
 	wg.Wait()
-	// A rate needs two samples.
+	// A rate needs two samples, so poll the links or the traffic a second time.
 	if len(t.links) > 0 && tick.Sleep(cmd.Context(), t.interval) {
 		t.refresh(cmd.Context(), "links", t.pollLinks)
 	}

@@ -115,7 +115,9 @@ func addRates(all map[string]*addressRates, before, now *admin.NodeTraffic, seco
 		old := previous[x.Address]
 		if old == nil {
 			if old = new(admin.AddressTraffic); len(before.Addresses) >= admin.MaxTrafficAddresses {
-				*old = x // The previous list was truncated, so the earlier count is unknown.
+				// The previous sample was truncated to MaxTrafficAddresses, so this address's earlier count is unknown. Report a
+				// rate of 0, instead of treating the whole count as new traffic.
+				*old = x
 			}
 		}
 		a := all[x.Address]

@@ -8,11 +8,12 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-// lines renders the traffic. Nodes come first; neighbors and addresses share the remaining rows of height.
+// lines renders top --traffic. The table of nodes comes first and is never shortened. The tables of neighbors and addresses share
+// what remains of height rows.
 func (r *networkRates) lines(width, height int) []string {
 	out := []string{fmt.Sprintf("%s  network %s, seen from node %s; rates per second", r.Time.Local().Format(time.TimeOnly), r.ID, r.Node), ""}
 	out = append(out, r.nodeLines(width)...)
-	left := max(height-len(out)-4, 0) // two blank lines, two headings
+	left := max(height-len(out)-4, 0) // those two tables each need a blank line and a heading
 	busy := 0
 	for busy < len(r.Addresses) && r.Addresses[busy].In+r.Addresses[busy].Out > 0 {
 		busy++

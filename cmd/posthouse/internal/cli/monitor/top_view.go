@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// lines renders the view within width and height.
+// lines renders the screen of the top command, within width columns and height rows.
 func (t *top) lines(width, height int, now time.Time) []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -47,7 +47,8 @@ func (t *top) overviewLines(width, height int, now time.Time) (out []string) {
 		out = append(append(out, ""), nodeLines(width, t.cluster.Nodes, t.links)...)
 		out = append(append(out, ""), groupLines(width, t.cluster.Groups)...)
 	}
-	// Reserve two blank lines and two headings. Subscriptions get at least two thirds of the remaining rows.
+	// The tables of subscriptions and links each need a blank line and a heading. Subscriptions may use two thirds of the
+	// remaining rows, and more if there are few links.
 	left := max(height-len(out)-4, 0)
 	subs := min(len(t.subscriptions), max(left*2/3, left-len(t.links)))
 	out = append(append(out, ""), subscriptionLines(width, t.subscriptions[:subs])...)
@@ -87,7 +88,7 @@ func wrapWords(text string, width int) (lines []string) {
 	return lines
 }
 
-// errorLines returns one line for each part that is unavailable.
+// errorLines returns one line for each part of the screen whose last poll has failed.
 func (t *top) errorLines() (out []string) {
 	for part, text := range t.errors {
 		out = append(out, part+": "+text)
@@ -129,8 +130,8 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	return t.lines(width, rows)
 }
 
-// groupLines describes the leaders, the replicas that are down, and the largest lag. Because there are many groups, groups with
-// the same leader or the same number of replicas down share a sentence.
+// groupLines describes the Raft groups' leaders, the replicas that are down, and the largest lag. To save space, one sentence
+// covers all groups that have the same leader, or the same number of replicas down.
 func groupLines(width int, groups []admin.Group) (out []string) {
 	var leaderless []string
 	byLeader, byReplicasDown := map[string][]string{}, map[int][]string{}

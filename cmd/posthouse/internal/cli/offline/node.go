@@ -1,6 +1,6 @@
 // Package offline supports the commands that work on a stopped node's data directory or on a backup file.
 //
-// The package is separate from package command because it imports the whole node, which most families of commands do not need.
+// The package is separate from package command because it imports all of the server's code, which most commands do not need.
 package offline
 
 import (

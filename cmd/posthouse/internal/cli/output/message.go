@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// DecodeMessage is like [client.Decode], but replaces a body that go-amqp cannot represent with a description like the one that
-// peek prints.
+// DecodeMessage is like [client.Decode], but if go-amqp cannot represent the body, the body is replaced with a textual
+// description, like the one that `subscription peek` prints.
 func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
 	m, err := client.Decode(encoded)
 	if hasBody := m.Data != nil || m.Value != nil || m.Sequence != nil; err != nil && !hasBody {
@@ -30,8 +30,10 @@ func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
 
 // MessageView is the printed form of a message, and the format of each line of sub --output json.
 type MessageView struct {
-	Address       string         `json:"address,omitempty"`  // the address published to; only with a pattern
-	Site          string         `json:"site,omitempty"`     // the login of the forwarding site
+	// Address is the address that the message was published to. It is set for a pattern, an exchange or an export.
+	Address string `json:"address,omitempty"`
+	// For a message forwarded from another cluster (a site), Site is the user that the site logged in as.
+	Site          string         `json:"site,omitempty"`
 	Sequence      uint64         `json:"sequence,omitempty"` // set only for a stored message, as is Time
 	Time          time.Time      `json:"time,omitzero"`
 	Body          string         `json:"body"`

@@ -18,7 +18,8 @@ func PromptSecret(cmd *cobra.Command, prompt string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer term.Restore(fd, saved) // after an interrupt, ReadPassword is still blocked with the echo off
+	// Restore the echo here, because after an interrupt ReadPassword is still blocked, and has not restored it.
+	defer term.Restore(fd, saved)
 	fmt.Fprintf(cmd.ErrOrStderr(), "%s: ", prompt)
 	defer fmt.Fprintln(cmd.ErrOrStderr())
 	var line []byte

@@ -25,7 +25,8 @@ func (i interruptible) Read(b []byte) (int, error) {
 	if err := i.ctx.Err(); err != nil {
 		return 0, err
 	}
-	buf := make([]byte, len(b)) // not b, because an interrupted read may still write to its buffer
+	// Do not read directly into b, because after an interrupt the goroutine may still write to its buffer when Read has returned.
+	buf := make([]byte, len(b))
 	var n int
 	done := make(chan error, 1)
 	go func() {

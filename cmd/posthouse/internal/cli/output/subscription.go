@@ -19,8 +19,9 @@ func AttachmentText(s *admin.Subscription) string {
 	return s.AttachedNode
 }
 
-// IsIdle reports whether a blocked reason only means that there is nothing to deliver. unmatched is the number of messages that
-// the selector has rejected. A selector that has rejected every message is probably wrong, so that case is not idle.
+// IsIdle reports whether reason, which says why a subscription is delivering no messages, only means that there is nothing to
+// deliver. unmatched is the number of messages that did not match the subscription's selector. If messages were published but
+// none has matched, the selector is probably wrong, so that case is not idle.
 func IsIdle(reason string, unmatched uint64) bool {
 	return reason == "empty" || (reason == "no-messages-yet" && unmatched == 0)
 }
@@ -68,7 +69,8 @@ func TimeToLimitText(s *admin.Subscription) string {
 	if remaining := TimeToLimit(s); remaining > 0 {
 		return "in " + human.Duration(remaining)
 	}
-	// The reason "dropping" lasts for a minute after the last drop, even if the backlog has shrunk since.
+	// The subscription keeps reporting the blocked reason "dropping" for a minute after the last drop. If the backlog has shrunk
+	// below its limits since, say "recently" instead of "now".
 	mayHaveRecovered := s.Summary().Blocked == "dropping" && s.Overflowing == nil && s.Used() < 1
 	if mayHaveRecovered {
 		return "recently"

@@ -102,7 +102,8 @@ DISCARDED counts the dead letters that were dropped without being requeued, for 
 	}
 }
 
-// deadLetterLossText is like lossText, but leaves out requeued messages, which are not lost.
+// deadLetterLossText summarizes the messages that a dead-letter queue has lost. Requeued messages are counted as dropped but are
+// not lost, so they are left out.
 func deadLetterLossText(s admin.Subscription) string {
 	s.Dropped -= s.Causes[model.CauseRequeued.String()]
 	return lossText(&s)
@@ -200,8 +201,8 @@ all of them.`,
 			Subscription: filters.subscription, Selector: filters.selector, MessageID: filters.messageID,
 		}
 		if filters.count > 0 {
-			// Convert --count to a last sequence number, so that a request that is retried after a failover moves no extra
-			// messages.
+			// Convert --count to the sequence number of the last dead letter to move. If the request carried a count and were
+			// retried after a failover, it could move additional dead letters.
 			found, err := filters.read(cmd, request.SubscriptionRef)
 			if err != nil {
 				return err
@@ -279,7 +280,8 @@ func errNoMatch(address, filter string) error {
 	return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
 }
 
-// printRequeuePreview prints the result of --dry-run. It returns an error in the same cases as printRequeued.
+// printRequeuePreview prints the result of --dry-run. It returns an error if a dead letter could not be moved, or if a filter
+// matches nothing.
 func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeue) error {
 	if filter != "" && p.Selected == 0 {
 		return errNoMatch(address, filter)
@@ -289,7 +291,7 @@ func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeu
 		Selected uint64   `json:"selected"`
 		Losses   []string `json:"losses"`
 	}{DryRun: true, Selected: p.Selected, Losses: append([]string{}, p.Problems...)}
-	// Say "up to", because dead letters that are in flight to a consumer also stay in the queue.
+	// Say "up to", because p.Selected includes dead letters that are in flight to a consumer, which are not requeued.
 	moves := "requeues up to " + human.Plural(p.Selected, "dead letter")
 	var failed error
 	if p.Fails {

@@ -102,8 +102,8 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 	}
 }
 
-// dropInfoText returns the suffix of a message's heading that says when the message was dropped, or which message it is a copy
-// of.
+// dropInfoText returns a suffix for the line that introduces a message. The suffix says when the message was dropped, or, for a
+// redelivered copy, gives the original's sequence number.
 func dropInfoText(info admin.DropInfo) (text string) {
 	if info.Dropped != nil {
 		text = fmt.Sprintf("  dropped %s (%s)", timeText(info.Dropped), info.Cause)

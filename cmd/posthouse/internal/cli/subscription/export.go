@@ -71,7 +71,9 @@ func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out,
 				return exported, nil
 			}
 			if part.Offset == 0 {
-				encoded = nil // This also discards the first parts of a message that has left the backlog since the previous page.
+				// A large message arrives in several parts, and this part starts a new message. Discard any incomplete message in
+				// the buffer, which has left the backlog since the previous page.
+				encoded = nil
 			}
 			if encoded, err = base64.StdEncoding.AppendDecode(encoded, []byte(part.Data)); err != nil {
 				return exported, fmt.Errorf("message %d: %w", part.Seq, err)
@@ -102,6 +104,7 @@ func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer
 	view.Sequence = last.Seq
 	view.Time = last.Stored
 	view.Encoded = encoded
-	view.Redelivered = false // the publisher set the header, so it says nothing about deliveries
+	// NewMessageView read Redelivered from the stored header, which the publisher set, and which says nothing about deliveries.
+	view.Redelivered = false
 	return output.JSONLine(out, exportedMessage{view.ForJSON(), last.DropInfo})
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// totalDrops adds up the drops of all causes.
 func totalDrops(p admin.LimitsPreview) (dropped admin.Amount) {
 	for _, amount := range p.Drops {
 		dropped.Messages += amount.Messages
@@ -39,7 +38,6 @@ func limitsLosses(p admin.LimitsPreview) []string {
 	return nil
 }
 
-// printLimitsPreview prints the effect of a change of limits.
 func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 	printEdit(w, admin.SubscriptionEdit{Name: p.Name, Changes: human.LimitChanges(p.Before, p.After), DryRun: true})
 	if p.Expires {

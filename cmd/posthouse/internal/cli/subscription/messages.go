@@ -15,7 +15,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// parseSeq parses a message's sequence number.
 func parseSeq(arg string) (uint64, error) {
 	seq, err := model.ParseCount(arg)
 	if err != nil || seq == 0 {
@@ -113,7 +112,8 @@ func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.Subscription
 func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep bool, confirm *command.Confirmation) error {
 	s, err := env.Admin.Subscription(cmd.Context(), ref)
 	if errors.Is(err, admin.ErrForbidden) {
-		// This error names the role needed for reading, which is not enough to purge. A dry run's error names the right role.
+		// Report the error of a dry-run purge instead of err. err names the role needed to read the subscription, which would
+		// mislead the user, because that role is not enough to purge.
 		_, refusal := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
 		return cmp.Or(refusal, err)
 	}
@@ -142,8 +142,8 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 	return env.Out.Printf(done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
 }
 
-// erasedText returns a suffix for the description of a purge, which counts the previously dropped messages that are erased, if
-// any.
+// erasedText returns a suffix for the description of a purge, or "". A purge can also erase messages that were dropped earlier
+// and were still recoverable, and the suffix counts those messages.
 func erasedText(verb string, r admin.DropResult) string {
 	if r.Erased == 0 {
 		return ""

@@ -36,7 +36,8 @@ func newQueue(env *command.Env) *cobra.Command {
 // queueWords rewrites the help of a subscription command for the equivalent queue command.
 var queueWords = strings.NewReplacer(
 	"subscription or queue", "queue",
-	"other subscription", "other subscription", // unchanged, because a queue's address can also have subscriptions
+	// Exempt this phrase from the next rule, because a queue's address can also have real subscriptions.
+	"other subscription", "other subscription",
 	"subscription", "queue",
 	"subscriber", "consumer",
 	"NAME", "ADDRESS",
@@ -95,7 +96,8 @@ STATUS shows the main reason why the queue is blocked. If it is not blocked, STA
 	}
 }
 
-// warnOfDurablePatterns names the queues that may have been created by mistake on a topic.
+// warnOfDurablePatterns warns about each queue that the policy does not declare, and whose address matches the pattern of a
+// durable subscription. Such an address was probably meant to be a topic.
 func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 	for _, s := range queues {
 		if s.DurablePattern != "" {
@@ -135,7 +137,7 @@ of an existing durable subscription matches the address.`,
 		request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
-			request.ID = s.ID // the user confirms this queue, not a later queue at the same address
+			request.ID = s.ID // Pin the ID, so that a queue that is recreated at this address during the prompt is not removed.
 			return command.Preview{
 				Losses:  []string{"removes " + describe(&s)},
 				Print:   func() error { return env.Out.Printf(s, "would remove %s\n", describe(&s)) },

@@ -44,7 +44,7 @@ restored.`,
 			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
 			if now || s.RestorableUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
-				request.ID = s.ID // the user confirms this subscription, not a later one with the same name
+				request.ID = s.ID // Pin the ID, so that a subscription that is recreated with this name during the prompt is not removed.
 				p.Drops = s.Messages
 				p.Recount = recountDeletion(cmd.Context(), env, request)
 			}

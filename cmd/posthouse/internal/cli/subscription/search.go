@@ -20,7 +20,7 @@ type search struct {
 
 	subscription string // only for dead letters: the originating subscription
 
-	dropped bool // dropped and filter are used only by peek
+	dropped bool // The fields dropped and filter select dropped messages instead of the backlog. Only peek uses them.
 	filter  admin.DropFilter
 }
 
@@ -59,7 +59,7 @@ func (s *search) isFiltered() bool {
 
 // read fetches pages until it has s.count messages, or the backlog ends.
 func (s *search) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
-	total := 0 // no progress bar, unless a filter makes the read slow
+	total := 0 // A total of 0 hides the progress bar. A filtered read can be slow, so it shows a bar with an unknown total (-1).
 	if s.isFiltered() {
 		total = -1
 	}

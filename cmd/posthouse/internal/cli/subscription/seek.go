@@ -49,7 +49,8 @@ backlog over its retention limits.`,
 				Losses: []string{effect},
 				Print:  func() error { return output.Print(env.Out, r, printSeek) },
 				Drops:  r.Skipped.Messages,
-				Recount: func() (uint64, error) { // "latest" and relative times advance during the prompt
+				// Count again, because "latest" and relative times advance during the prompt, so the seek may drop more messages.
+				Recount: func() (uint64, error) {
 					now, err := env.Admin.Seek(cmd.Context(), request)
 					return now.Skipped.Messages, err
 				},

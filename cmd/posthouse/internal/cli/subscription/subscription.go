@@ -1,4 +1,4 @@
-// Package subscription implements the commands for durable subscriptions, queues and dead letters. These commands form one family
+// Package subscription implements the commands for durable subscriptions, queues and dead letters. These commands share a package
 // because the admin API treats every queue, including a dead-letter queue, as a subscription owned by admin.QueueOwner.
 package subscription
 
@@ -47,8 +47,8 @@ func newSubscription(env *command.Env) *cobra.Command {
 	return command.Group(s, append([]*cobra.Command{newSubscriptionList(env, sel), newSubscriptionCreate(env, sel)}, existing...)...)
 }
 
-// sharedVerbs returns the subcommands that subscription and queue have in common. The help is written for a subscription, and
-// newQueue rewrites it with queueWords.
+// sharedVerbs returns the subcommands that `posthouse subscription` and `posthouse queue` have in common. The help is written for
+// a subscription, and newQueue rewrites it with queueWords.
 func sharedVerbs(env *command.Env, sel *selection) []*cobra.Command {
 	return []*cobra.Command{
 		newShow(env, sel), newWhy(env, sel), newSet(env, sel), newPause(env, sel), newResume(env, sel),
@@ -98,7 +98,8 @@ STATUS shows the main reason why the subscription is blocked. If it is not block
 				return err
 			}
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return sel.owner != "" && s.Owner != sel.owner })
-			// Clone, because --risk and --idle may remove exactly the rows whose shard is missing.
+			// Warn about unresponsive shards from a copy of the full list. --risk and --idle filter the list in place, and may
+			// remove the very subscriptions whose shard did not respond.
 			defer warnOfMissingShards(cmd.ErrOrStderr(), slices.Clone(all))
 			switch {
 			case deleted:
@@ -240,7 +241,9 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 	}
 	readLimits := command.LimitFlags(cmd.Flags(), &limits)
 	confirm := command.NewConfirmation(cmd)
-	isQueue := sel.owner == admin.QueueOwner // a queue has one address and no selector, and is always shared
+	// A queue gets no flags for editing addresses, selector or sharing, because a queue has one address and no selector, and is
+	// always shared.
+	isQueue := sel.owner == admin.QueueOwner
 	var edit editFlags
 	if !isQueue {
 		edit.add(cmd)
@@ -254,7 +257,8 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 		setsLimits := limits != (model.Limits{}) || reset
 		switch {
 		case edits && setsLimits:
-			// The two changes need separate requests, so a failure could leave the command half done.
+			// Refuse the combination. An edit and a change of limits need separate requests, so a failure could leave the command
+			// half done.
 			return exit.Usagef("change the limits with one command, and the addresses, selector or sharing with another")
 		case edits:
 			return runEdit(cmd, env, confirm, edit.request(cmd, sel.ref(args[0])))
@@ -284,8 +288,8 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 // setLimits changes a subscription's limits, and prints the limits that have changed.
 func setLimits(ctx context.Context, env *command.Env, change admin.SetLimitsRequest) error {
 	before, err := env.Admin.Subscription(ctx, change.SubscriptionRef)
-	// Ignore ErrForbidden here. A user who may not read the limits is also refused by SetLimits, whose error names the right
-	// role.
+	// Ignore ErrForbidden, which names the role needed only for reading. SetLimits refuses the same user below, with an error
+	// that names the role needed to change limits.
 	if err != nil && !errors.Is(err, admin.ErrForbidden) {
 		return err
 	}
@@ -329,7 +333,8 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	case s.Bound:
 		t.Row("  type", "queue, bound to exchanges")
 	case s.AutoCreated && s.Creator == "":
-		// An operator created the queue, or the caller is not allowed to see the creator.
+		// Without a creator, do not claim that a client created the queue. Either an operator created it, or the user is not
+		// allowed to see the creator.
 		t.Row("  type", "queue, not declared in the policy")
 	case s.AutoCreated:
 		t.Row("  type", "queue, auto-created by a client")
@@ -450,7 +455,8 @@ func overflowText(s *admin.Subscription) string {
 	return text
 }
 
-// lossText summarizes a subscription's losses: its dropped messages, plus the upper bound on its partition loss.
+// lossText summarizes a subscription's losses: its dropped messages, plus the upper bound on its partition loss (the messages
+// that were published at nodes that were partitioned when the subscription was created).
 func lossText(s *admin.Subscription) string {
 	text := human.Count(s.Dropped)
 	switch i := s.PartitionLoss; {

@@ -33,8 +33,8 @@ func (f *Flags) CheckUserFilter(cmd *cobra.Command) error {
 	return nil
 }
 
-// OpenAdmin returns an admin API client whose requests take at most timeout. If t has several nodes, OpenAdmin probes them, and
-// sets t.URL to the chosen node.
+// OpenAdmin returns an admin API client whose requests take at most timeout. If t has several nodes, OpenAdmin probes them for a
+// node that is ready, and sets t.URL to the chosen node.
 func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Client {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = t.tlsConfig
@@ -45,15 +45,15 @@ func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Cl
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		}}
 	if len(t.nodes) > 1 {
-		// If no node responds, the command's own request reports why.
+		// If no node responds, keep the first node, so that the command's own request fails and reports why.
 		t.URL = cmp.Or(chooseNode(ctx, *client, t.nodes), t.URL)
 		client.URL = t.URL.String()
 	}
 	return client
 }
 
-// HasLevel reports whether a user has a built-in role of at least the given level. Commands call HasLevel before an optional
-// request that the user did not ask for, because the node records each refused request in its audit log.
+// HasLevel reports whether a user has a built-in role of at least the given level. Commands use HasLevel to skip optional
+// requests that would be refused, because the node records each refused request in its audit log.
 func HasLevel(user admin.Identity, wanted auth.Level) bool {
 	suffices := func(role string) bool {
 		level, _ := auth.BuiltInRole(role)
@@ -66,8 +66,9 @@ func HasLevel(user admin.Identity, wanted auth.Level) bool {
 // Nodes returns the URLs of the target's nodes, without a login. The caller must not modify the result.
 func (t *Target) Nodes() []*url.URL { return t.nodes }
 
-// PeerURL returns the URL for a HOST:PORT that one of the target's nodes has reported. If the target has a login, PeerURL returns
-// an error unless the user's own CA will verify the peer, or the peer and all of the target's nodes are on loopback addresses.
+// PeerURL returns the URL of a peer, which is a node whose HOST:PORT another node has reported. The user did not choose that
+// address, so it must not receive the user's credentials unchecked. If the target has a login, PeerURL therefore returns an error
+// unless a CA that the user configured will verify the peer, or the peer and all of the target's nodes are on loopback addresses.
 func (t *Target) PeerURL(address string) (string, error) {
 	peer := &url.URL{Scheme: t.URL.Scheme, Host: address}
 	staysLocal := !isRemote(peer) && !slices.ContainsFunc(t.nodes, isRemote)
@@ -85,7 +86,7 @@ func (t *Target) ExplainAPI(err error) error {
 	case errors.Is(err, admin.ErrUnauthenticated) && t.User == "" && t.Token == "":
 		return fmt.Errorf("%s: %s", t.URL, t.loginMissing())
 	case errors.Is(err, admin.ErrUnauthenticated) && auth.IsJWT(t.Token):
-		// The node gives the reason, such as a wrong audience or several matching users.
+		// Keep the node's error, which says why the JWT was refused, such as a wrong audience or several matching users.
 		return fmt.Errorf("%s: login failed: %w", t.URL, err)
 	case errors.Is(err, admin.ErrUnauthenticated):
 		return fmt.Errorf("%s: %s", t.URL, t.loginRefused())
@@ -98,7 +99,8 @@ func (t *Target) ExplainAPI(err error) error {
 	return err
 }
 
-// advisingTransport sends the current token, and adds advice to connection errors.
+// advisingTransport adds the latest token to each request (a token file can change while a command runs), and adds advice to
+// connection errors.
 type advisingTransport struct {
 	next   http.RoundTripper
 	target *Target
@@ -109,7 +111,7 @@ func (a advisingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, a.target.explainConnect(err)
 	}
-	// A net/http TLS listener responds to plain HTTP with this status, in HTTP/1.0.
+	// Detect plain HTTP sent to a TLS port. A net/http TLS listener answers such a request with status 400 in HTTP/1.0.
 	if resp.StatusCode == http.StatusBadRequest && !resp.ProtoAtLeast(1, 1) {
 		defer resp.Body.Close()
 		if body, _ := io.ReadAll(io.LimitReader(resp.Body, 256)); strings.Contains(string(body), "HTTPS server") {

@@ -55,8 +55,8 @@ func (t *Target) Connect(ctx context.Context, options client.Options) (*client.C
 	return c, nil
 }
 
-// canReread reports whether the client can read the file again at each dial. A pipe or standard input cannot be read again,
-// because Select has consumed the contents.
+// canReread reports whether the AMQP client can read the file again whenever it reconnects. A pipe or standard input cannot be
+// read again, because Flags.Select has consumed the contents.
 func canReread(path string) bool {
 	info, err := os.Stat(path)
 	isDescriptor := path == "/dev/stdin" || strings.HasPrefix(path, "/dev/fd/")

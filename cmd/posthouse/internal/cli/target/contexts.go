@@ -89,7 +89,7 @@ func replaceFile(path string, content []byte) error {
 		path = resolved
 	}
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%s is not a regular file", path) // such as /dev/null
+		return fmt.Errorf("%s is not a regular file", path) // never replace a device such as /dev/null
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
@@ -144,7 +144,7 @@ func (s *Settings) ReadSecrets(cmd *cobra.Command, passwordStdin bool) (err erro
 	case s.hasIssuerToken() && (s.Password != "" || passwordStdin):
 		return exit.Usagef("a password and an issuer's token are both given; pass one of them")
 	case s.hasIssuerToken():
-		// The token serves both protocols, so the user needs no password.
+		// An issuer's token works for both AMQP and the admin API, so the context needs no password.
 	case s.User == "":
 		s.Token = cmp.Or(s.Token, env.Token)
 	case passwordStdin:

@@ -4,8 +4,9 @@ package target
 // request is therefore not retried at another node, where a purge, for example, could take effect a second time. Only commands
 // whose requests are idempotent fail over, by calling EnableFailover. For pub and sub, waypoint/client chooses the nodes.
 //
-// chooseNode probes the nodes concurrently, with staggered starts. With three nodes, the probes start after 0, 200 and 400 ms,
-// and all time out at 3.6 s. If the first host is down, the command can use the second node after little more than 200 ms.
+// chooseNode asks each node whether it is ready (a "probe"). The probes run concurrently, with staggered starts. With three
+// nodes, the probes start after 0, 200 and 400 ms, and all time out at 3.6 s (nodeTimeout plus 200 ms per node). If the first
+// host is down, the command can use the second node after little more than 200 ms.
 
 import (
 	"context"
@@ -22,8 +23,8 @@ import (
 const (
 	// nodeTimeout is how long a node may take to respond to a probe, when the target has several nodes.
 	nodeTimeout = 3 * time.Second
-	// probeStagger is the delay between the probes of consecutive nodes. The probes overlap because a host that is down may not
-	// even refuse the connection.
+	// probeStagger is the delay between the probes of consecutive nodes. A probe does not wait for the previous probe to fail,
+	// because a connection to a host that is down can hang until the timeout.
 	probeStagger = 200 * time.Millisecond
 )
 
@@ -64,7 +65,8 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 // checkReady returns nil if the node is ready. If the user may not query readiness, a successful login is enough.
 func checkReady(ctx context.Context, client *admin.Client) error {
 	if client.User == "" && client.Token == "" {
-		return client.Ready(ctx) // an anonymous caller either has all permissions or cannot log in
+		// There is no need to check the roles, because an anonymous caller either has all permissions or cannot log in.
+		return client.Ready(ctx)
 	}
 	me, err := client.WhoAmI(ctx)
 	if err != nil || !HasLevel(me, auth.Monitor) {
@@ -91,7 +93,7 @@ func (t *Target) EnableFailover(client *admin.Client) {
 type failoverTransport struct {
 	direct  admin.Client
 	nodes   []*url.URL
-	current atomic.Pointer[url.URL] // nil if the last request has failed
+	current atomic.Pointer[url.URL] // nil after a failed request, so that the next request chooses a node again
 }
 
 func (t *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {

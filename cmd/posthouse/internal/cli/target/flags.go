@@ -5,9 +5,10 @@ package target
 //
 // The sources are not merged field by field, because that would combine settings that do not belong together:
 //
-//   - The first source that names a server decides, even if it names only the other protocol's address. Otherwise `--url staging`
-//     would run an admin command on the context's production cluster.
-//   - The first source that names a login decides, and a context's password is used only for the context's user.
+//   - The first source that names any node supplies the addresses for both AMQP (--url) and the admin API (--api), even if it has
+//     only one of the two. Otherwise an admin command with `--url staging` would fall back to the context's admin API, which may
+//     be the production cluster.
+//   - The first source that names a login supplies the login, and a context's password is used only for the context's user.
 //   - A context's login is sent only to the context's own addresses, or over TLS to a node whose certificate the context's CA has
 //     signed.
 
@@ -51,7 +52,8 @@ func (p *Protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 	}
 	u, err := url.Parse(strings.TrimRight(address, "/"))
 	if err != nil || u.Hostname() == "" || (u.Scheme != p.plain && u.Scheme != p.secure) ||
-		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") { // an unescaped /, ? or # in the password has ended the host early
+		// An @ after the host means that a password contains an unescaped /, ? or #, so url.Parse has found the wrong host.
+		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") {
 		return nil, exit.Usagef("%s or %s: invalid URL; write %s://HOST:PORT or %s://HOST:PORT", p.flag, p.variable, p.plain, p.secure)
 	}
 	return u, nil
@@ -60,7 +62,7 @@ func (p *Protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 // parseList parses a comma-separated list of addresses. Only the first address may have a user and a password, and all addresses
 // must have the same scheme.
 func (p *Protocol) parseList(addresses string, tlsByDefault bool) (urls []*url.URL, err error) {
-	loginEnd := strings.LastIndex(addresses, "@") + 1 // a password may contain commas
+	loginEnd := strings.LastIndex(addresses, "@") + 1 // Split only after the last @, because a password may contain commas.
 	if strings.Count(addresses[:loginEnd], "://") > 1 {
 		return nil, exit.Usagef("%s or %s: only the first URL may have a user and a password, which apply to all", p.flag, p.variable)
 	}
@@ -91,15 +93,16 @@ func joinURLs(urls []*url.URL) string {
 
 // Settings holds the connection settings of one source. It is also the format of a context in the contexts file.
 type Settings struct {
-	URL            string `yaml:"url,omitempty" json:"url,omitempty"`
-	API            string `yaml:"api,omitempty" json:"api,omitempty"`
-	CA             string `yaml:"tls-ca,omitempty" json:"tlsCA,omitempty"`
-	Cert           string `yaml:"tls-cert,omitempty" json:"tlsCert,omitempty"`
-	Key            string `yaml:"tls-key,omitempty" json:"tlsKey,omitempty"`
-	User           string `yaml:"user,omitempty" json:"user,omitempty"`
-	Password       Secret `yaml:"password,omitempty" json:"-"`
-	Token          Secret `yaml:"token,omitempty" json:"-"`
-	TokenFile      string `yaml:"token-file,omitempty" json:"tokenFile,omitempty"` // instead of Token; see token.go
+	URL      string `yaml:"url,omitempty" json:"url,omitempty"`
+	API      string `yaml:"api,omitempty" json:"api,omitempty"`
+	CA       string `yaml:"tls-ca,omitempty" json:"tlsCA,omitempty"`
+	Cert     string `yaml:"tls-cert,omitempty" json:"tlsCert,omitempty"`
+	Key      string `yaml:"tls-key,omitempty" json:"tlsKey,omitempty"`
+	User     string `yaml:"user,omitempty" json:"user,omitempty"`
+	Password Secret `yaml:"password,omitempty" json:"-"`
+	Token    Secret `yaml:"token,omitempty" json:"-"`
+	// TokenFile replaces Token for an issuer's token (a JWT), which is short-lived and must be reread from its file.
+	TokenFile      string `yaml:"token-file,omitempty" json:"tokenFile,omitempty"`
 	AllowPlaintext bool   `yaml:"allow-plaintext,omitempty" json:"allowPlaintext,omitempty"`
 
 	context string // the context's name; empty for the flags and the environment
@@ -173,8 +176,8 @@ func (f *Flags) SelectedContext(file *ContextsFile) string {
 	return cmp.Or(f.contextName, os.Getenv("POSTHOUSE_CONTEXT"), file.Current)
 }
 
-// sources returns the sources in order of precedence. saved points to the context's entry in all, and is empty if no context is
-// selected.
+// sources returns the sources in order of precedence. The result saved points to the selected context's entry in that list. The
+// entry is empty if no context is selected.
 func (f *Flags) sources() (all []*Settings, saved *Settings, err error) {
 	flags, err := f.Read()
 	if err != nil {
@@ -278,12 +281,13 @@ func (t *Target) selectLogin(sources []*Settings) error {
 	case overAMQP && hasCert(login) && !t.TLS && login.User == "":
 		return exit.Usagef("a client certificate has no effect without TLS: begin --url with amqps://")
 	case presentsCert && (login.User == "" || lacksPassword):
-		// The certificate is the whole login.
+		// The certificate alone logs in, so no user or password is sent.
 	case !overAMQP && login.Token != "":
 		t.Token = string(login.Token)
 		t.SecretContext = login.context
 	case lacksPassword && ambient.HasToken():
-		// --user chooses whom $POSTHOUSE_TOKEN logs in as.
+		// There is a user without a password, and an issuer's token from another source, such as $POSTHOUSE_TOKEN. Log in with
+		// the token. The user name chooses among the users that the token matches.
 		return t.useIssuerToken(ambient, login.User)
 	case login.User != "":
 		t.User = login.User

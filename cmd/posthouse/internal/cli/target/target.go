@@ -21,11 +21,12 @@ import (
 type Target struct {
 	protocol      *Protocol
 	nodes         []*url.URL // the candidates, in order; without a user or password, so that they can be printed
-	URL           *url.URL   // the node in use; see failover.go
+	URL           *url.URL   // the node in use, which OpenAdmin chooses from nodes
 	TLS           bool
 	CA, Cert, Key string // PEM files
-	// hasOwnCA means that CA is set, and is the context's CA if a context applies. The system's CAs do not count, because they
-	// also sign the certificates of unrelated hosts.
+	// hasOwnCA means that the field CA is set, and is the context's CA if a context applies. PeerURL then allows sending the
+	// login to other nodes that this CA has signed. The system's CAs are not enough for that, because they also sign the
+	// certificates of unrelated hosts.
 	hasOwnCA       bool
 	tlsConfig      *tls.Config // set by Select
 	User, Password string
@@ -69,17 +70,19 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	return t, nil
 }
 
-// AdminTargetFor returns the admin API that is configured together with node, which is an AMQP target from Select. The result has
-// node's login, so there is never a prompt. The result is nil if there is no such API, or if a request would expose the login.
+// AdminTargetFor lets a command that uses AMQP also use the admin API. The parameter node is the command's AMQP target, from
+// Select. The result is the admin API that is configured together with that target. It reuses the AMQP login, so there is never a
+// prompt. The result is nil if there is no such API, or if a request would expose the login.
 func (f *Flags) AdminTargetFor(node *Target) *Target {
 	flags := *f
-	flags.PasswordFile, flags.tokenFile = "", "" // the files may be pipes that Select has consumed
+	// Do not read the secret files again, because they may be pipes that Select has consumed.
+	flags.PasswordFile, flags.tokenFile = "", ""
 	t, err := flags.Resolve(AdminAPI)
 	if err != nil || (t.exposed() && !t.AllowPlaintext) {
 		return nil
 	}
 	if t.withheld != "" && node.withheld == "" {
-		// node's login may come from the context, which does not trust this API's address.
+		// The AMQP login may come from the context, whose login must not be sent to this admin API's address.
 		return nil
 	}
 	t.User, t.Password, t.Token, t.tokenFile = node.User, node.Password, node.Token, node.tokenFile

@@ -53,7 +53,7 @@ func (t *Target) sendWithToken(transport http.RoundTripper, r *http.Request) (*h
 	for {
 		attempt := r.Clone(ctx)
 		if r.GetBody != nil {
-			attempt.Body, _ = r.GetBody() // admin.Client's bodies are in memory
+			attempt.Body, _ = r.GetBody() // cannot fail, because admin.Client's request bodies are in memory
 		}
 		// If the file is unreadable while being replaced, keep the command's original token, which may still be valid.
 		if token, err := t.currentToken(ctx); err == nil && token != "" {
@@ -62,7 +62,8 @@ func (t *Target) sendWithToken(transport http.RoundTripper, r *http.Request) (*h
 		resp, err := transport.RoundTrip(attempt)
 		asksForRetry := err == nil && resp.StatusCode == http.StatusServiceUnavailable && resp.Header.Get("Retry-After") != ""
 		deadline, hasDeadline := ctx.Deadline()
-		isLast := hasDeadline && time.Until(deadline) < 2*pause // the node's error is more useful than a timeout
+		// Stop retrying shortly before the deadline, because the node's error is more useful than a timeout.
+		isLast := hasDeadline && time.Until(deadline) < 2*pause
 		if !asksForRetry || isLast || !auth.IsJWT(t.Token) {
 			return resp, err
 		}
