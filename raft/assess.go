@@ -234,8 +234,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 			withData = append(withData, name)
 		}
 	}
-	// Report the most specific refusal reason. This directory counts towards a quorum only if a node could start from the
-	// directory without a recovery.
+	// Report the most specific refusal reason. This directory counts towards a quorum only if a node could start from it as it
+	// is.
 	usable := !a.Interrupted && a.Excluded == ""
 	switch {
 	case len(removedBy) > 0:
@@ -245,8 +245,7 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 		a.RefusalReason = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); %s",
 			strings.Join(original, ", "), abandonRemedy)
 	case a.RefusalReason != "" || len(withData) == 0:
-		// There is nothing to add. Either the loop above has already set a refusal reason about another formation, or no
-		// responding member has data that a recovery could lose.
+		// Either there already is a refusal reason, or no responding member has data that a recovery could lose.
 	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
 		// Every group has a quorum.
 		a.RefusalReason = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+

@@ -42,9 +42,9 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	if eligible[assignedLeader(group)] {
 		return assignedLeader(group), true
 	}
-	// The assigned leader is unavailable, so choose the voter that leads the fewest groups. Other groups may need a substitute
-	// too, and their leaders choose without coordination. So that they do not all pick the same node, first repeat the choices of
-	// the affected groups with lower IDs, and include those in the counts.
+	// The assigned leader is unavailable, so substitute the voter that leads the fewest groups. Other groups may be choosing a
+	// substitute too, and must not all pick the same node. So each leader first works out what the groups with lower IDs will
+	// pick, and counts those picks.
 	leads := map[string]int{}
 	for _, id := range groups {
 		leads[assignedLeader(id)]++
@@ -149,7 +149,7 @@ func (b *balancer) check() {
 		eligible[node] = true
 	}
 	stable := g.cfg.BalanceStable
-	// serves is false if this leader cannot serve clients: it is isolated, or its disk is full and another voter could lead.
+	// A leader is missing from b.since if it cannot serve: it is isolated, or its disk is full and another voter could lead.
 	_, serves := b.since[self]
 	if home := roster.Leaders[g.id]; eligible[self] && home != "" && !slices.Contains(voters, home) {
 		return // the assigned leader is not a voter yet, so any transfer would have to be repeated later
@@ -164,8 +164,8 @@ func (b *balancer) check() {
 		// This node should not lead, or the operator has asked to rebalance. In both cases, do not wait for a stable successor.
 		stable = 0
 	} else if g.status.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
-		// Do not move the leader soon after a handover. Also stay if this node leads as a last resort (eligible although
-		// shouldLead is false): every other candidate is then a last resort too, so a transfer would gain nothing.
+		// Do not move the leadership soon after a handover. A node that should not lead is eligible only if no candidate is
+		// better, so a transfer would gain nothing in that case either.
 		return
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)
@@ -209,8 +209,7 @@ func (b *balancer) findFitVoters(inst *instance, stalls membership.StallReports)
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	// The senders are the nodes that send work to the group's leader. A node's score is the number of senders whose work at that
-	// node is stalled, so lower is better.
+	// A node's score counts the senders whose work to or from that node is stalled, so lower is better.
 	senders := b.group.senders(voters)
 	own := stalls.Score(b.group.node.Name(), senders, membership.Suspected)
 	last := b.group.status.lastHandover()

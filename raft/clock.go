@@ -67,8 +67,8 @@ func (c *elapsedClock) report() membership.ElapsedReport {
 	return membership.ElapsedReport{Term: c.pos.term, N: c.pos.n, Time: c.nowLocked()}
 }
 
-// applied rebases the estimate on the command at pos. The estimate may decrease, because a replica that kept running while the
-// quorum was down has counted time that the group recorded as a jump.
+// applied resets a follower's estimate to the time of the command just applied. The estimate can go back: while the quorum was
+// down, this replica may have kept counting, whereas the group recorded the outage as a jump.
 func (c *elapsedClock) applied(pos position) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -88,7 +88,7 @@ func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 }
 
 // lead makes this replica the source of elapsed time. It returns the time of the last command; all later commands get a higher
-// time. In a group without commands, elapsed time starts at the wall-clock time in the parameter wall.
+// time. A group without commands starts at the given wall-clock time.
 func (c *elapsedClock) lead(wall int64) (last int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,8 +121,7 @@ type groupClock struct {
 	elapsed  elapsedClock
 	timeline atomic.Pointer[clustertime.Timeline] // the timeline of the last applied clock entry
 	writing  atomic.Bool                          // a clock entry is in flight
-	// A new epoch (a period in which this leader accepts proposals) is not announced yet, because the time without a leader may
-	// first have to be recorded as a jump.
+	// opening delays the announcement of a new epoch until any time without a leader has been recorded as a jump.
 	opening atomic.Bool
 
 	mu     sync.Mutex // serializes check
@@ -179,9 +178,9 @@ func (c *groupClock) check() {
 	}
 	now := g.Now()
 	timeline := g.Timeline()
-	// skew is how far the quorum's wall clock is ahead of the timeline. If the voters' clocks disagree, the quorum's time is only
-	// known to lie between reached and notPassed (see quorumRange). Take the value in that range that is closest to the time that
-	// message expiry uses. Then a minority of wrong clocks can neither cause a jump nor keep a forward jump pending.
+	// Compute how far the quorum's wall clock is ahead of the timeline. If the voters' clocks disagree, that skew is a range; see
+	// quorumRange. Pick the value closest to the skew that message expiry already assumes, so that a minority of wrong clocks can
+	// neither cause a jump nor keep a forward jump pending.
 	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, before))
 	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()
@@ -199,8 +198,8 @@ func (c *groupClock) check() {
 		// A difference within the tolerance is drift, and needs no entry.
 		c.elapsed.slew(jump)
 	}
-	// The next jump is recorded as having happened after c.agreed. Do not advance c.agreed while the voters' clocks disagree,
-	// because that jump may already have begun.
+	// c.agreed marks the earliest time at which the next jump can have happened. If the voters' clocks disagree, a jump may
+	// already have begun, so leave the mark where it is.
 	if notPassed-reached <= clustertime.Tolerance {
 		c.agreed = now
 	}
@@ -279,10 +278,9 @@ func (g *Group) quorumWall() (reached, notPassed int64, ok bool) {
 	return quorumRange(clocks, voters)
 }
 
-// quorumRange returns the latest time that a quorum of the voters has reached, and the earliest time that a quorum has not
-// passed. Both are the median if an odd number of voters have all reported. With three voters, the clocks 100, 105 and 900 give
-// 105 and 105, and the clocks 100 and 900 alone give 100 and 900. quorumRange sorts clocks, and returns false if there are fewer
-// clocks than a quorum.
+// quorumRange bounds the true time, assuming that a quorum of the clocks is right. It returns the latest time that a quorum has
+// reached, and the earliest time that a quorum has not passed. With three voters, the clocks 100, 105 and 900 give 105 and 105,
+// but 100 and 900 alone give 100 and 900. quorumRange sorts clocks, and returns false without a quorum.
 func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool) {
 	quorum := voters/2 + 1
 	if len(clocks) < quorum {
@@ -299,9 +297,9 @@ func (n *Node) peerClock(m Member, own int64) (int64, bool) {
 	if p.Last == nil || p.Last.Self != membership.DirectoryOf(m.Replica) {
 		return 0, false
 	}
-	// The peer read its clock at some point during the round trip, and rounded down, so its clock is now between earliest and
-	// latest. Take the value that is closest to this node's clock. With asymmetric latency the midpoint would be wrong, the
-	// leader would correct that error as drift, and delays measured in elapsed time would end early.
+	// The peer read its clock at an unknown point in the round trip, so only a range is known. Take the value closest to this
+	// node's clock. The midpoint would be wrong if latency is asymmetric, and correcting that error as drift would make delays
+	// end early. The extra millisecond allows for rounding.
 	earliest := p.Last.Clock + time.Since(p.Received).Milliseconds()
 	latest := p.Last.Clock + time.Since(p.Requested).Milliseconds() + 1
 	isUsable := p.Live && p.Received.Sub(p.Requested) <= maxClockRoundTrip

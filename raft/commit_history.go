@@ -7,12 +7,12 @@ import (
 	"time"
 )
 
-// commitHistory samples the commit index over time, to decide whether a replica is caught up. A replica's status report is always
-// slightly old, so under steady load no replica would ever appear to reach the current commit index. A replica therefore counts
-// as caught up if it has the entries that were committed a short time ago, namely commitHistory.lag. For example, with the
-// default lag of 600 ms and 1,000 entries per second, a replica may be about 600 entries behind.
+// commitHistory samples the commit index over time, to decide whether a replica is caught up. Status reports are always slightly
+// old, so under steady load no replica would ever appear to reach the current commit index. It is therefore enough to have the
+// entries that were committed a short time ago. For example, with the default lag of 600 ms and 1,000 entries per second, a
+// replica may be about 600 entries behind.
 type commitHistory struct {
-	lag time.Duration // the allowed lag
+	lag time.Duration
 
 	mu      sync.Mutex
 	samples []sample // oldest first; only the first can be older than lag
@@ -91,10 +91,9 @@ func (g *Group) CaughtUp() bool {
 	return reached
 }
 
-// isKnownVoter reports whether this replica is a voter in the committed configuration, and in the latest configuration of every
-// live voter. The second condition matters because this replica's promotion to voter can commit before some other voter has
-// received the entry. Until the entry arrives, that voter neither asks this replica for a vote nor votes for this replica. Nor
-// can the group count on a replica that this one replaces, because the leader removes the old replica before the promotion; see
+// isKnownVoter reports whether this replica is a committed voter, and every live voter knows that. A promotion can commit before
+// it reaches every voter. A voter that has not received the promotion neither asks this replica for a vote nor votes for it. If
+// this replica replaces another, the group is a vote short meanwhile, because the old replica is removed first; see
 // membership.GroupView.NextStep.
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
@@ -102,9 +101,8 @@ func (g *Group) isKnownVoter() bool {
 	usesPlacement := g.node.roster.current().Placement != nil
 	for _, gs := range g.peerReplicas() {
 		if usesPlacement && !gs.CaughtUp {
-			// Ignore a peer that is not caught up, if shards are placed on only some members. The peer may be behind for lack of
-			// disk space, which only further moves of replicas can fix, so waiting for the peer could block the fix. Meanwhile
-			// the peer's own node reports that it is not ready.
+			// With placed shards, do not wait for a peer that is behind. The peer may lack disk space, and waiting could block
+			// the replica moves that would free some. The peer's own node reports that it is not ready.
 			continue
 		}
 		if committed.hasVoter(gs.Replica) && len(gs.Voters) > 0 && !slices.Contains(gs.Voters, self) {

@@ -42,7 +42,7 @@ const (
 // comparison is the replicated record of a round. It is immutable.
 type comparison struct {
 	Round int64 // the elapsed time at which the round began; 0 before the first round
-	// Roster.Compare, which each request by an operator raises, as of the start of the round.
+	// Request is Roster.Compare at the start of the round. A higher value in the Roster means that an operator wants a new round.
 	Request uint64            `json:",omitempty"`
 	Hashes  map[string]string `json:",omitempty"` // by replica; empty until the verdict
 
@@ -51,10 +51,10 @@ type comparison struct {
 	Differs  []string `json:",omitempty"` // the IDs of the replicas that differ, sorted
 }
 
-// minorityReplicas returns the replicas whose hash lacks a majority. differedBefore lists the replicas that differed in the
-// previous verdict. Such a replica still counts as different if it has no hash, and otherwise has only half a vote. The half vote
-// matters when one of three replicas is down and another has differed: the correct hash wins by 1 to 0.5, whereas equal votes
-// would tie and mark both replicas as different.
+// minorityReplicas returns the replicas whose hash lacks a majority.
+//
+// A replica that differed in the previous verdict gets only half a vote. Otherwise, with one of three replicas down, it would tie
+// with the correct replica, and both would be marked as different. If it has no hash this time, it stays marked.
 func minorityReplicas(hashes map[string]string, differedBefore []string) (differs []string) {
 	votes, total := map[string]int{}, 0
 	for replica, hash := range hashes {
@@ -199,10 +199,8 @@ func (c *comparer) check() {
 	case seen.hashing || (seen.awaitsHash && age < hashStartTimeout):
 		// Wait for the missing hash. With only two of three hashes, a mismatch would also mark the correct replica as different.
 	case hasNewHashes && len(seen.hashes) > 1:
-		// A verdict needs at least two hashes.
 		c.propose(epoch, c.withVerdict(latest, seen.hashes, reports))
 	case (isRequested || isDue) && seen.live > 1:
-		// Start a round, but only if there are at least two live replicas to compare.
 		c.propose(epoch, comparison{Round: g.Now(), Request: request, Finished: latest.Finished, Differs: latest.Differs})
 	}
 }
@@ -215,7 +213,7 @@ type roundSurvey struct {
 	hashing     bool              // some replica is hashing
 	awaitsHash  bool              // some replica has not reported a hash
 	interrupted bool              // some replica has passed the round's entry without getting a hash
-	restarted   bool              // some replica no longer knows the hash that the round records for it
+	restarted   bool              // some replica has restarted since it supplied its hash
 }
 
 func surveyRound(round comparison, reports []Report) roundSurvey {

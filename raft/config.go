@@ -54,8 +54,8 @@ type Config struct {
 	// Admit, if not nil, is called for each accepted connection that comes from a member and begins with a valid handshake.
 	// Listener should limit the number of open connections for which Admit has not been called yet.
 	Admit func(net.Conn)
-	// Authenticated means that Listener and Admit verify the names of nodes. This node then trusts incoming requests, so a
-	// recovered cluster can fence this node (stop it for good) even if this node cannot connect to that cluster.
+	// Authenticated means that Listener and Admit verify the names of nodes, so that incoming requests can be trusted. A
+	// recovered cluster can then fence this node even if this node cannot connect to that cluster.
 	Authenticated bool
 	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
 	Dial func(ctx context.Context, to Peer) (net.Conn, error)

@@ -16,18 +16,16 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval, each node polls each peer (see peerset.Set): the node sends its own status on a connection that it has
-// dialed, called a control stream, and the peer responds with the peer's status. While neither status changes, the interval is
-// idleReportInterval. A message is a 32-bit length followed by JSON, and unknown fields are ignored.
+// Every reportInterval, each node polls each peer (see peerset.Set). The node dials a connection, called a control stream, and
+// sends its own status, and the peer responds with its status. While neither status changes, the interval is idleReportInterval.
+// A message is a 32-bit length followed by JSON, and unknown fields are ignored.
 //
-// A node trusts only the status in a response, not the status in a request. Two data directories can claim the same node name,
-// but a response comes from the peer's address, which two directories cannot share. The exception is an authenticated request
-// from another formation (another lifetime of the cluster, such as after a recovery), which can fence this node; see
-// lineage.contacted.
+// A node trusts responses, not requests. Two data directories can claim the same node name, but only one can respond at the
+// peer's address. The exception is an authenticated request from another formation, such as a recovered cluster, which can fence
+// this node; see lineage.contacted.
 //
-// A requester that is not in the Roster (the member list) gets a brief response, which shows that the requester has not been
-// added yet or was removed. Its request is used only to detect an unlisted caller: a node that already belongs to a cluster with
-// this name, although this node does not list it; see unlisted_caller.go.
+// A requester that is not in the Roster gets a brief response, which shows that it has not been added yet or was removed. If that
+// requester already belongs to a cluster with this name, it is an unlisted caller; see unlisted_caller.go.
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -127,8 +125,7 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	defer cancel()
 	p := stream.Preamble{Kind: stream.KindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
-		// An excluded node (one that was removed or fenced) sends no formation, so that the peer does not treat this node as an
-		// unlisted caller during the handshake.
+		// A removed or fenced node sends no formation, so that the peer does not mistake it for an unlisted caller.
 		p.Formation = n.record().Membership.Formation
 	}
 	return n.dialAddress(ctx, to, p)
@@ -149,7 +146,7 @@ func (n *Node) exchange(c net.Conn, request *membership.NodeStatus) (*membership
 	return &s, nil
 }
 
-// serveControl responds to status requests on c. The parameter from is the data directory that the peer named in the handshake.
+// serveControl responds to status requests from the data directory that was named in the handshake.
 func (n *Node) serveControl(c net.Conn, from string) {
 	st, err := n.control.Add(c, true)
 	if err != nil {
@@ -164,7 +161,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 		if err := stream.ReadMessage(st, &request); err != nil {
 			return
 		}
-		if request.Self != from { // Reject a request that names another directory than the handshake did.
+		if request.Self != from {
 			return
 		}
 		if err := stream.WriteMessage(st, n.respond(&request)); err != nil {
@@ -202,8 +199,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 			s.Refused = n.unlistedCallers.handleCall(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
-		// The request is a probe for a node that is not running, from Assess or OccupiedPeers. A probe must have no effect on
-		// this node, and has no incarnation (the number of a node's start) to verify.
+		// Assess and OccupiedPeers send probes on behalf of a node that is not running. There is no incarnation to verify, and a
+		// probe must have no effect on this node.
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
@@ -246,8 +243,8 @@ func (n *Node) status() *membership.NodeStatus {
 		s.Groups = append(s.Groups, g.report())
 		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
 	}
-	// Read the Roster version after the groups' terms. A leader relies on the version being at least as new as the one that this
-	// node had on entering the reported term; see membership.GroupView.confirmed.
+	// Read the Roster version after the groups' terms. Otherwise the status could pair a new term with an outdated version, and a
+	// leader could wrongly conclude that its own Roster is current; see membership.GroupView.confirmed.
 	s.RosterVersion = n.record().Roster.Version
 	s.Clock = n.cfg.Clock().UnixMilli()
 	return s
@@ -262,8 +259,8 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 	if err := (lineage{n}).handlePeerStatus(s); err != nil {
 		return err
 	}
-	// Adopt the Roster first, because the checks below return early in two cases that need it: a peer that is not a member may
-	// have a newer Roster, and this node learns of its own removal from the Roster.
+	// Adopt the Roster before the early returns below. Even a peer that is not a member may have a newer Roster, and the Roster
+	// is how this node learns of its own removal.
 	if s.Roster != nil {
 		if err := n.roster.adopt(s.Membership.Formation, *s.Roster); err != nil {
 			return err

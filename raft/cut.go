@@ -86,8 +86,7 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 		cuts[i] = &groupCut{group: g}
 		defer cuts[i].close()
 	}
-	// The function each runs one step for all groups, with at most limit groups at a time. The first failure cancels the step for
-	// the other groups.
+	// Run one step for all groups concurrently. The first failure cancels the step for the other groups.
 	each := func(limit int, step func(*groupCut, context.Context) error) error {
 		steps, ctx := errgroup.WithContext(ctx)
 		steps.SetLimit(limit)
@@ -242,8 +241,7 @@ func (p *cutPoints) serve(conn net.Conn) {
 		caller.respond(cutResponse{}, errNoLeader)
 		return
 	}
-	// Pause new commands until the context held ends: at the caller's cutRelease, on any return, or after maxHold. The proposer
-	// resumes exactly once.
+	// Pause new commands. They resume, exactly once, when the caller sends cutRelease, maxHold expires, or this function returns.
 	g.proposer.pause()
 	held, release := context.WithTimeout(g.ctx, maxHold+g.DiskAllowance())
 	defer release()
@@ -278,7 +276,7 @@ func (p *cutPoints) serve(conn net.Conn) {
 	}
 }
 
-// verifyEpoch returns nil if a quorum confirms that this replica has led without interruption since the Leadership l was read.
+// verifyEpoch returns nil if a quorum confirms that this replica has led without interruption since l was read.
 func (p *cutPoints) verifyEpoch(l Leadership) error {
 	g := p.group
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.RPCTimeout)

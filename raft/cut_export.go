@@ -42,8 +42,8 @@ var (
 	errReplicaChanged  = errors.New("the replica was moved, or has fallen behind")
 )
 
-// localExport is an export of this node's replica. It is first armed: it waits until the replica has applied the command at the
-// position target, and only then starts.
+// localExport is an export of this node's replica. Until the replica reaches the target position, the export is only armed, and
+// has not started.
 type localExport struct {
 	group   *Group
 	target  position
@@ -75,8 +75,8 @@ func (e *localExport) await(ctx context.Context) error {
 		return e.err
 	}
 	if g.instance() == nil {
-		// The replica has stopped, perhaps because its group has moved away. An open export delays the discarding of the data
-		// (see cutPoints.inUse), but this export may have started too late for that.
+		// The replica has stopped, perhaps because its group has moved away. The data may already have been discarded when this
+		// export started; see cutPoints.inUse.
 		return errReplicaChanged
 	}
 	if s, ok := g.fsm.sm.(Summarizer); ok {
@@ -182,11 +182,11 @@ func (p *cutPoints) check() {
 		case -1:
 			continue
 		case 0:
-			// The replica is exactly at the target, and cannot apply a later command meanwhile: either check was called by the
-			// fsm, or it was called by arm while the leader is still paused.
+			// The replica is at the target and cannot move on, because either the fsm is the caller or the leader is still
+			// paused.
 			//
-			// The export's index may exceed the applied index, because it can include Raft's no-op entries, which the fsm never
-			// sees. A lower index means that the state has been discarded.
+			// An export behind the applied index means that the state has been discarded. An export ahead of that index is
+			// normal, because the fsm never sees Raft's no-op entries.
 			if e.export, e.err = p.group.state.StartExport(); e.err == nil && e.export.Header().Index < applied {
 				e.err = errors.New("this node's replica is being reseeded")
 			}

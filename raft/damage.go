@@ -16,10 +16,11 @@ import (
 // Meanwhile:
 //
 //   - A replica that has lost entries or votes does not run, because it could help elect a leader that lacks the lost entries.
-//   - A replica that has lost only payloads (data that the state still points to in entries that Raft has truncated) runs as a
-//     witness. The log and the vote are intact, so a witness votes, appends and applies as usual. A witness must not read a
-//     payload, and so accepts no proposals and sends no snapshot. A witness does campaign: it cannot vote for a candidate with a
-//     shorter log, so it may be the only replica that can win. If elected, the witness replicates its log and hands over.
+//   - A replica that has lost only payloads runs as a witness. (When Raft truncates the log, storage keeps the old segment files
+//     whose payloads the state still points to. Here only such a file is damaged.) The log and the vote are intact, so a witness
+//     votes, appends and applies as usual. A witness must not read a payload, and so accepts no proposals and sends no snapshot.
+//     A witness does campaign: it cannot vote for a candidate with a shorter log, so it may be the only replica that can win. If
+//     elected, the witness replicates its log and hands over.
 //
 // Witnesses are needed when, for example, the group is on nodes A, B and C, and C's data directory was replaced. Leader A finds a
 // damaged payload while copying the group to C. The old replica of C has been removed, and the new replica does not vote yet, so
@@ -71,8 +72,8 @@ func (g *Group) repair(damage error) {
 }
 
 // canReseed reports whether a peer is the leader, and has a quorum of running voters without this replica. Two witnesses must not
-// each rely on the other's vote and be reseeded together. So witnesses go in the order of their node names: another witness
-// counts towards the quorum only if its name sorts after this node's name.
+// each count on the other's vote and both discard their logs. So a witness counts only the witnesses whose node names sort after
+// its own.
 func (g *Group) canReseed() bool {
 	var leader *membership.GroupStatus
 	var running []string
@@ -80,8 +81,7 @@ func (g *Group) canReseed() bool {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
 		}
-		// Count the peer if its Raft is running, which a non-empty Voters shows. A running peer that is damaged is a witness, and
-		// counts only if its name sorts later.
+		// A peer lists voters only while its Raft is running. A damaged peer that is running is a witness.
 		if len(gs.Voters) > 0 && (!gs.Damaged || membership.NodeOf(s.Self) > g.node.Name()) {
 			running = append(running, gs.Replica)
 		}
@@ -107,8 +107,8 @@ func (g *Group) startGeneration(discard func() error) bool {
 	g.catchUp.reached.Store(false)
 	g.sender.Close() // ends any snapshot transfers left from when this replica led
 	g.receiver.DropStaged()
-	// If the state is kept, it will be ahead of the empty log. checkConsistency treats that as lost entries, unless
-	// Record.Reseeded has the state's index. Record the index before discarding the log, in case of a crash in between.
+	// A state that outlives its log looks to checkConsistency as if entries were lost. Record that this is deliberate, and do so
+	// before discarding the log, in case of a crash in between.
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *journal.Record) { r.Reseeded[g.id] = applied })
 	if err == nil {

@@ -59,8 +59,8 @@ func (d *dormancy) placedElsewhere(r Roster) bool {
 // update decides and reports whether the replica is dormant under r. The Raft instance must be closed.
 func (d *dormancy) update(r Roster) bool {
 	g := d.group
-	// A replica that has been in a configuration (memberAt is not 0) does not count as empty. This matters on the nodes that
-	// formed the cluster, whose replicas are voters even before anything is written.
+	// A replica that has ever been in a configuration does not count as empty. A founder's replica, for example, is a voter
+	// before anything is written.
 	isEmpty := g.log.Last() == 0 && g.state.Applied() == 0 && g.memberAt() == 0 && !g.isDamaged()
 	d.dormant.Store(isEmpty && d.placedElsewhere(r))
 	return d.dormant.Load()
@@ -85,8 +85,8 @@ func (d *dormancy) wait(ctx context.Context) {
 func (d *dormancy) isAbandoned(replica string) bool {
 	g := d.group
 	roster := g.node.roster.current()
-	// Never report a replica without a Raft instance, which may be about to become dormant. The caller's discard request would
-	// then stay pending until the group moves here, and would discard the new replica.
+	// A replica without a Raft instance may be about to become dormant. A request to discard it would then stay pending until the
+	// group moves here, and would hit the new replica.
 	if g.instance() == nil || !d.placedElsewhere(roster) {
 		return false
 	}

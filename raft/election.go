@@ -17,15 +17,15 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// checkLeaderContact makes a follower start an election if the leader has been silent for the heartbeat timeout. learned is when
-// the follower learned of that leader. The result is the longest time that the caller may wait before calling again.
+// checkLeaderContact makes a follower start an election if the leader has been silent for the heartbeat timeout. It takes the
+// time at which the follower learned of that leader, and returns how long the caller may wait before calling again.
 func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	timeout := inst.group.cfg.HeartbeatTimeout
 	if leader, _ := inst.raft.LeaderWithID(); leader == "" || inst.raft.State() != hraft.Follower {
 		return timeout
 	}
-	// Measure the silence from the later of LastContact and the parameter learned. LastContact alone can predate a new leader,
-	// because an append that does not match the log names the leader but does not update LastContact.
+	// A new leader gets a full timeout. LastContact alone can predate that leader, because an append that does not match the log
+	// names the leader but does not update LastContact.
 	if silence := min(time.Since(inst.raft.LastContact()), time.Since(learned)); silence < timeout {
 		return timeout - silence
 	}
@@ -64,9 +64,8 @@ func (w *leadershipWatch) updateElectionTimeout() {
 	if timeout > before || inst.raft.State() != hraft.Candidate {
 		return
 	}
-	// The timeout has shrunk while this candidate still waits with the old, longer timeout. Restart the timer to end a split vote
-	// sooner. But skip the restart if the new timer could fire after the deadline of the previous restart (w.timerEnds), because
-	// repeated restarts might then keep the timer from ever firing.
+	// This candidate is still waiting with the old, longer timeout, so restart the timer to end a split vote sooner. A restart
+	// must not postpone the deadline of the previous restart, or the timer might never fire.
 	now := time.Now()
 	ends := now.Add(2 * timeout) // the library waits for one to two timeouts
 	postpones := now.Before(w.timerEnds) && ends.After(w.timerEnds)

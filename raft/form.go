@@ -30,9 +30,8 @@ func (n *Node) form() error {
 			err = m.CheckShards(n.cfg.Shards, peers)
 		}
 		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
-			// A promise cannot be withdrawn, so first make sure that this node is not meant to join an existing cluster. Only a
-			// node with a listener and no configured peers is at risk. mayFormCluster makes such a node wait for a poll from an
-			// existing cluster.
+			// A promise cannot be withdrawn. A node with a listener but no configured peers may be meant to join an existing
+			// cluster, so it first waits to see whether such a cluster polls it.
 			var ok bool
 			if ok, err = n.unlistedCallers.mayFormCluster(); !ok {
 				next = m
@@ -97,9 +96,8 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 		}
 	}
 	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
-		// This directory was restored from a backup. (A recovery also raises Generation, but a recovered directory is already a
-		// member, and never gets here.) The restore has listed all members of the backup as removed. The configured nodes replace
-		// these members, and may reuse their names.
+		// This directory was restored from a backup. The restore marked all the old members as removed. The configured nodes
+		// replace them, and may reuse their names. A recovered directory never gets here, because it is already a member.
 		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
 		reused := func(name string) bool { return membership.Staying(restored, name) }
 		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), reused)

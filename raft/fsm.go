@@ -125,8 +125,7 @@ func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 
 func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	if l.Type == hraft.LogConfiguration {
-		// Apply a configuration even if the check below skips the entry as already applied. The fsm keeps the configuration only
-		// in memory, so the stored state does not include it.
+		// The stored state does not include the configuration, so apply it even if the entry is skipped below as already applied.
 		f.applyConfiguration(l)
 	}
 	f.mu.Lock()
@@ -261,7 +260,6 @@ func (f *fsm) Restore(io.ReadCloser) error {
 	return g.snapshots.WithRecordLocked(func() error { return f.install(meta) })
 }
 
-// install does the work of Restore.
 func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 	g := f.group
 	g.sender.Close() // ends any snapshot transfers left from when this replica led

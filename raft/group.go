@@ -107,8 +107,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	if reason := cmp.Or(n.record().Excluded, n.record().Removed[id]); reason != "" {
 		g.status.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
 	} else if g.status.damaged == nil || g.canWitness(g.status.damaged) {
-		// Check only a log that will be used: the replica is intact, or is a witness (damaged, but still able to vote).
-		// Group.repair discards any other log.
+		// Check the log only if the replica is intact or a witness. Group.repair discards any other log.
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}

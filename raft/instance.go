@@ -39,10 +39,11 @@ type instance struct {
 	idle    chan struct{} // closed once closing is set and waiting is 0
 }
 
-// checkConsistency verifies that the log, the state and the snapshot record (the index up to which the flushed state includes the
-// log) agree before Raft starts. Raft checks nothing itself, because NoSnapshotRestoreOnStart is set. checkConsistency also loads
-// the record's index, term and configuration, and discards a log that does not continue from the record, as after a crash during
-// a snapshot installation.
+// checkConsistency verifies that the log, the state and the snapshot record agree before Raft starts. Raft checks nothing itself,
+// because NoSnapshotRestoreOnStart is set.
+//
+// checkConsistency also loads the record's index, term and configuration. It discards a log that does not continue from the
+// record, which a crash during a snapshot installation can leave behind.
 func (g *Group) checkConsistency() error {
 	metas, err := g.snapshots.List()
 	if err != nil {
@@ -65,8 +66,7 @@ func (g *Group) checkConsistency() error {
 		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id,
 			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
-		// Entries are missing between the record and the log, as in the next case. Here the state is empty too, so its directory
-		// was probably moved or deleted, which the operator may be able to undo.
+		// Entries are missing and the state is empty. Its directory was probably moved, which the operator may be able to undo.
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; "+
 			"put the state directory back if it is intact; otherwise %s", ErrInconsistent, g.id, first, storage.RemedySingleNode)
 	case last != 0 && first > index+1:

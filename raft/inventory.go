@@ -21,8 +21,7 @@ import (
 // copy of each group. PrepareExport returns an Inventory, which can be stored as JSON.
 type Inventory = membership.Inventory
 
-// survivors returns the inventory of this directory, followed by imports, the inventories of other nodes' directories. The node
-// must not have started.
+// survivors returns the inventory of this directory, followed by the imported inventories. The node must not have started.
 func (n *Node) survivors(imports []Inventory) (membership.Inventories, error) {
 	own, err := n.inventory()
 	if err != nil {
@@ -118,9 +117,8 @@ func (n *Node) describeCopy(id uint32) (membership.Copy, error) {
 	return c, err
 }
 
-// lastEntry returns a Copy with the term and index of a replica's last entry. It consults the state, the snapshot record (the
-// index and term of the latest snapshot) and the log, because after a snapshot transfer the state can be ahead of the record, and
-// the record ahead of the log.
+// lastEntry returns a Copy with the term and index of a replica's last entry. The log alone is not enough: after a snapshot
+// transfer, the state can be ahead of the snapshot record, and the record ahead of the log.
 func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) {
 	pos, err := storedPosition(state)
 	if err != nil {

@@ -72,10 +72,11 @@ type leadershipWatch struct {
 	wg         sync.WaitGroup
 
 	leader    string    // the leader's node at the previous poll, or ""
-	changedAt time.Time // when the field leader last changed
+	changedAt time.Time // when leadershipWatch.leader last changed
 	lostAt    time.Time // the last contact with the previous leader; zero if there was none
 
-	timerEnds time.Time // The latest time at which Raft's election timer can fire, as of its last restart by updateElectionTimeout.
+	// When Raft's election timer fires at the latest, counted from the last time that updateElectionTimeout restarted it.
+	timerEnds time.Time
 }
 
 type prepared struct {
@@ -104,8 +105,7 @@ func (w *leadershipWatch) poll() {
 	w.measureGap(membership.NodeOf(string(leader)))
 	epoch := g.announce(term, membership.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
-	// Start no epoch while reopening.fenced is set, which means that the instance is about to be closed and reopened. Such an
-	// instance may have a wrong view of the log.
+	// Start no epoch on an instance that is about to be closed and reopened, because its view of the log may be wrong.
 	if needsEpoch && !w.preparing && !w.backingOff && !g.reopening.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
@@ -197,8 +197,8 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
 	if g.clock.opening.Load() {
-		// Do not announce the epoch until any downtime of the group is recorded in the timeline (the record of clock jumps).
-		// Until then, the leader would treat expired messages as fresh.
+		// The group may have been down. Hide the epoch until the timeline has recorded that downtime, or the leader would treat
+		// expired messages as fresh.
 		l.Leader = false
 		l.Epoch = 0
 	}
@@ -323,9 +323,8 @@ func (g *Group) handOver(ctx context.Context) {
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// Rank the followers by these criteria, most important first: responds to RPCs, is not drained, has few stalls (reports of
-	// stuck work), has the longest log. The longest log is preferred because it holds every committed entry. A slightly outdated
-	// log length does no harm, because Raft brings the target up to date before the transfer.
+	// Rank the followers. In order of importance, the best follower responds to RPCs, is not drained, has few stalls, and has the
+	// longest log. The reported log lengths may be outdated, which is harmless because Raft brings the target up to date first.
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()

@@ -82,8 +82,8 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 	case s.Excluded || l.rejectsFormation(theirs):
 		// Do not yield: the peer is excluded, or its formation was recovered from a removed or replaced member.
 	case s.Serving && s.Disowns:
-		// The peer belongs to the original cluster, which still has a leader (Serving). The peer also reports that this node's
-		// formation was recovered from a removed or replaced member (Disowns). So this node yields.
+		// The original cluster still has a leader, and reports that this node's formation was recovered from a removed or
+		// replaced member. So this node yields.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", membership.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.Succeeds(theirs):
@@ -110,18 +110,18 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 		// This node is superseded, and is missing from the winning formation's Roster or is leaving.
 		n.exclude(fenceReason(own, s))
 	}
-	// A superseded node without data also gets here, undecided, if s has no Roster. Only the status in a response has a Roster,
-	// so that node decides when it polls the peer.
+	// A superseded node without data needs the winner's Roster to decide whether to join. Status requests carry no Roster, so the
+	// decision may have to wait until this node polls the peer.
 	return errOtherFormation
 }
 
-// rejectsFormation reports whether the formation in theirs was recovered from a directory that this node knows was removed or
+// rejectsFormation reports whether a peer's formation was recovered from a directory that this node knows was removed or
 // replaced.
 func (l lineage) rejectsFormation(theirs membership.Membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.Fork(rec.Membership)
-	// ReplacedIn compares the log indexes of two Raft configurations, which is meaningful only within one formation. So call it
-	// only if this node belongs to the formation that the peer's formation was recovered from.
+	// ReplacedIn compares log indexes, which are comparable only within one formation. So it applies only if the peer's formation
+	// was recovered from this node's formation.
 	return ok && (s.RemovedIn(rec.Roster) || (formation == rec.Membership.Formation && s.ReplacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
@@ -224,9 +224,8 @@ func hasData(store *storage.Store) bool {
 	})
 }
 
-// follow makes this node, which has no data, leave the formation in the parameter old and join the formation of s. Entries of the
-// old formation that arrive meanwhile are harmless: the new leaders' logs start at far higher indexes, so a snapshot replaces
-// those entries.
+// follow moves this node, which has no data, to the formation of the peer that sent s. Entries from the old formation may still
+// arrive, but are harmless: the new leaders' logs start at far higher indexes, so a snapshot replaces those entries.
 func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) error {
 	n := l.node
 	n.roster.writeMu.Lock()

@@ -25,8 +25,8 @@ const configTimeout = 10 * time.Second
 // reportInterval.
 func (inst *instance) manageMembers() {
 	g := inst.group
-	// minIndex is the log index that a replica needs to become a voter, and is derived from a history of commit indexes.
-	// Followers compute it too, so that they already have that history when they are elected.
+	// A replica must reach minIndex to become a voter. The value comes from a history of commit indexes, so followers compute it
+	// too, to have that history ready when they are elected.
 	minIndex := inst.caughtUpIndex()
 	g.catchUp.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
@@ -77,8 +77,8 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 	rec := g.node.record()
 	_, _, config := g.fsm.current()
 	v := membership.GroupView{Group: g.id, Roster: rec.Roster, Members: g.Members(), Config: config.index, MinIndex: minIndex}
-	// A full disk normally keeps a replica from counting as Intact. It does not if the Roster has a Placement (assigns groups to
-	// specific members), because moving replicas to new members is then the remedy for full disks, and must not be blocked.
+	// A replica on a full disk normally does not count as Intact. Ignore full disks if the Roster places groups on specific
+	// members, because they would block the very moves that free up space.
 	hasSpace := func(level storage.SpaceLevel) bool {
 		return level < storage.SpaceFull || rec.Roster.Placement != nil
 	}
@@ -126,9 +126,9 @@ func (g *Group) memberAt() uint64 {
 	return at
 }
 
-// superseded reports whether another data directory has replaced this one: a peer has committed a configuration, later than the
-// index in the parameter at, in which another directory has this node's name. The whole node must then stop, because its router
-// would compete with the new member's router for the name.
+// superseded reports whether another data directory has replaced this one. The proof is a committed configuration, newer than the
+// given index, in which another directory has this node's name. The whole node must then stop, or its router would compete with
+// the new member's router for the name.
 func (g *Group) superseded(at uint64) bool {
 	successor := func(replica string) bool {
 		return membership.NodeOf(replica) == g.node.Name() && membership.DirectoryOf(replica) != g.node.self

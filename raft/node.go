@@ -151,8 +151,8 @@ func (n *Node) start() {
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, membership.NodeOf(p.From)); err != nil {
-			// A poll from an unlisted caller (a cluster member that this node does not list) can reveal that this node's data is
-			// empty or outdated; see unlisted_caller.go. Node.respond normally checks that, but never sees a refused connection.
+			// Even a refused poll can reveal that this node's data is empty or outdated; see unlisted_caller.go. Check that here,
+			// because Node.respond never sees a refused connection.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
 				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.unlistedCallers.handleCall(p.From, p.Formation), err.Error()))
@@ -240,8 +240,8 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	return s
 }
 
-// exclude stops all replicas permanently, so that they stay stopped after a restart, and cancels the context that Excluded
-// returns. The parameter reason must tell the operator the remedy.
+// exclude stops all replicas permanently, even across restarts, and cancels the context that Excluded returns. The reason must
+// tell the operator the remedy.
 func (n *Node) exclude(reason string) {
 	if n.excluded.Err() != nil {
 		return

@@ -180,7 +180,7 @@ func (p *proposer) complete() {
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
 		p.bytes -= len(x.data)
-		// x, the head of the queue, is counted in p.sent unless x failed before it was submitted. In that case p.sent is 0.
+		// x may have failed before it was submitted. Then p.sent is 0 and does not count x.
 		if p.sent > 0 {
 			p.sent--
 		}

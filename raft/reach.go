@@ -9,22 +9,26 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Nodes detect a stalled leader from the statuses that they exchange on control streams (see stall.go). But a network fault can
-// block a control stream and still let Raft's heartbeats through. With a wrong MTU, for example, a heartbeat fits in a small
-// packet, but a status does not. The leader then stays in office, receives no publishes, and learns of no stall.
+// This file replaces a leader whose network passes only small packets, for example because of a wrong MTU. Heartbeats are small,
+// so no election starts. But the leader receives no publishes, and none of the statuses that would report the stall (see
+// stall.go).
 //
-// So each follower adds its reach to its heartbeat responses: a few bytes that count the lost members, which are those from which
-// the follower gets no status (see transport.Reach). A leader hands over if a member answers heartbeats but has sent no status
-// for StallTimeout (5 s), and a follower reaches more members than the leader does. With leader a and followers b and c:
+// A node considers a member lost after StallTimeout (5 s) without a status from that member. Each follower reports how many
+// members it has lost in its heartbeat responses, which still get through (transport.Reach). The leader hands over if both of
+// these hold:
+//   - The leader has lost a member that still answers heartbeats.
+//   - A follower has lost fewer members than the leader.
 //
-//	no large packets       members lost by a, b, c   result
-//	to or from a           2, 1, 1                   b or c leads
+// For example, with leader a and followers b and c:
+//
+//	large packets dropped  members lost by a, b, c   result
+//	to and from a          2, 1, 1                   b or c leads
 //	between a and b        1, 1, 0                   c leads
-//	to or from b           1, 2, 1                   a stays
-//	anywhere               2, 2, 2                   a stays
+//	to and from b          1, 2, 1                   a stays
+//	everywhere             2, 2, 2                   a stays
 //
-// Stepping down without asking the followers would be simpler, but would cause useless elections: in the table's last row, and
-// whenever all nodes are too busy to exchange status.
+// Stepping down without comparing would be simpler, but would cause useless elections in the last row, and whenever all nodes are
+// too busy to exchange status.
 
 // isLost reports whether a member has not answered a status request for StallTimeout.
 func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }
@@ -70,8 +74,8 @@ func (g *Group) reach() transport.Reach {
 	return r
 }
 
-// betterConnected returns the voters that should replace this leader because they reach more members. lost lists the members that
-// answer heartbeats but send no status.
+// betterConnected returns the voters that should replace this leader because they reach more members. For the log message, it
+// also returns the lost members that still answer heartbeats.
 func (inst *instance) betterConnected() (better, lost []string) {
 	g := inst.group
 	own := g.reach()
@@ -83,13 +87,13 @@ func (inst *instance) betterConnected() (better, lost []string) {
 		if !answers {
 			continue // elections handle dead members and partitions
 		}
-		// Count the member only if it has answered heartbeats for a whole StallTimeout. After a partition heals, heartbeats may
-		// get through a few seconds before a status does, which is no reason to hand over.
+		// After a partition heals, heartbeats may get through a few seconds before a status does. That is no reason to hand over,
+		// so the member must have answered heartbeats for a whole StallTimeout.
 		if time.Since(ack.Since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
-		// Compare the follower's Unsteady count with the leader's Lost count. That favors the current leader, because Unsteady
-		// includes not only the lost members, but also those that have only just failed or returned.
+		// A fault begins and ends at slightly different times on each node, so a follower could briefly look better than it is.
+		// Judge the follower by Unsteady, which also counts members that have only just failed or returned.
 		if m.Voter && ack.Reach.CanLead && ack.Reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
@@ -101,7 +105,7 @@ func (inst *instance) betterConnected() (better, lost []string) {
 	return better, lost
 }
 
-// lostQuorum returns the voters that this node has lost contact with, or nil if the remaining voters still form a quorum.
+// lostQuorum returns the lost voters if the remaining voters are too few for a quorum, and otherwise nil.
 func (g *Group) lostQuorum(voters []string) []string {
 	lost := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
 		return g.node.peers.Member(node) == nil || !isLost(g.node.peers.Get(node))

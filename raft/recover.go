@@ -37,13 +37,12 @@ import (
 
 // counterBump raises a term or an index above any value that the old formation has used, like etcd's --bump-revision.
 //
-// The new value is the number of ticks since bumpOrigin. That is high enough, because the counter rises by less than 1 per tick
-// on average. For example, a recovery 100 days after bumpOrigin starts at term 864,000,000, because the term's tick is 10 ms.
-// Unlike a value derived from the data, the tick count also exceeds the values used by an earlier recovery or restore of the same
-// data.
+// The new value comes from the wall clock: it is the number of ticks since bumpOrigin. For example, the term's tick is 10 ms, so
+// a recovery 100 days after bumpOrigin starts at term 864,000,000. Raft raises the counter less than once per tick on average, so
+// the clock stays ahead, even of an earlier recovery or restore of the same data.
 //
-// If the tick count is not above both the old value and minIncrease, the clock is evidently wrong, and the old value is raised by
-// minIncrease instead.
+// A tick count that does not exceed both the old value and minIncrease means that the clock is wrong. The old value is then
+// raised by minIncrease instead.
 type counterBump struct {
 	tick        time.Duration
 	minIncrease uint64
@@ -223,8 +222,8 @@ func (r *recovery) mark() error {
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
 	return n.updateRecord(func(rec *journal.Record) {
-		// Survivor describes the directory as it was before the recovery. Only the first attempt may set it, because that attempt
-		// goes on to replace the Raft configuration whose index Survivor records.
+		// Survivor describes the directory as it was before the recovery. A repeated attempt must not overwrite it, because the
+		// first attempt may already have replaced the Raft configuration.
 		if !rec.Recovering {
 			rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
 		}
@@ -360,8 +359,8 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	g := r.groups[i]
 	now := r.node.cfg.Clock()
 	_, pos, _ := g.fsm.current()
-	// Number the command as a leader of the new term would, because otherwise the fsm would skip the command as out of sequence.
-	// A new leader also gives its first command a later elapsed time (the group's clock) than the previous command, hence the +1.
+	// Stamp the command as a leader of the new term would. The fsm skips a command that is numbered out of sequence, and a term's
+	// first command gets a later elapsed time than the previous command.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
 		e.n = pos.n + 1

@@ -9,16 +9,17 @@ import (
 )
 
 // This file detects that a peer was rolled back: it runs on an older copy of its data directory, for example after a virtual
-// machine was reverted. This node remembers each peer directory's latest incarnation (a number and a nonce that identify one
-// start), and its observations (the terms and commit indexes that the directory has reported). A peer that returns with older
-// values was rolled back. internal/membership/rollback.go has the details.
-
-// verifyIncarnation checks the incarnation o of a peer's directory. It persists a valid incarnation, and returns
-// membership.ErrRolledBack if the directory was rolled back.
+// machine was reverted. This node remembers two things about each peer directory:
+//   - The latest incarnation: a number and a nonce that identify one start.
+//   - The observations: the terms and commit indexes that the directory has reported.
 //
-// The parameter reported is the directory's status, or nil if the peer has connected for one group's traffic, which carries no
-// status. If this node has observations of the directory, a new incarnation can be verified only with a status. Until then the
-// result is membership.ErrUnverified.
+// A peer that returns with older values was rolled back. internal/membership/rollback.go has the details.
+
+// verifyIncarnation returns membership.ErrRolledBack if a peer's directory was rolled back, and persists the incarnation if it is
+// valid.
+//
+// A new incarnation is verified by comparing the peer's status with any earlier observations. The status is nil on a connection
+// for one group's traffic. A comparison that lacks the status fails with membership.ErrUnverified.
 func (n *Node) verifyIncarnation(directory string, o membership.Incarnation, reported *membership.NodeStatus) error {
 	seen, ok := n.record().Seen[directory]
 	switch {

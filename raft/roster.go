@@ -68,8 +68,8 @@ func (n *Node) probe(ctx context.Context, p Peer) (*membership.NodeStatus, error
 }
 
 // Roster returns the newest Roster that this node knows, and a channel that is closed when that Roster is replaced. The call
-// needs no quorum and does not block. At version 0 the members come from Config.Peers. Addresses in Config.Peers override a
-// member's committed addresses, unless its name had other addresses before (Peer.Moved).
+// needs no quorum and does not block. At version 0 the members come from Config.Peers. Addresses in Config.Peers override the
+// committed addresses, except for a member that has moved or reuses a removed member's name (Peer.Moved).
 func (n *Node) Roster() (Roster, <-chan struct{}) {
 	k := n.roster
 	k.mu.Lock()
@@ -118,8 +118,7 @@ func (n *Node) ConfiguredReplicas() map[string]int {
 	return replicas
 }
 
-// withOwnStatus returns this node's status, followed by the statuses in peers that belong to the same formation (the same
-// lifetime of the cluster, which a recovery or a restore ends).
+// withOwnStatus returns this node's status, followed by the statuses of the peers in the same formation.
 func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeStatus {
 	return membership.SameFormation(append([]*membership.NodeStatus{n.status()}, peers...))
 }

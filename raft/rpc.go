@@ -63,8 +63,8 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 
 // WritesFor reports whether this replica is writing to its log as a follower of leader in term.
 func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
-	// Check for a running write first, and read the leader and the term afterwards. Raft clears its leader before it writes a
-	// newer term to disk, so in this order the write of a newer term is never mistaken for a write on behalf of the old leader.
+	// The order of these checks matters. Raft clears its leader before it writes a newer term to disk. By reading the leader
+	// last, we never mistake that write for a write on behalf of the old leader.
 	if inst.group.watchdog.logOp.Idle() {
 		return false
 	}

@@ -84,18 +84,18 @@ func validateAppend(req *hraft.AppendEntriesRequest) error {
 	return nil
 }
 
-// adaptAppend works around two faults in hashicorp/raft's follower. The parameter first is the first index of this replica's log,
-// or 0 if the log is empty, and snap is the replica's latest snapshot.
+// adaptAppend works around two faults in hashicorp/raft's follower. It takes the first index of this replica's log, or 0 if the
+// log is empty, and the replica's latest snapshot.
 //
-// Fault 1: the follower can advance its commit index to the end of its own log. But entries beyond the last one in the request
-// may conflict with the leader's log, so Figure 2 of the Raft paper stops the commit index at the request's last entry. If a
-// request carries entries 9 and 10 with commit index 12, adaptAppend lowers the commit index to 10.
+// Fault 1: the follower may commit up to the end of its own log, although entries beyond the request may conflict with the
+// leader's log (Raft paper, Figure 2). So if a request carries entries 9 and 10 with commit index 12, adaptAppend lowers the
+// commit index to 10.
 //
-// Fault 2: the follower rejects a request whose previous entry is covered by the follower's snapshot, because the entry's term is
-// no longer known. Such requests occur because a leader retries from an earlier index after each transient failure. Once
-// rejected, the leader would keep sending its own, possibly older, snapshot. Everything in a snapshot is committed, so any leader
-// of the same or a later term has the same entries. adaptAppend therefore drops the covered entries and checks only the
-// snapshot's term. With a snapshot at index 100 and an empty log, a request with entries 98 to 105 is trimmed to 101 to 105.
+// Fault 2: after a transient failure, a leader retries from an earlier index, which may lie inside the follower's snapshot. The
+// follower no longer knows the term at that index and rejects the request. The leader then keeps sending its own, possibly older,
+// snapshot. So adaptAppend drops the entries that the snapshot covers, and checks only the snapshot's term. That is safe because
+// those entries are committed, so every later leader has the same entries. With a snapshot at index 100 and an empty log, entries
+// 98 to 105 are trimmed to 101 to 105.
 func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Point) {
 	prev, n := req.PrevLogEntry, uint64(len(req.Entries))
 	req.LeaderCommitIndex = min(req.LeaderCommitIndex, prev+n)

@@ -24,9 +24,8 @@ import (
 // sync can wait for a sync of another group.
 const syncsPerStep = 8
 
-// maxSyncTime caps the sync time from which the allowance is computed. Without the cap, a process that was paused during a sync
-// could report an arbitrarily long time. Timers started with the resulting allowance would keep it after the reports are normal
-// again.
+// maxSyncTime caps the sync time from which the allowance is computed. A process that was paused during a sync can report an
+// arbitrarily long time. Timers started from that report would run far too long, even after the disk looks normal again.
 const maxSyncTime = 5 * time.Second
 
 // allowanceFor returns the allowance for syncs that take the given time. The result is 0 if syncsPerStep syncs take less than a

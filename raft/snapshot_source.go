@@ -1,16 +1,16 @@
 package raft
 
-// A change of leader would restart a snapshot transfer from the beginning. Only the replica that began the transfer, the source,
-// can resume it, because only the source has the export (the copy of the state being sent) and has pinned (kept) the later log
-// entries. So a deposed source keeps both, and reports the term of its transfer in GroupStatus.SourceTerm. A new leader that
-// would have to restart the transfer gives the leadership back to the source instead.
+// A change of leader would restart a snapshot transfer from the beginning. Only the source, the replica that began the transfer,
+// can resume it, because only the source holds the exported state and has kept the later log entries. So a deposed source keeps
+// both, and advertises the transfer in GroupStatus.SourceTerm. The new leader then gives the leadership back instead of starting
+// over.
 //
 // For example, leader a is sending a snapshot to follower e when a pauses for 2 s, and b is elected. b sees the SourceTerm of a,
 // waits up to 6 s (twice RPCTimeout) for a to catch up, and transfers the leadership back. If a does not recover in time, b sends
 // its own snapshot.
 //
-// The source could also finish the copy as a follower. But then every voter would have to pin its log, because any voter might be
-// the leader when the copy ends.
+// The source could also finish the copy as a follower. But then every voter would have to keep the later entries, because any
+// voter might be the leader when the copy ends.
 
 import (
 	"slices"
@@ -38,8 +38,8 @@ func (g *Group) sourceTerm() uint64 {
 	return g.sender.SourceTerm()
 }
 
-// yieldToSource tries to transfer the leadership to the source, for as long as inTerm returns true. It returns nil if this
-// replica should send the snapshot to follower itself.
+// yieldToSource tries to give the leadership back to the source while this replica's term lasts. It returns nil if this replica
+// should send the snapshot itself.
 func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	g := inst.group
 	start := time.Now()

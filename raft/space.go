@@ -40,8 +40,8 @@ const sizeInterval = 3 * time.Second
 // minFree returns the bytes that a replica leaves free while the group can commit without the replica.
 func (sg *spaceGuard) minFree() int64 { return sg.group.cfg.Store.FullSpace() / 2 }
 
-// healthyPeers returns, as leader, the status of the group's leader, or nil if no live peer leads. The result healthy lists the
-// live peers, possibly including the leader, that vote in the leader's term, are undamaged and have disk space.
+// healthyPeers returns the leader's status, or nil if no live peer leads, and the statuses of the healthy peers. A healthy peer
+// is live, votes in the leader's term, is undamaged and has disk space. The leader can be among them.
 func (sg *spaceGuard) healthyPeers() (leader *membership.GroupStatus, healthy []*membership.GroupStatus) {
 	for s, gs := range sg.group.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
@@ -86,9 +86,9 @@ func (sg *spaceGuard) check() {
 	}
 }
 
-// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of size bytes is not expected to fit. The parameter
-// others is the size of the snapshots that the node's other groups are receiving. A replica that the quorum needs accepts the
-// offer regardless, because size is only an upper estimate and the snapshot may fit after all.
+// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of size bytes is not expected to fit next to the
+// snapshots that other groups are receiving. A replica that the quorum needs accepts the offer regardless, because size is only
+// an upper estimate.
 func (sg *spaceGuard) admitOffer(im *storage.Import, size, others int64) error {
 	space := sg.group.cfg.Store.PollSpace()
 	needed := max(size-im.Staged(), 0) + others + sg.minFree()

@@ -120,9 +120,9 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	g.status.recordHandover(last.Next(self, term))
 	g.counts.handovers.Add(1)
 
-	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. So the watchdog times the transfer as
-	// handoverOp, and after StallLimit disconnects the replica, which forces an election. The replica reconnects when handoverOp
-	// ends. After a failed transfer, that must wait until another node leads, or this replica could win the election again.
+	// A transfer can hang, because it needs the proposer and Raft's main goroutine. So the watchdog times handoverOp, and forces
+	// an election by disconnecting the replica after StallLimit. Ending handoverOp reconnects the replica. After a failed
+	// transfer, wait for another leader first, or this replica could win the election again.
 	ctx, cancel := context.WithTimeout(g.ctx, g.stallLimit()+10*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.watchdog.handoverOp.Begin()
@@ -133,8 +133,8 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	return true
 }
 
-// Stalled returns a description, for health checks, of a stall that keeps this node from serving the group, or "" if there is no
-// stall. A stall that a peer reports because of its own fault does not make a healthy leader count as stalled.
+// Stalled describes, for health checks, a stall that keeps this node from serving the group, or returns "". A healthy leader does
+// not count as stalled just because a faulty peer reports a stall.
 func (g *Group) Stalled() string {
 	if g.node.space().Waiting {
 		return "" // a full disk is reported as backpressure, not as a stall

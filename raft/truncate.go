@@ -11,9 +11,11 @@ import (
 // truncateInterval is how often a group checks the size of its log.
 const truncateInterval = 500 * time.Millisecond
 
-// truncate bounds the log by bytes, because Raft's own triggers count entries, which can be 1 MiB each. When the log has grown
-// enough, truncate makes Raft record a snapshot. That flushes the state and truncates the log, except for a trailing part for
-// lagging followers. truncate also runs the periodic checks of disk space and snapshot transfers.
+// truncate limits the log's size in bytes. Raft's own limits count entries, which can be 1 MiB each. When the log has grown
+// enough, truncate makes Raft take a snapshot, which flushes the state and deletes old entries. The most recent entries, called
+// the trailing log, are kept for lagging followers.
+//
+// truncate also runs the periodic checks of disk space and snapshot transfers.
 func (g *Group) truncate() {
 	g.receiver.Expire()
 	g.space.check()
@@ -27,16 +29,15 @@ func (g *Group) truncate() {
 type logLimits struct {
 	snapshotBytes, trailingBytes int64
 	trailingMin                  uint64
-	// Log bytes beyond this size count as pinned: kept from truncation because a snapshot transfer needs them.
+	// The log's normal size. snapshot.Sender attributes any excess to entries that are kept for a snapshot transfer.
 	usualBytes int64
 }
 
-// logLimits returns the configured limits, lowered so that the logs of all groups together take at most an eighth of the volume,
-// unless a transfer pins a log. While the disk is full, the limits are further divided by 8, except for entries that a live
-// replica still needs. No entries are kept for a replica that is down, which gets a snapshot later.
+// logLimits scales the configured limits to the disk. All logs together get at most an eighth of the volume, not counting entries
+// kept for snapshot transfers. A full disk lowers the limits to an eighth of their normal values.
 //
-// For example, with 16 groups on an 8 GiB volume, snapshotBytes and trailingBytes are 32 MiB each instead of the default 64 MiB,
-// and 4 MiB each while the disk is full.
+// For example, with 16 groups on an 8 GiB volume, each log gets 64 MiB: 32 MiB for snapshotBytes and 32 MiB for trailingBytes. On
+// a full disk, both drop to 4 MiB.
 func (g *Group) logLimits() logLimits {
 	const maxEntryBytes = 1 << 20
 	volume := g.cfg.Store.VolumeSize()
@@ -47,7 +48,8 @@ func (g *Group) logLimits() logLimits {
 	}
 	l.usualBytes = 2 * (l.snapshotBytes + l.trailingBytes)
 	if g.cfg.Store.Space().Level == storage.SpaceFull {
-		// Keep the entries that live followers lack, so that those followers do not need a snapshot.
+		// Spare the entries that live followers still lack, up to the normal limit, so that those followers need no snapshot. A
+		// follower that is down gets a snapshot later.
 		needed := l.trailingBytes / 8
 		for _, r := range g.Reports() {
 			if r.Live {
@@ -61,8 +63,8 @@ func (g *Group) logLimits() logLimits {
 	return l
 }
 
-// wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer needs the current snapshot
-// record (the index up to which the state is flushed), or an incoming transfer is about to replace the record.
+// wantsSnapshot reports whether to take a snapshot now. The answer is no while this replica is receiving a snapshot, or while a
+// transfer to a follower would have to restart because of a new snapshot.
 func (g *Group) wantsSnapshot() bool {
 	if g.receiver.Busy() || g.sender.NeedsRecord() {
 		return false
@@ -72,7 +74,7 @@ func (g *Group) wantsSnapshot() bool {
 	limits := g.logLimits()
 	switch bytes := g.bytesBetween(record, applied); {
 	case g.canShrink(limits, min(record, g.sender.FirstNeeded())):
-		// The log is far above its limits, because a transfer no longer pins old entries, or a full disk has lowered the limits.
+		// The log is far above its limits. That happens when a transfer releases old entries, or a full disk lowers the limits.
 		return true
 	case applied <= record:
 		return false
@@ -81,8 +83,7 @@ func (g *Group) wantsSnapshot() bool {
 	case bytes < limits.snapshotBytes/4:
 		return false
 	}
-	// The log has grown by at least a quarter of snapshotBytes. Take the snapshot early if the state has already been flushed
-	// that far, because the snapshot is then cheap.
+	// Take the snapshot early if it is cheap: the state has already flushed a quarter of snapshotBytes since the last snapshot.
 	durable, err := g.state.DurableApplied()
 	return err == nil && g.bytesBetween(record, durable) >= limits.snapshotBytes/4
 }
@@ -115,7 +116,7 @@ func (g *Group) snapshot(inst *instance) {
 	}
 }
 
-// trailing returns the number of entries to retain before a snapshot, based on their actual sizes.
+// trailing converts the byte limit of the trailing log to a number of entries, which is the unit that Raft needs.
 func (g *Group) trailing() uint64 {
 	limits := g.logLimits()
 	return min(max(g.log.EntriesWithin(limits.trailingBytes), limits.trailingMin), g.cfg.TrailingMax)

@@ -89,8 +89,8 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 		// Other members agreed to this cluster, so this node did not form it alone by mistake.
 		return ""
 	}
-	// Either this node has not formed a cluster yet, and the recorded call keeps the node from forming a cluster alone (see
-	// mayFormCluster). Or the node formed a cluster alone before the first call arrived.
+	// Record the call. If this node has no cluster yet, the call keeps it from forming one alone; see mayFormCluster. Otherwise
+	// the call came too late, and the operator must be warned.
 	first := w.record(name)
 	if !own.Member() {
 		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"

@@ -65,8 +65,8 @@ func (n *Node) watchdog() {
 	})
 }
 
-// exemptTime returns how much of the time since the watchdog's last tick (the parameter passed) is exempt from HangLimit. All of
-// it is exempt if writers are waiting for space, or if the tick is so late that the process must have been paused.
+// exemptTime returns how much of the time since the watchdog's last tick is exempt from HangLimit. All of it is exempt if writers
+// are waiting for space, or if the tick is so late that the process must have been paused.
 func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	if waiting || passed >= stall {
 		return passed
@@ -74,9 +74,8 @@ func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	return 0
 }
 
-// slowTime returns how much of the time since the last tick to exempt for a slow disk, so that an operation reaches HangLimit
-// (the parameter hang) only after hang+allowance. With a limit of 10 s and an allowance of 30 s, three quarters of the time is
-// exempt, and the limit is reached after 40 s.
+// slowTime extends HangLimit by a slow disk's allowance, by exempting a part of the time since the last tick. With a limit of
+// 10 s and an allowance of 30 s, three quarters of the time is exempt, so the limit is reached after 40 s.
 //
 // Simply raising the limit would not work: if the disk became fast again during a long operation, the limit would drop and end
 // the process.
@@ -94,8 +93,7 @@ const (
 	hung           // end the process
 )
 
-// assessHealth returns the worst health among ops. An operation is stalled if its total time exceeds the parameter stall, and
-// hung if its time that is not exempt exceeds the parameter hang.
+// assessHealth returns the worst health among ops. Exempt time counts toward the stall limit, but not toward the hang limit.
 func assessHealth(ops []*raftstore.Operation, stall, hang time.Duration) health {
 	worst := healthy
 	for _, o := range ops {

@@ -60,13 +60,14 @@ type Config struct {
 	// DialBroker connects to the host:port of an external broker or a hub. The router adds any TLS on top. Default: plain TCP.
 	DialBroker func(ctx context.Context, address string) (net.Conn, error)
 
-	// SecureTunnel adds TLS to a tunneled connection, which other routers relay between this router and the named router. dialed
-	// is true at the end that opened the connection. SecureTunnel must not block. Default: no TLS.
+	// SecureTunnel adds TLS to a connection that other routers relay. It gets the name of the router at the far end, and whether
+	// this router opened the connection. It must not block. Default: no TLS.
 	SecureTunnel func(nc net.Conn, name string, dialed bool) net.Conn
 
-	// Admit is called when a connection has completed its handshake. If Admit returns false, the router refuses the connection.
-	// The router does not limit the number of connections that are still in their handshake, so the listeners must do that. nc
-	// may be a wrapper, whose NetConn method returns the listener's connection. Default: admits all.
+	// Admit decides whether to accept a connection that has completed its handshake. nc may be a wrapper, whose NetConn method
+	// returns the listener's connection. Default: admits all.
+	//
+	// The listeners must limit the connections that are still in their handshake, because the router does not.
 	Admit func(nc net.Conn, kind ConnKind) bool
 	// LoginContext derives the context of a client's login. If that context ends while the login is waiting, the login fails.
 	// Default: returns ctx.
@@ -81,8 +82,8 @@ type Config struct {
 	// CertificateUser returns the user that a client certificate names, given the certificate's verified chains.
 	// If it is nil, SASL EXTERNAL is not offered.
 	CertificateUser func(chains [][]*x509.Certificate) (string, error)
-	// RequireCertificate makes every listener refuse a client that has not presented a certificate for the user who logs in. The
-	// setting needs CertificateUser, and a Guard that requires logins.
+	// RequireCertificate makes every client present a certificate that names the user it logs in as. It needs CertificateUser,
+	// and a Guard that requires logins.
 	RequireCertificate bool
 	// RequirePassword refuses a login whose only credential is a certificate. A JWT counts as a password.
 	RequirePassword bool

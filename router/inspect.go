@@ -34,8 +34,8 @@ type (
 	BridgeStatus = bridge.Status
 )
 
-// Connections returns up to limit client connections that match filter. The parameter from is the connection number at which to
-// start. The next page starts at the result next, which is 0 after the last page.
+// Connections returns one page of at most limit client connections that match filter, starting at the given connection number. It
+// also returns the number at which the next page starts, or 0 after the last page.
 func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	return r.clients.Connections(filter, from, limit)
 }
@@ -57,8 +57,8 @@ func (r *Router) TraceConnection(number uint64, payloadBytes int) (*endpoint.Tra
 	return r.clients.TraceConnection(number, payloadBytes)
 }
 
-// Links returns up to limit client links that match filter, starting at the given position. If conn is not 0, only that
-// connection's links are listed. If the result more is true, the next page starts at the result next.
+// Links returns one page of at most limit client links that match filter, starting at the given position. It also returns where
+// the next page starts, and whether there is one. If conn is not 0, only that connection's links are listed.
 func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
 	return r.clients.Links(filter, conn, from, limit)
 }

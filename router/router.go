@@ -148,11 +148,10 @@ func (r *Router) policyChanged() {
 	r.clients.PolicyChanged()
 }
 
-// SetStore replaces Config.Store. It exists for a store that cannot be built without the router's Network, and must be called
-// before Run.
+// SetStore replaces Config.Store, for a store that cannot be built without the router's Network. It must be called before Run.
 //
-// The function drain, which may be nil, should block until the store has finished its outstanding work. Run calls it at shutdown,
-// after the last client has disconnected and while the other nodes are still reachable.
+// The optional callback should block until the store has finished its outstanding work. Run calls it at shutdown, after the last
+// client has disconnected and while the other nodes are still reachable.
 func (r *Router) SetStore(s store.Store, drain func()) {
 	r.store = s
 	r.drainStore = drain
@@ -179,8 +178,7 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 func (r *Router) SetPeers(peers []Peer) { r.peers.SetPeers(peers) }
 
 // SetQueueAdmin lets clients manage queues through /management. Without a QueueAdmin, such requests get an error. SetQueueAdmin
-// must be called before Run. Do not call it for an edge, because an edge cannot make the check of CheckNewQueue: that a new
-// queue's address has no non-durable topic subscribers.
+// must be called before Run. Do not call it for an edge, because CheckNewQueue does not work there.
 func (r *Router) SetQueueAdmin(queues store.QueueAdmin) { r.clients.SetQueueAdmin(queues) }
 
 // CheckNewQueue returns an error if the address is a topic with non-durable subscribers, because a queue at the address would

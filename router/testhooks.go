@@ -17,7 +17,7 @@ type TestingOverrides struct {
 	// How many ticks publishers wait for a subscriber that takes no message. Default: subscriber.ActiveTicks.
 	ActiveTicks int64
 	NearTimeout time.Duration // How long a closest address waits for credit from a nearer router. Default: anycast.NearTimeout.
-	// How long to wait for the messages on an old path when there is no progress. Default: multicast.FlushTimeout.
+	// After a route changes, how long to wait for the old path to drain without progress. Default: multicast.FlushTimeout.
 	FlushTimeout  time.Duration
 	OutageTimeout time.Duration // How long clients' requests wait for a quorum. Default: 30 s.
 }

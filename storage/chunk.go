@@ -221,7 +221,7 @@ func isExported(key []byte) bool {
 	case stateUser:
 		return true
 	case stateSummary:
-		return n >= summaryKeyLen // The summary of an entry's copied references has a suffix after the usual key; see references.go.
+		return n >= summaryKeyLen // A supplement has a longer key than a plain summary; see references.go.
 	case statePayload:
 		return n == payloadKeyLen
 	}

@@ -53,8 +53,7 @@ type extent struct {
 	first, last uint64
 	segment     uint64 // the number of the segment that holds the payloads; 0 for the state database
 	size        int64  // size of the segment in bytes
-	// live is the weight of the extent's references at the last check. A reference weighs its payload's size in bytes, plus a
-	// small overhead; see Pointer.weight.
+	// live is the total Pointer.weight of the extent's references at the last check: roughly their payloads' size in bytes.
 	live      int64
 	liveSize  int64 // like live, but a payload with several references counts once
 	deleted   int64 // weight of the references deleted since the last check
@@ -71,7 +70,7 @@ func (e *extent) remaining() int64 {
 type collector struct {
 	st       *State
 	next     uint64          // the first entry that has never been checked
-	extents  []extent        // the extents below the index collector.next, in index order
+	extents  []extent        // the checked ranges that still have live payloads, in index order
 	obsolete map[uint64]bool // numbers of the segments to delete after the next flush
 	moved    int64           // bytes of moved payloads, which are stored twice until the obsolete segments are deleted
 }
@@ -85,14 +84,14 @@ func (s *Store) collectLoop() {
 	}
 }
 
-// collect runs one round. The parameter before is the previous round's Pebble snapshot, which collect closes. The result is the
-// snapshot for the next round, or nil if the next round needs none.
+// collect runs one round. It takes the previous round's Pebble snapshot and closes it. It returns the snapshot for the next
+// round, or nil if none is needed.
 func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
-	// The order of these steps matters:
-	//  1. Read each group's limit, which is the last entry that this round may check.
-	//  2. Take the snapshot. Because it is newer than the limits, it contains the references of every entry up to them.
-	//  3. Count the deleted references. This comes last, because the next round cannot count references that are already missing
-	//     from the snapshot.
+	// The order matters:
+	//  1. Note the last entry that this round may check in each group.
+	//  2. Take the snapshot, which therefore includes the references of all those entries.
+	//  3. Count the references that were deleted since the previous round. If counting came before step 2, a deletion between the
+	//     two steps would never be counted: too late for this round, and missing from the snapshot that the next round reads.
 	states := s.openStates()
 	limits, copied := make([]uint64, len(states)), make([]numberRange, len(states))
 	for i, st := range states {
@@ -203,9 +202,8 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 	}
 }
 
-// recheck forces a check of the extents that overlap entries, the range that has gained references through Batch.CopyReference
-// since the previous round. The new references are not in that round's snapshot, so if they were deleted again, countDeletions
-// has missed the deletion.
+// recheck forces a check of the extents that overlap the given entries, which have gained references through Batch.CopyReference.
+// A copy that is made and deleted between two rounds appears in no snapshot, so countDeletions cannot count it.
 func (c *collector) recheck(entries numberRange) {
 	for i := range c.extents {
 		if e := &c.extents[i]; e.first <= entries.last && e.last >= entries.first {
@@ -226,10 +224,12 @@ func (c *collector) isSparse(e *extent) bool {
 
 func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow }
 
-// shouldMove reports whether to move the payloads of a segment now. A move uses disk space before it frees any, and a flush that
-// does not fit on the disk would also block the deletion of dead segments. So the collector moves at most about
-// Config.SegmentBytes between flushes, and only if the free space is at least twice the moved bytes. Nothing is moved while the
-// log reports damage, because the move might read the damaged payload.
+// shouldMove reports whether to move the payloads of a segment now.
+//
+// A move frees space only after the next flush. If that flush does not fit on the disk, even dead segments cannot be deleted. So
+// the collector moves at most about Config.SegmentBytes between flushes, and only if twice the moved bytes are free.
+//
+// Nothing is moved from a damaged log, because the move might read the damaged payload.
 func (c *collector) shouldMove(e *extent) bool {
 	// Give the consumers time to empty the segment, which is cheaper than a move. If space is low, one round is enough.
 	tooEarly := e.sparseFor == 0 || (e.sparseFor < sparseRounds && !c.spaceIsLow())
@@ -260,8 +260,7 @@ func (c *collector) checkDue() bool {
 	return i >= 0
 }
 
-// checkNext checks the first extent that has never been checked. It returns false if there is no such extent up to the index
-// limit.
+// checkNext checks the first extent that has never been checked. It returns false if no such extent ends at or before limit.
 func (c *collector) checkNext(limit uint64) bool {
 	first := max(c.next, 1)
 	limit = min(limit, c.st.Applied()) // Reseed may have emptied the state during this round
@@ -337,8 +336,7 @@ func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	return e.live > 0
 }
 
-// sweep deletes the dead summaries and dead payloads of a window (a range of entries that is small enough to process in memory)
-// from the state database.
+// sweep deletes a window's dead summaries and dead payloads from the state database.
 func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 	st := c.st
 	if w.intact {
@@ -352,9 +350,9 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
 		summaries.visit(key, live)
-		// A supplement is an extra summary for the references that were copied into one series (a sequence of numbered keys). It
-		// is dead once that series no longer refers to the window, even if other series keep the entry live. Delete the
-		// supplement by key, because a range deletion could also cover a supplement that was written after the window was read.
+		// A supplement is the summary of the references that were copied into one series. Once that series no longer points into
+		// the window, the supplement is useless, even if the entry is still live. Delete only this key, because a range deletion
+		// could hit a supplement that was written after the window was read.
 		isSupplement := len(key) > summaryKeyLen+8
 		if live && isSupplement && w.emptySeries[string(key[summaryKeyLen+8:])] {
 			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))

@@ -77,7 +77,7 @@ const defaultFullSpace = 256 << 20
 // volume of 16 GiB or more gets the plain defaults.
 func (c Config) fitVolume(volume int64) Config {
 	d := c.withDefaults()
-	// Keep segments small, because each group can occupy two segments that hold almost no data that is still needed.
+	// Keep segments small, because each group can have two segments on disk that are almost entirely garbage.
 	c.SegmentBytes = min(d.SegmentBytes, max(volume/512, 256<<10))
 	// Keep memtables small, because a flush needs disk space for a whole memtable.
 	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))

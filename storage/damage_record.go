@@ -23,9 +23,8 @@ type damageRecord struct {
 	File    string    `json:"file,omitempty"` // the damaged file, in the record's directory; empty if unknown
 	Error   string    `json:"error"`
 	Found   time.Time `json:"found"`
-	// IntactFrom is set if File is a retired segment: a file whose entries have all been truncated from the log, and that remains
-	// only for the payloads that the state points to. The value is the log's first index. Open needs that index, because the
-	// segment list on disk may not show the truncation yet.
+	// IntactFrom is the log's first index if File is a retired segment, and otherwise 0. The segment list on disk may not show
+	// yet that the segment has left the log, so Open needs this index to skip the segment.
 	IntactFrom uint64 `json:"intactFrom,omitempty"`
 }
 
@@ -52,8 +51,8 @@ func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	return intactFrom, "", nil
 }
 
-// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the file system
-// wrapper (see guard), which would wait for space on a full disk.
+// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the guard, which
+// would wait for space on a full disk.
 func (s *Store) recordDamage(c *CorruptError) {
 	dir, file := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path)
 	name := disk.Damaged

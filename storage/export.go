@@ -85,8 +85,8 @@ func (e *Export) start() error {
 	return err
 }
 
-// endExports closes the state's exports, because their payloads are about to be discarded. StartExport then fails until resume is
-// called. The caller must not hold st.mu.
+// endExports closes the state's exports, because their payloads are about to be discarded. StartExport fails until the returned
+// function is called. The caller must not hold st.mu.
 func (st *State) endExports() (resume func()) {
 	set := func(replacing bool) {
 		st.s.mu.Lock()

@@ -71,9 +71,8 @@ func (g *guard) retry(path string, op func() error) error {
 	}
 }
 
-// check terminates the process if err is from a failed write to a log segment or a manifest, unless Open is still running.
-// Otherwise check returns err. The error is not left to Pebble, because Pebble sometimes stops by panicking with locks held, and
-// with a message that does not mention the disk.
+// check terminates the process if a write to a segment or a manifest has failed. For other files, and during Open, it returns
+// err. Pebble would stop too, but sometimes by panicking with locks held, and without mentioning the disk.
 func (g *guard) check(path string, err error) error {
 	if err != nil && g.armed.Load() {
 		switch disk.ClassOf(path) {
@@ -171,9 +170,8 @@ func (g *guard) manifestSynced(path string, size int64) {
 	dir := g.PathDir(path)
 	m := manifestWatermark{name: g.PathBase(path), size: size}
 	if g.manifests[dir].name != m.name {
-		// This manifest is new, and is not in use until Pebble names it in the marker file. Hold its length back until then.
-		// After a crash before that step the old manifest is still in use, and Open would report damage if it expected the new
-		// one.
+		// This manifest is new. Pebble uses it only after naming it in the marker file, so keep it out of the watermark until
+		// then. Otherwise, after a crash in between, Open would expect the new manifest, find the old one, and report damage.
 		g.nextManifest = m
 		return
 	}

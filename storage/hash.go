@@ -13,8 +13,8 @@ import (
 // hashLen is the number of bytes of the SHA-256 that Export.Hash returns. That is enough to detect accidents, but not attacks.
 const hashLen = 8
 
-// minKeyCost is the minimum number of bytes that a key counts towards Config.ScrubRate. Most keys are short, so the time to hash
-// depends on the number of keys. If keys counted only their size, hashing at the default rate would keep a core busy.
+// minKeyCost is the least number of bytes that hashing a key is charged against Config.ScrubRate. Hashing takes time per key, and
+// most keys are short. If they were charged only their size, the default rate would keep a core busy.
 const minKeyCost = 256
 
 // Hash returns a hash of the keys and values that the application has set, in hexadecimal. Replicas that have applied the same
@@ -55,8 +55,7 @@ type hashedPart struct {
 	next []byte // the first key that was not hashed, or nil if none remains
 }
 
-// hashPart adds keys and values to h, beginning at the key start, until the cost reaches the rate limiter's burst size,
-// scrubBurst.
+// hashPart hashes about scrubBurst bytes' worth of keys and values, beginning at the given key.
 func (e *Export) hashPart(h hash.Hash, start []byte) (part hashedPart, err error) {
 	leave, err := e.s.enter()
 	if err != nil {

@@ -273,8 +273,8 @@ func (im *Import) stageMeta(r SnapshotRecord) error {
 // errStaged indicates that Pebble rejected the staged tables. The state is unchanged.
 var errStaged = errors.New("staged files are damaged")
 
-// replace atomically replaces all of the group's data with the given tables. From then on, the payloads (bytes that keys point
-// to) of the entries up to restored.Index are read from the state database, and never from the log's segments.
+// replace atomically replaces all of the group's data with the given tables. From then on, the payloads of the entries up to
+// restored.Index are read from the state database, and never from segments.
 //
 // If the error is ctx's cause or errStaged, the old state is still in place. Other failures terminate the process.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
@@ -296,11 +296,10 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	span := pebble.KeyRange{Start: lower, End: upper}
 	_, err := st.s.stateDB.IngestAndExcise(context.WithoutCancel(ctx), tables, nil, nil, span)
 	if err != nil {
-		// Ingestion is atomic, so either the old or the new state is in place. The files can be trusted to show which, because a
-		// failed write to Pebble's manifest would already have terminated the process.
+		// Ingestion is atomic, so either the old or the new state is in place. Read the durable metadata to find out which. The
+		// answer is reliable, because a failed write to Pebble's manifest would have terminated the process.
 		m, e := st.durableMeta()
-		// If the stored Restored value does not name this export, the old state is still in place, and the import can restart. If
-		// it does, or cannot be read, the error is fatal.
+		// The import can restart only if the old state is certainly still in place. Otherwise the error is fatal.
 		unchanged := e == nil && (!m.hasRestored || m.restored.ID != restored.ID)
 		if unchanged {
 			st.watermarkLimit.Store(^uint64(0))

@@ -11,9 +11,9 @@ const BaseFeatureLevel = 1
 // ExchangesLevel is the feature level that adds exchanges, bound queues and exclusive queues.
 const ExchangesLevel = 2
 
-// ForkInheritanceLevel is the feature level that changes how a subscription is edited. An edit can move the subscription to a
-// feed (a shard's log of messages) of its own. From this level on, the new feed inherits the old feed's deduplication keys, and
-// the room that prepared transactions have reserved in the old feed.
+// ForkInheritanceLevel is the feature level from which a forked feed inherits the old feed's deduplication keys, and the room
+// that prepared transactions have reserved. A feed is a log of messages within a shard. Editing a subscription can fork a new
+// feed for that subscription.
 const ForkInheritanceLevel = 2
 
 // ObservedJumpsLevel is the feature level from which a group records whether a leader saw the wall clocks jump. The record

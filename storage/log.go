@@ -234,7 +234,7 @@ func (l *Log) checkAppend(entries []Entry) error {
 	return nil
 }
 
-// prepareSegment ensures that the last segment can take the entries from index first on.
+// prepareSegment ensures that the log has a writable segment for an append that starts at the given index.
 func (l *Log) prepareSegment(first uint64) {
 	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
 		// The segment is full, or there is no writer because of a restart or a truncation of the tail. After a restart or
@@ -311,7 +311,7 @@ func (l *Log) Probe() error {
 	return nil
 }
 
-// startSegment seals the last segment, and durably adds an empty segment for the entries from index first on.
+// startSegment seals the last segment, and durably adds an empty segment that starts at the given index.
 func (l *Log) startSegment(first uint64) {
 	l.sealSegment()
 	g := &segment{number: l.list.created + 1, first: first, last: first - 1, size: int64(len(segmentMagic))}
@@ -355,8 +355,8 @@ func (l *Log) sealSegment() {
 	defer l.mu.Unlock()
 	g.table = g.size
 	g.size += int64(len(table))
-	// Only a sealed segment can be retired. So set the first index again, which retires g if all its entries are already
-	// truncated.
+	// All of g's entries may have been truncated already, but an unsealed segment cannot be retired. Call setFirst again to
+	// retire g in that case.
 	l.list.setFirst(l.list.first)
 }
 
@@ -413,8 +413,8 @@ func (l *Log) SetVote(term uint64, candidate string) error {
 	})
 }
 
-// updateHard applies change to a copy of the hard state (term, vote and generation), and syncs the copy if anything has changed.
-// The parameter point prefixes the names of the places where tests can inject a crash.
+// updateHard applies change to a copy of the term, vote and generation, and syncs the copy if it differs. Tests can inject a
+// crash at point+".before" and point+".synced".
 func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	leave, err := l.s.enter()
 	if err != nil {

@@ -9,9 +9,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// loadLogs reads and verifies every log, because a damaged entry in the middle of a log must be found before the replica votes.
-// For retired segments (files whose entries have all left the log, but that still hold stored messages), loadLogs checks only the
-// size. The scrub verifies their contents.
+// loadLogs reads and verifies every log, because a damaged entry must be found before the replica votes. Of a retired segment it
+// checks only the size, and leaves the contents to the scrub.
 func (s *Store) loadLogs() error {
 	if err := s.makeDirectory(s.path(disk.LogDir)); err != nil {
 		return err
@@ -75,8 +74,8 @@ func (l *Log) load(files map[string]bool) error {
 	onlyGeneration := m == (watermark{generation: m.generation, applied: m.applied}) // m has no entry and no term
 	switch {
 	case m.generation < l.hard.generation:
-		// The watermark file keeps its last two versions, and the newer version was lost. So m is from before a Reseed, and says
-		// nothing about this log. Use the log's present end instead.
+		// The watermark is from before a Reseed, and says nothing about this log. That happens if the watermark file has lost the
+		// newer of its two versions. Use the log's present end instead.
 		m = l.watermarkLimit
 	case m.generation > l.hard.generation && onlyGeneration:
 		// A crash has interrupted Reseed, which first writes an empty watermark with the new generation, and updates the votes
@@ -84,8 +83,8 @@ func (l *Log) load(files map[string]bool) error {
 		l.watermarkLimit = watermark{generation: m.generation}
 		return l.startGeneration(m.generation, false)
 	case damage.Err == nil:
-		// The files are readable, but damage at the end of the log looks like a torn write. So check that the log reaches the
-		// watermark, after raising m to the last entry that is known to be synced.
+		// The files are readable, but a damaged end of the log looks like a harmless torn write. To tell them apart, check that
+		// the log reaches the last entry that is known to be synced.
 		m = l.raiseToTail(m)
 		damage.Path, damage.Err = l.checkWatermark(m)
 	}
@@ -140,9 +139,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
-		// If a damage record (a file left by the process that found corruption) names a retired segment, intactFrom is the log's
-		// first index at that time, and otherwise 0. The list on disk may not show that truncation yet. Repeat the truncation, so
-		// that the damaged segment is not read as part of the log.
+		// Keep a damaged retired segment out of the log. The segment list on disk may predate the truncation that retired it, so
+		// repeat that truncation. Without a damage record, intactFrom is 0.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {

@@ -54,8 +54,8 @@ func (l *Log) raiseToTail(m watermark) watermark {
 	// Once the segment is sealed, a truncation may have removed the entry, and the tail watermark proves nothing.
 	g := l.list.unsealed()
 	stillUnsealed := g != nil && g.number == t.segment
-	// A segment is added to the segment list before its first append. So if the list has never had this segment, the list was
-	// lost, and raising m makes Open report the loss.
+	// A segment is listed before its first append. If the tail watermark names a segment that the list has never had, the list
+	// was lost. Raising m makes Open report that.
 	listLost := t.segment > l.list.created
 	if stillUnsealed || listLost {
 		m.index = t.index

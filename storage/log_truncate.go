@@ -78,8 +78,7 @@ func (l *Log) TruncateFrom(i uint64) error {
 	if l.last == 0 || i > l.last {
 		return nil
 	}
-	// Read the entry that becomes the last, because the watermark (the record of how far the log is synced) needs its term. The
-	// variable last stays zero if no entry remains.
+	// Read the new last entry, if any remains, because the watermark needs its term.
 	var last Entry
 	if i > l.list.first {
 		if last, err = l.read(i - 1); err != nil {
@@ -91,8 +90,8 @@ func (l *Log) TruncateFrom(i uint64) error {
 	return nil
 }
 
-// truncateTail durably cuts the segments so that they end before index i. The parameter last becomes the log's last entry. If it
-// is the zero Entry, the log becomes empty, and all remaining segments are retired.
+// truncateTail durably cuts the segments so that they end before index i, and makes the given entry the log's last. With the zero
+// Entry, the log becomes empty, and all remaining segments are retired.
 func (l *Log) truncateTail(i uint64, last Entry) {
 	// Lower the watermark first. Otherwise a crash could leave the log below the watermark, which Open reports as damage.
 	l.lowerWatermark(last.Index, last.Term)
@@ -134,8 +133,8 @@ func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	m := l.watermarkLimit
-	// Include the current Raft term, except during a Reseed, when the generations (counts of Reseeds) differ. l.hard.term then
-	// belongs to the old generation, and is about to be discarded.
+	// Include the current Raft term, unless a Reseed is in progress. The generations then differ, and the term is about to be
+	// discarded.
 	if m.generation == l.hard.generation {
 		m.current = max(m.current, l.hard.term)
 	}

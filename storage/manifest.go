@@ -47,7 +47,7 @@ const recordPadding = 6
 // readRecords verifies that the first size bytes consist of complete records.
 func readRecords(f io.Reader, size int64) error {
 	r := dbrecord.NewReader(f, 0)
-	// whole is the end of the last complete record. The synced length may include padding after that record.
+	// Read until the complete records cover the synced length, apart from any padding.
 	for whole := int64(0); whole+recordPadding < size; whole = r.Offset() {
 		rec, err := r.Next()
 		if err == nil {

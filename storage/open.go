@@ -35,8 +35,8 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	}
 	s := newStore(cfg, volume)
 	// A write to a full or failed disk cannot be interrupted, so another goroutine does the work. If Open stops waiting, that
-	// goroutine closes the Store. The channel opened is unbuffered, so either Open or the goroutine owns the Store, but never
-	// both.
+	// goroutine closes the Store. The result goes through an unbuffered channel, so exactly one of the two ends up owning the
+	// Store.
 	opened := make(chan error)
 	abandoned := make(chan struct{})
 	go func() {
@@ -110,7 +110,6 @@ func (s *Store) open() error {
 	if err := s.lockDirectory(); err != nil {
 		return err
 	}
-	// With Config.Restore, prepareRestore empties the directory. Otherwise an unfinished restore is an error.
 	if err := s.prepareRestore(); err != nil {
 		return err
 	}
@@ -145,8 +144,8 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
-	// Watch for files that are deleted or replaced while in use (see presence.go). A dry run skips this, because no other node
-	// relies on the replica, and because a dry run itself replaces each file that it writes with a copy in memory.
+	// Watch for files that are deleted or replaced while in use; see presence.go. A dry run would trigger this check, because it
+	// replaces the files that it writes with copies in memory. No other node relies on a dry run.
 	if !s.cfg.DryRun {
 		if err := s.watchPresence(); err != nil {
 			return err
@@ -157,8 +156,8 @@ func (s *Store) open() error {
 	if c := s.openErr.Load(); c != nil {
 		return c
 	}
-	// Make watermarkLoop run a round, to write the second copy of the votes (see votesFile.mirror), and to update the record of
-	// what is synced after the changes that opening has made.
+	// Wake watermarkLoop, so that it records what opening has changed, and writes the second copy of the votes
+	// (votesFile.mirror).
 	s.markDirty()
 	s.wg.Go(s.watermarkLoop)
 	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })

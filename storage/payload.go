@@ -108,7 +108,7 @@ func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
 	if err == nil || !slices.Contains(st.readWindow(view, p.Index, p.Index).live, p) {
 		return payload[0]
 	}
-	// Blame the place that the last attempt read, because a damaged segment and a damaged state database have different remedies.
+	// Report the file that the last attempt read, because a segment and the state database have different remedies.
 	c := &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: err}
 	if r.segment.number != 0 {
 		c = st.log.segmentError(r.segment, err)
@@ -208,8 +208,8 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		at, err := r.position(p)
 		gap := at - end
 		isNearby := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
-		// Leave this payload to the next read, which also reports any error. The first payload is never left, so every call makes
-		// progress.
+		// A distant payload, or one that could not be located, is left to the next call. That never happens to the first payload,
+		// so every call makes progress.
 		if err != nil || !isNearby {
 			break
 		}

@@ -36,9 +36,8 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 // watchPresence starts a goroutine that terminates the process once the data directory, or a file that a restart needs,
 // is no longer at its path.
 func (s *Store) watchPresence() error {
-	// Comparing inodes is reliable for these paths, because the Store never replaces them, and keeps the files open, so that no
-	// other file can reuse the inodes. Within the state directory only Pebble's lock file is checked. A single missing table is
-	// left to the scrub.
+	// The Store never replaces these paths, so a different inode means outside interference. The files stay open, so their inodes
+	// cannot be reused. Pebble's tables are left to the scrub.
 	known := map[string]fileID{}
 	stateLock := s.fs.PathJoin(disk.StateDir, lockFile)
 	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir, stateLock, disk.Votes, disk.Watermarks} {

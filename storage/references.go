@@ -128,8 +128,8 @@ func (st *State) readCurrentWindow(first, last uint64) window {
 	return w
 }
 
-// readWindow finds the live payloads of the entries from first on. The window ends at last, or earlier if it reaches
-// windowReferences or windowBytes. view must not change during the call.
+// readWindow finds the live payloads of the entries in [first, last]. The window ends earlier if it reaches windowReferences or
+// windowBytes. The view must not change during the call.
 func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 	w := window{first: first, last: last, emptySeries: map[string]bool{}}
 	// First merge the summaries, which gives one range of keys for each series.

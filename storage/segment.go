@@ -168,7 +168,8 @@ func scanSegment(f io.ReaderAt, p checksumSeed, size int64, first, last uint64, 
 		header, err := r.Peek(recordHeaderLen)
 		// The record's checksum is not verified yet, so check the lengths against the file's size before allocating a buffer.
 		if err != nil || recordLen(header) > size-end {
-			// Both cases mean that the file is too short. ErrBufferFull occurs only if the whole file is smaller than a header.
+			// The file is too short if the record extends past its end, or if the whole file is smaller than a header
+			// (ErrBufferFull).
 			if err == nil || err == bufio.ErrBufferFull {
 				err = io.EOF
 			}

@@ -42,9 +42,8 @@ func (s *Store) onSync(path string, class disk.Class, took time.Duration) {
 	}
 }
 
-// SyncTimes reports the latency of the syncs of entries, votes and watermarks. The result completed is the duration of the
-// slowest recent sync, as defined at syncTimer. The result running is the age of the oldest sync in progress, or 0. Waits for
-// disk space are not included. SyncTimes does not block.
+// SyncTimes returns the duration of the slowest recent sync (see syncTimer), and the age of the oldest sync in progress, or 0. It
+// covers the syncs of entries, votes and watermarks, and excludes waits for disk space. SyncTimes does not block.
 func (s *Store) SyncTimes() (completed, running time.Duration) { return s.fs.syncs.times() }
 
 // outlierLifetime is how long a single slow sync (an outlier) affects SyncTimes. Raft extends its timeouts while SyncTimes

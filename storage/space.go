@@ -90,9 +90,9 @@ type spaceMonitor struct {
 	closed         bool          // the Store is closed
 	reserve        int64         // size of the reserve file
 	pollFailed     bool          // the last poll failed
-	hitFull        bool          // A write has hit ENOSPC. The next poll at which sp.full is false clears hitFull.
+	hitFull        bool          // A write has hit ENOSPC. Cleared by the next poll that finds sp.full false.
 	creating       bool          // the reserve file is being created
-	created        time.Time     // When this process created the reserve file, or zero if it has not created the file.
+	created        time.Time     // when the reserve file was created; zero unless this process created it
 	backoff        time.Duration // the most recent delay before recreating the reserve file
 	initialBackoff time.Duration // initialReserveBackoff, except in tests
 	retryAfter     time.Time     // when to try creating the reserve again
@@ -228,8 +228,8 @@ func (sp *spaceMonitor) hasWaiters() bool {
 func (sp *spaceMonitor) wakeWaiters() {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
-	// The disk stops counting as full when no writer is blocked (waiters) and none has blocked since the last tick (newWaiters).
-	// Checking waiters alone would miss a writer that is in the middle of a retry.
+	// The disk is no longer full once a whole tick has passed without a blocked writer. sp.waiters alone would miss a writer that
+	// is in the middle of a retry.
 	if sp.full && sp.waiters == 0 && sp.newWaiters == 0 {
 		sp.full = false
 		sp.log.Info("disk space is available again; writes resumed")
@@ -271,9 +271,8 @@ func (sp *spaceMonitor) poll() {
 		Reserve: sp.reserve, Waiting: sp.full,
 	}
 	sp.publishLocked(next)
-	// The disk has just been full. Do not recreate the reserve file yet, because it would take back the space that was released
-	// for the writers. Normally reserveFits is false here, which prevents that. If reserveFits is true, the reported free space
-	// is unreliable, for example because of a quota, so delay the creation with a backoff.
+	// The disk has just been full, and a new reserve file must not take back the space that the writers need. Normally the file
+	// does not fit yet. If it seems to fit, the reported free space is unreliable, for example because of a quota, so back off.
 	if sp.hitFull && !sp.full {
 		sp.hitFull = false
 		if sp.reserveFits(next) {
@@ -283,8 +282,8 @@ func (sp *spaceMonitor) poll() {
 	sp.maybeCreateReserveLocked(next)
 }
 
-// reserveFits reports whether the reported free space would still be at least 9/8 of Config.LowSpace after creating the reserve
-// file. That is the amount at which SpaceLow ends. The result is true if the free space is unknown.
+// reserveFits reports whether the reserve file can be created without running low on space. At least 9/8 of Config.LowSpace must
+// remain, which is where SpaceLow ends. If the free space is unknown, the file is assumed to fit.
 func (sp *spaceMonitor) reserveFits(now Space) bool {
 	return now.Total == 0 || now.Free >= sp.cfg.LowSpace+sp.cfg.LowSpace/8+sp.cfg.Reserve
 }

@@ -60,9 +60,9 @@ func (st *State) removeStaged() error {
 	return st.s.fs.RemoveAll(st.stagingDir())
 }
 
-// RemoveObsoleteImport removes the staged files of an interrupted import if the state's applied index has meanwhile reached the
-// export's index. The result remaining is true if files were kept, and the caller should then try again later. The files of an
-// open Import are kept, and no Import may start during the call. RemoveObsoleteImport blocks for disk I/O.
+// RemoveObsoleteImport removes the staged files of an interrupted import once the state has caught up with the export's index. It
+// returns true if the files may be needed or an Import is open, and the caller should then try again later. No Import may
+// start during the call, which blocks for disk I/O.
 func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 	leave, err := st.s.enter()
 	if err != nil {

@@ -33,8 +33,7 @@ type State struct {
 	copied   numberRange
 	applied  atomic.Uint64
 	restored atomic.Pointer[Restored]
-	// Caps the state's watermark, which is a lower bound on the durable applied index that Open checks. The cap is set while the
-	// state is being replaced or emptied, because that can lower the applied index.
+	// Caps the state's watermark while the state is being replaced or emptied; see State.watermark.
 	watermarkLimit atomic.Uint64
 	importer       *Import   // guarded by Store.mu
 	replacing      bool      // The state is being replaced, so no Export (a copy of the state) may start. Guarded by Store.mu.
@@ -217,9 +216,9 @@ func (st *State) takeCopied() (entries numberRange) {
 	return entries
 }
 
-// discard prepares the state for the deletion of the log's segments. It durably empties the state if the parameter always is
-// true, or if the state refers to payloads. Otherwise discard only flushes the state. Without the flush, a crash could undo the
-// recent deletion of a reference, which would then point into a deleted segment.
+// discard prepares the state for the deletion of the log's segments, so that no reference points into a deleted segment. It
+// empties the state if the state has references, or if the caller insists. It then flushes in either case, because a crash could
+// otherwise bring back a recently deleted reference.
 func (st *State) discard(always bool) error {
 	defer st.endExports()()
 	st.collectMu.Lock()
@@ -240,7 +239,7 @@ func (st *State) discard(always bool) error {
 	}
 	err := st.s.flushState(context.Background())
 	if err == nil {
-		// If the state was emptied, that is durable now, so the watermark may follow the applied index again.
+		// The flush has made any emptying durable, so lift the cap on the watermark.
 		st.watermarkLimit.Store(^uint64(0))
 	}
 	return err

@@ -123,9 +123,8 @@ func (m *stateMetadata) parse(name, value []byte) (err error) {
 	return err
 }
 
-// watermark returns the applied index to store in the watermark file, normally the durable applied index. Open reports damage if
-// the state is below the stored index, so watermarkLimit caps the result while an import or State.discard is about to lower the
-// applied index.
+// watermark returns the durable applied index, for the watermark file. An import or State.discard can lower the applied index,
+// which Open would mistake for damage. Both therefore set watermarkLimit first, which caps the result.
 func (st *State) watermark() (uint64, error) {
 	m, err := st.durableMeta()
 	return min(m.applied, st.watermarkLimit.Load()), err

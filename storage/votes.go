@@ -12,10 +12,9 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The votes file holds the hard state of all groups: the Raft term, the vote, and the generation, which counts how often the
-// group's log has been discarded. The file is overwritten in place, so a node can still vote when the disk is completely full and
-// other writes are blocked. The file has two slots that are written alternately (see slotFormat). Its size allows for as many
-// groups as the watermark file (watermarks.go).
+// The votes file holds each group's hard state: the Raft term, the vote, and the log's generation. The file is overwritten in
+// place (see slotFormat), so a node can still vote when the disk is full and other writes are blocked. It has room for as many
+// groups as the watermark file.
 var votesFormat = slotFormat{name: disk.Votes, magic: "PHVOTES1", size: 256 << 10}
 
 func encodeVotes(groups map[uint32]hardState) []byte {
@@ -76,8 +75,8 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	return v, nil
 }
 
-// openVotes opens the votes file. A file that is missing or has no intact slot is recreated empty. The watermark file also
-// records each group's term, and so reveals which groups have lost a term or vote.
+// openVotes opens the votes file. If the file is missing or has no intact slot, openVotes creates an empty file. The loss does
+// not go unnoticed, because the watermark file also records each group's term.
 func (s *Store) openVotes() (err error) {
 	s.votes, err = openVotes(s.fs, s.cfg.Dir)
 	var damage *CorruptError

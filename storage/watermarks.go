@@ -86,12 +86,11 @@ type watermarkFile struct {
 	io    sync.Mutex // guards the fields below
 	slots *slotFile
 	last  watermarkSet
-	// The value of m.requested just before m.last was gathered. The calls of update up to this number need no write of their own,
-	// because m.last includes their changes.
+	// Lets concurrent calls of update share a write. The calls are numbered by m.requested, and the file already includes the
+	// changes of all calls up to this number.
 	covered uint64
 }
 
-// createWatermarks creates an empty watermark file.
 func createWatermarks(fs vfs.FS, dir string) error {
 	return watermarkFormat.create(fs, dir, 1, watermarkSet{}.encode())
 }
@@ -108,8 +107,9 @@ func openWatermarks(fs vfs.FS, dir string) (*watermarkFile, error) {
 	return m, nil
 }
 
-// update writes and syncs the watermarks that gather returns, if they have changed. It calls gather with m.io held, so that an
-// older set never overwrites a newer set. Concurrent calls share one write, so they must pass equivalent gather functions.
+// update collects the current watermarks from the callback, and writes and syncs them if they have changed. The callback runs
+// with m.io held, so that an older set never overwrites a newer set. Concurrent calls share one write, so their callbacks must be
+// equivalent.
 func (m *watermarkFile) update(gather func(before watermarkSet) (watermarkSet, error)) error {
 	request := m.requested.Add(1)
 	m.io.Lock()
@@ -176,7 +176,6 @@ func (s *Store) watermarkLoop() {
 // markDirty schedules an update of the watermarks. It does not block.
 func (s *Store) markDirty() { tick.Wake(s.dirty) }
 
-// updateWatermarks writes the current watermarks.
 func (s *Store) updateWatermarks() error {
 	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) {
 		next := s.withCurrentManifest(before)

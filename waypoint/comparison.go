@@ -36,8 +36,8 @@ func describeComparison(view *admin.Group, reports []raft.Report, request uint64
 // nodes differ share a condition.
 func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
 	byNodes := map[string][]uint32{}
-	// The remedy suggests replacing a differing replica only if a running majority of the voters agree with each other. isInDoubt
-	// is set if some group lacks that majority, or has several differing replicas.
+	// Suggest replacing a replica only if it is clearly the wrong one: it alone differs, and a healthy majority of the voters
+	// agree. A doubt in any group withholds the suggestion for all groups.
 	isInDoubt := false
 	for _, g := range groups {
 		var nodes []string

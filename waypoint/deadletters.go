@@ -48,10 +48,9 @@ func (m deadLetterPublisher) IsDeadLetterAddress(address string) bool {
 	return policy != nil && policy.IsDeadLetterAddress(address)
 }
 
-// CheckDeadLetter returns an error if a message that was published to address must not move from the backlog cur to the
-// dead-letter address in the parameter to. Without the check, a user who may not receive from an address could set up a backlog
-// there, and read its messages from the dead-letter queue (G13). The move is therefore denied if that user may read the
-// dead-letter queue, but not the address.
+// CheckDeadLetter keeps dead letters from bypassing permissions (G13). A user who may not receive from an address could otherwise
+// set up a backlog there, and read its messages from the dead-letter queue. The move is therefore denied if the user behind the
+// backlog may read the dead-letter queue, but not the message's original address.
 func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
 	guard := m.w.cfg.Guard
 	user := cur.Payer // the owner of a subscription, or the creator of a queue
@@ -74,9 +73,9 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 	permissions := guard.User(user)
 	owner, source := cur.RuleKey(address)
 	queue := model.DeadLetterQueue(to, owner, source)
-	// A dead-letter address with ${user} gives each owner a separate queue, so queue differs from the parameter to. Treat that
-	// queue as readable even while the owner is removed or has no roles, because the owner may later get permission for only that
-	// queue. The same applies to the separate dead-letter queue of a bound queue.
+	// A dead-letter address with ${user} expands to the owner's private queue. Treat that queue as readable even if the owner is
+	// removed or has no roles, because the owner may get access to it later. The same goes for a bound queue's own dead-letter
+	// queue.
 	isOwn := !isQueue && queue != to
 	mayReadQueue := isOwn || permissions.Check(auth.Receive, queue) == nil
 	if mayReadQueue && permissions.Check(auth.Receive, address) != nil {
@@ -94,7 +93,7 @@ func (m deadLetterPublisher) creatorCanCause(queue *shard.Cursor, cause model.Ca
 	// The creator controls expiry only if a client defined the queue or its limits. Otherwise the creator was merely the first to
 	// use a queue that the policy declares.
 	s := m.w.meta.machine.Named(&pb.SubscriptionRef{Id: queue.Sub})
-	return s == nil || s.IsDefinedByClient() // If the local replica of meta lags and lacks the queue, assume the worst.
+	return s == nil || s.IsDefinedByClient() // Assume the worst if the local replica of meta does not have the queue yet.
 }
 
 func isExpiry(cause model.Cause) bool {

@@ -32,14 +32,13 @@ func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 	return quorumSpaceOf(w.disks()(w.shards[shard-1])) == spaceShort
 }
 
-// quorumFree returns the largest number of bytes that a majority of the voters each have free. A voter that is not live counts as
-// 0.
+// quorumFree returns the free bytes that a majority of the voters reach. Voters that are not live count as 0.
 func quorumFree(reports []raft.Report) int64 {
 	return quorumValue(reports, 0, func(r raft.Report) int64 { return r.DiskFree })
 }
 
-// quorumValue returns the highest value that a majority of the voters reach. For example, the result for three voters with 10, 40
-// and 70 is 40. The parameter absent is the value of a voter that is not live, and also the result if no voter is known.
+// quorumValue returns the highest value that a majority of the voters reach: for voters with 10, 40 and 70, the result is 40.
+// Voters that are not live get the fallback value, absent, which is also the result if there are no voters.
 func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) int64) int64 {
 	var values []int64
 	for _, r := range reports {

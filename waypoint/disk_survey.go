@@ -65,7 +65,7 @@ type diskSurveyor struct {
 	drops       dropAllocator
 }
 
-// comparison is the result of comparing the backlogs on one member's volume. It is immutable.
+// comparison is the immutable result of comparing the backlog sizes on one member's volume.
 type comparison struct {
 	survey *leader.DiskSurvey // survey holds the threshold, and is nil while disk space is about to be reclaimed.
 	share  *leader.DiskShare  // share caps the backlogs of the user who stores more than half of the bytes, and is nil if no user does.
@@ -132,7 +132,7 @@ func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
 	return shards
 }
 
-// uploadSpace pairs used, the bytes of unfinished large messages on this node, with the space that is left on a shard's disks.
+// uploadSpace returns the disk usage of this node's unfinished large messages, and the space left for them on a shard's disks.
 func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.UploadSpace {
 	if used == 0 {
 		return nil
@@ -147,9 +147,8 @@ func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.Upl
 	return nil // the free space is unknown, or the full disks refuse all uploads
 }
 
-// limit updates the diskLimits of a shard. The comparison c, which may be nil, applies only if the shard is short. c.share, the
-// cap on one user's backlogs, applies only once the quorum's free space has fallen below the midpoint between disk.warn and
-// disk.low.
+// limit updates a shard's diskLimits. A short shard gets the threshold from c, which may be nil. The cap on one user's backlogs
+// starts later, when the quorum's free space is less than halfway from disk.low to disk.warn.
 func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
 	case s.space == spaceSufficient:
@@ -213,7 +212,7 @@ func (d *diskSurveyor) requestComparison(ctx context.Context, node string, group
 	return c
 }
 
-// wrapHandler returns a handler that serves the requests of requestComparison, and passes all other requests to the handler next.
+// wrapHandler adds the server side of requestComparison to a shard's RPC handler.
 func (d *diskSurveyor) wrapHandler(next rpc.Handler) rpc.Handler {
 	return func(from string, req proto.Message, reply func(proto.Message, error)) {
 		if _, ok := req.(*pb.DiskSurveyRequest); !ok {
@@ -244,9 +243,8 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	switch age := now.Sub(d.measured); {
 	case !slices.ContainsFunc(shards, isShort):
 		if age >= idleSurveyInterval {
-			// Measure even without a shortage, so that d.backlogs knows the peak. Meta may purge a deleted backlog before this
-			// node notices a shortage, and without the earlier peak, this node would not know that space is about to be
-			// reclaimed.
+			// Keep tracking the peak size even without a shortage. A large backlog may be purged just before this node notices a
+			// shortage, and only the fall from the peak shows that space is about to be reclaimed.
 			d.measure(shards, now)
 		}
 		return nil
@@ -283,10 +281,11 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 // its backlogs would leave the comparison while one of its voters restarts, and smaller backlogs would appear to be the largest.
 func (s surveyedShard) isCompared() bool { return s.space != spaceSufficient }
 
-// shareOf returns the size up to which a user may fill each of the user's backlogs, or nil if the name is not that of a login.
-// The backlogs get equal parts of 1/32 of the space between disk.warn and disk.low. The parts shrink as the user adds backlogs,
-// so a user who creates and fills 100,000 backlogs one after another takes (1 + 1/2 + ... + 1/100,000)/32 of that space, which is
-// under half.
+// shareOf returns the cap on each of a user's backlogs, or nil if the name is not a real user's. The user's backlogs split an
+// allowance evenly: 1/32 of the space between disk.warn and disk.low.
+//
+// Creating more backlogs gains little, because each new backlog gets a smaller cap. Filling 100,000 backlogs one after another
+// takes (1 + 1/2 + ... + 1/100,000)/32 of the space, which is under half.
 func (d *diskSurveyor) shareOf(user string, shards []surveyedShard) *leader.DiskShare {
 	if !account.IsUser(user) {
 		return nil
@@ -339,12 +338,11 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 	return compared, d.backlogs.observe(total.Needed, total.Removed, now)
 }
 
-// largestBacklogs returns the highest size such that the backlogs of at least that size hold three quarters of the stored bytes.
-// The result is 0 if messages occupy less than a tenth of the volume, because limiting backlogs would then not help.
-// largestBacklogs sorts feeds in place.
+// largestBacklogs returns the threshold. It sorts feeds in place by their largest backlog, picks feeds until they hold three
+// quarters of the stored bytes, and returns the last pick's largest backlog. The result is 0 if messages fill less than a tenth
+// of the volume, because limits would then not help.
 //
-// occupied is an upper bound on the disk space of all messages. The sizes of the feeds may add up to more, because feeds share
-// payloads.
+// Feeds share payloads, so their sizes can add up to more than occupied, an upper bound on the messages' real disk usage.
 func largestBacklogs(feeds []shard.FeedSize, occupied, volume uint64) (threshold uint64) {
 	var stored, chosen uint64
 	for _, t := range feeds {
@@ -363,7 +361,7 @@ func largestBacklogs(feeds []shard.FeedSize, occupied, volume uint64) (threshold
 	return 0
 }
 
-// watchRecoverable updates diskSurveyor.recoverable with the size of the recoverable dropped messages.
+// watchRecoverable tracks the peak size of the recoverable dropped messages, for erasingMayEndShortage.
 func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
 	bytes := d.drops.recoverableBytes
 	for _, s := range shards {
@@ -371,9 +369,8 @@ func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
 			continue
 		}
 		if quorumFree(s.disks) >= d.warn {
-			// The disks have more than disk.warn free, and count as short only because that state ends well above disk.warn. The
-			// recoverable messages may have caused the shortage, so keep their recorded peak, which lets erasingMayEndShortage
-			// postpone the limits.
+			// The free space is above disk.warn again, and the shard is short only because of hysteresis. Recoverable messages
+			// may have caused the shortage, so keep their peak, which postpones the limits.
 			return
 		}
 		// Count the messages as erased, so that their peak expires after reclaimTime. Otherwise a shard that cannot erase them
@@ -401,10 +398,11 @@ type reclaimTracker struct {
 	fellAt time.Time // when the stored bytes fell a tenth below peak, or zero
 }
 
-// observe records a measurement, and reports whether space is being reclaimed, which is the case while the needed bytes are a
-// tenth below the peak. The peak is reset reclaimTime after the stored bytes have fallen that far. The parameter removed is the
-// size of deleted subscriptions that are still on disk. These bytes are not needed, because meta purges such subscriptions when
-// disk space is low.
+// observe records a measurement, and reports whether space is being reclaimed: the needed bytes are more than a tenth below the
+// peak.
+//
+// Deleted subscriptions that are still on disk count as removed instead of needed, because meta purges them when space is low.
+// Once needed plus removed has stayed that low for reclaimTime, the peak is reset.
 func (r *reclaimTracker) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
 	if !r.fellAt.IsZero() && now.Sub(r.fellAt) >= reclaimTime {
 		*r = reclaimTracker{}

@@ -42,11 +42,11 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 	}
 	a.recoverableBytes = sum.Bytes
 	// Divide the node's extents:
-	//   - Extents with recoverable messages may take all but a reserve of one eighth.
-	//   - Closed extents, which have no recoverable messages, get whatever remains. They can yield, because folding a closed
-	//     extent into the log's totals loses no message.
-	//   - A redelivery, which can split extents, may add only spareExtents. That number keeps a second eighth free, because these
-	//     measurements lag.
+	//   - Recoverable extents may take seven eighths.
+	//   - Closed extents have no recoverable messages, and get the rest. They come last, because folding them into the log's
+	//     totals loses no message.
+	//   - A redelivery can split extents. Splitting stops when recoverable extents take six eighths, which leaves a margin for
+	//     stale measurements.
 	reserve := a.extents / 8
 	recoverableExtents := a.extents - reserve
 	closedExtents := a.extents - min(sum.RecoverableExtents, recoverableExtents)
@@ -77,9 +77,8 @@ func (a *dropAllocator) lacksSpaceForCopies(disks []raft.Report) bool {
 	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < a.warn+a.warn/4
 }
 
-// quorumRoom returns the highest result of the function room that a majority of the voters reach. A disk without a measurement
-// counts as unlimited, because too low a result would erase messages, which cannot be undone. If the quorum is known to be short
-// anyway, such a disk counts as 0.
+// quorumRoom is quorumValue for disk space. An unmeasured disk counts as unlimited, because an underestimate would erase messages
+// for good. If the quorum is known to be short anyway, the disk counts as 0.
 func quorumRoom(disks []raft.Report, room func(raft.Report) int64) int64 {
 	unknown := int64(math.MaxInt64)
 	if quorumSpaceOf(disks) == spaceShort {

@@ -36,7 +36,7 @@ func (w *Waypoint) registerFeatureMetrics() error {
 // featurePlan says whether the cluster's feature level can rise.
 type featurePlan struct {
 	current  uint32
-	target   uint32   // target is the level that all members are ready for, and equals the field current if there are blockers.
+	target   uint32   // the level that all members are ready for; unchanged if there are blockers
 	blockers []string // why the level cannot rise, although some member supports a higher level
 }
 
@@ -87,7 +87,6 @@ func memberReport(roster raft.Roster, node string, groups []Group) (report raft.
 	return report, ready
 }
 
-// describeFeatureLevel adds the cluster's feature level to c.
 func describeFeatureLevel(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	plan := planFeatureLevel(roster, groups)
 	c.FeatureLevel = plan.current

@@ -39,8 +39,8 @@ func (w *Waypoint) isEdge(router string) bool {
 	return w.cfg.Guard.State() != nil && grant != nil && !grant.Interior
 }
 
-// checkRequest returns an error if the sending router's grant does not permit the request m. The parameter from names that
-// router. Publishes and links are not checked here, but by the shard leaders.
+// checkRequest returns an error if the sender's grant does not permit the request. The shard leaders check publishes and links
+// separately.
 func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	guard := w.cfg.Guard
 	if named, ok := m.(interface{ GetRouter() string }); ok && named.GetRouter() != from {
@@ -70,9 +70,9 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		if m.Identity.GetBound() {
 			err = cmp.Or(err, p.Check(auth.Receive, model.QueueAddress(m.Identity.Name)))
 		}
-		// Checking these two addresses is sufficient, because meta opens only a subscription that is on one of them. If a client
-		// attaches by name alone, both are empty. Meta then replies with the subscription's address, and the router repeats the
-		// request with that address in MayReplace.
+		// Meta opens a subscription only if its address is one of these two, so no other address needs a check. If a client
+		// attaches by name alone, both are empty. Meta then refuses and names the subscription's address, and the router retries
+		// with that address in MayReplace.
 		for _, address := range []string{m.Address, m.MayReplace} {
 			if address != "" {
 				err = cmp.Or(err, p.Check(auth.Receive, address))

@@ -8,10 +8,9 @@ import (
 // perShard returns one shard's part of a memory budget.
 func (w *Waypoint) perShard(budget int64) int64 { return budget / int64(w.cfg.Shards) }
 
-// unthrottledBytes returns how many bytes of publishes may wait at this node's leaders before the leaders throttle publishers.
-// The rest of the budget Memory.Publishes holds what routers send before they learn of the throttling. That rest is at least
-// half, and fits the largest transaction part (16 MiB) from each of three routers. For example, a budget of 85 MiB gives 85 -
-// 3*16 = 37 MiB.
+// unthrottledBytes returns how many bytes of publishes may wait at this node's leaders before throttling starts. Routers keep
+// sending until they learn of the throttling, so part of Memory.Publishes is held in reserve. The reserve is half of the budget,
+// but at least one 16 MiB transaction part for each of three routers. For example, a budget of 85 MiB gives 85 - 48 = 37 MiB.
 func (w *Waypoint) unthrottledBytes() int64 {
 	budget := w.cfg.Memory.Publishes
 	return min(budget/2, budget-3*rpc.MaxTransactionPartBytes)

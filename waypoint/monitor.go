@@ -36,8 +36,7 @@ type monitor struct {
 	paths  map[string]pathState // the state of the traffic with each member
 
 	network Network
-	// routerGrace is, for each member, how much longer the member's router counts as reachable after its direct connection has
-	// stopped working.
+	// routerGrace is how much longer each member's router counts as reachable if its direct connection stops working.
 	routerGrace map[string]time.Duration
 }
 
@@ -54,9 +53,8 @@ type groupMonitor struct {
 
 	step time.Duration // the previous result of busy, not counting pauses of the process
 	term uint64
-	// waited is how long the store client has waited for each leader since the client last made progress. Earlier leaders stay in
-	// the map, so that the watchdog can see that this node stalls at every leader. This node is then itself at fault, and must
-	// not cause another leader change.
+	// waited is how long the store client has waited for each leader without progress. Earlier leaders stay in the map: if this
+	// node stalls at every leader, the watchdog blames this node instead of changing the leader again.
 	waited map[string]time.Duration
 }
 

@@ -149,8 +149,8 @@ func toleratedAfterMoves(roster raft.Roster, broken []brokenLink, isHealthy func
 	return tolerated
 }
 
-// replicasWarnings returns a warning if a node's setting cluster.replicas differs from the cluster's value, because the setting
-// applies only to a new cluster. The parameter configured holds each node's setting.
+// replicasWarnings warns if a node's setting cluster.replicas differs from the cluster's value. Changing the setting has no
+// effect on an existing cluster.
 func replicasWarnings(roster raft.Roster, configured map[string]int) []admin.Condition {
 	for _, p := range roster.Nodes {
 		if n := configured[p.Name]; n != 0 && n != roster.Replicas {

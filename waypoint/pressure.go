@@ -10,9 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// pressure returns how short the shard is of disk space, or this node of memory, whichever is worse. The levels are ok, warn
-// (publishers are notified), low (publishers are throttled) and full (publishes are rejected). Only the shard's leader calls
-// pressure.
+// pressure returns the worse of the shard's disk pressure and this node's memory pressure. The levels are ok, warn (publishers
+// are notified), low (throttled) and full (rejected). Only the shard's leader calls pressure.
 func (s *shardReplica) pressure() rpc.Pressure {
 	disk := diskPressure(s.group.Reports())
 	if memory := s.memory.Level(); memory > disk.Level {

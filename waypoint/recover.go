@@ -152,13 +152,12 @@ func (r *recovery) cause() model.Cause {
 	return model.CauseRecovered
 }
 
-// newID returns the recovery ID, above which the new cluster starts its sequence numbers, stream IDs and link generations.
-// Routers and clients may remember the old cluster's numbers, so the ID must exceed them all, including numbers that were lost
-// with the data.
+// newID returns the recovery ID. The new cluster starts its sequence numbers, stream IDs and link generations above this ID.
+// Routers and clients may remember numbers from the old cluster, so the ID must exceed even the numbers in the lost data.
 //
-// The wall clock in microseconds is high enough, because no shard sustains a million messages per second. Unlike a number derived
-// from the data, the clock also exceeds the numbers that an earlier restore of the same backup has used. If the clock is
-// evidently wrong, newID adds a wide margin to the last sequence number instead.
+// The wall clock in microseconds is high enough, because no shard sustains a million messages per second. The clock also keeps
+// two restores of one backup from using the same numbers. If the clock is evidently wrong, newID adds a wide margin to the last
+// sequence number instead.
 func (r *recovery) newID() uint64 {
 	const margin = 1 << 40
 	var last uint64

@@ -64,8 +64,7 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", rpc.GroupName(stall.Group), stall.Reason))
 	}
 	if len(s.NotReady) > 0 && w.cfg.Raft != nil {
-		// The node is not ready, so put the likely causes first. Unreachable members are added only here, because they do not by
-		// themselves make this node unready.
+		// Put the likely causes first. Unreachable members can explain why this node is unready, but never make it unready.
 		causes := w.cfg.Raft.Unreachable()
 		if problem := w.JoinProblem(); problem != "" {
 			// The reasons that were collected above are only consequences of the join problem, so discard them.
@@ -120,8 +119,7 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	return conditions
 }
 
-// subscriptionsCondition returns a condition about one or more subscriptions. The parameter event completes the sentence "the
-// subscription has ...".
+// subscriptionsCondition returns a condition that reads "the subscription NAME has EVENT", or its plural.
 func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
 	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int { return cmp.Compare(a.Name, b.Name) })
 	if len(subs) > 1 {
@@ -139,9 +137,8 @@ func (w *Waypoint) lacksLeaderSession(shard storeclient.ShardStatus) bool {
 	if !watch.Placed() {
 		return shard.Leader == ""
 	}
-	// Each shard is stored on only some members, so one shard can fail alone. This node is at fault only if the shard has had a
-	// steady leader. Otherwise no node can serve the shard, and if all nodes became unready, a load balancer would cut clients
-	// off from the healthy shards too.
+	// With placement, one shard can be down while the others work. Blame this node only if the shard has a steady leader.
+	// Otherwise every node would become unready, and a load balancer would cut clients off from the healthy shards too.
 	return shard.Leaderless && watch.Steady(shard.Shard)
 }
 

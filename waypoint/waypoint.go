@@ -183,8 +183,8 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
-		// The node was restored or recovered, and must not reach the old cluster's leaders. restoredNetwork hides all leaders
-		// until the new cluster has formed, which on a recovered node has already happened.
+		// A restored or recovered node must not reach the old cluster's leaders, so hide all leaders until the new cluster has
+		// formed. A recovered node starts with its cluster already formed.
 		if cfg.Raft.Formation().Generation > 0 {
 			cfg.Network = restoredNetwork{cfg.Network, cfg.Raft.Formed()}
 		}
@@ -435,8 +435,8 @@ func (w *Waypoint) Store() store.Store {
 	return w.client
 }
 
-// Locate returns the namespace of an address, its shard, and the shard's leader, which is "" if there is no leader. The result
-// stored is true if publishes to the address are stored, as far as this node knows. Locate must not be called on an edge.
+// Locate returns an address's namespace, shard and shard leader ("" if there is none), and whether publishes to the address are
+// stored, as far as this node knows. Locate must not be called on an edge.
 func (w *Waypoint) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	return w.client.Locate(address)
 }
@@ -451,8 +451,8 @@ func (w *Waypoint) Close(ctx context.Context) (err error) {
 	return err
 }
 
-// releaseHolders records in the shards that this node leads that the stopping router has no more unsettled deliveries. Otherwise
-// the next leaders would withhold the messages that the router might have had, and later deliver them out of order.
+// releaseHolders tells the shards that this node leads that its stopping router holds no more deliveries. Otherwise the next
+// leaders would withhold any message that the router might hold, and later deliver it out of order.
 func (w *Waypoint) releaseHolders(ctx context.Context) {
 	// Use a separate timeout, because the earlier steps of close can use up ctx while they wait for a shard without a leader.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
@@ -481,8 +481,8 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 			err = fmt.Errorf("some outcomes may not be committed, so their messages will be redelivered: %w", err)
 		}
 		w.client.Close()
-		// The router accepts no more publishes, so give up its lease. Otherwise the creation of a subscription, which every
-		// router with a lease must learn of, would wait for the lease to expire.
+		// Release the router's lease. Creating a subscription waits for every router with a lease, and would otherwise stall
+		// until this lease expired.
 		withdrawCtx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		req := &pb.WithdrawRequest{Router: w.cfg.Network.Node(), Incarnation: w.cfg.Incarnation}

@@ -36,9 +36,8 @@ func flushAndExit(stderr *logqueue.Queue, code int) {
 	os.Exit(code)
 }
 
-// signalContexts returns two contexts. The first SIGINT or SIGTERM cancels the context stop, which begins an orderly shutdown.
-// The second signal cancels skipDrain, which ends the wait for clients to finish. A third signal has the default effect, which
-// kills the process.
+// signalContexts returns two contexts. The first SIGINT or SIGTERM cancels the first context, which begins an orderly shutdown. A
+// second signal cancels the second context, which ends the wait for clients. A third signal kills the process.
 func signalContexts() (stop, skipDrain context.Context) {
 	stop, first := context.WithCancel(context.Background())
 	skipDrain, second := context.WithCancel(context.Background())

@@ -53,9 +53,8 @@ type Jump struct {
 	Observed bool `json:"observed,omitempty"`
 }
 
-// A Reversal records that pending jumps were canceled. The cancellation may itself be the error, if the clocks were right before
-// and are wrong afterwards. So until Confirm drops the Reversal, the timeline uses whichever of the two views expires fewer
-// messages.
+// A Reversal records that pending jumps were canceled. The clocks have then jumped twice, and either jump may be the wrong one.
+// Until Confirm drops the Reversal, the timeline assumes whichever case expires fewer messages.
 type Reversal struct {
 	Offset int64 `json:"offset"` // Absolute expiry times are converted with at most this offset, even if Timeline.Offset is higher.
 	// The earliest Jump.After of the canceled jumps. A new jump that may restore those jumps is dated back to this time.
@@ -120,8 +119,8 @@ func (t *Timeline) Cutoff(now, age int64) int64 {
 	return min(cutoff, limit)
 }
 
-// WallDeadline converts an absolute expiry time (the parameter wall, in Unix milliseconds) to an elapsed time. The result is
-// always positive. A pending jump can postpone the deadline, but never brings it forward.
+// WallDeadline converts an absolute expiry time in Unix milliseconds to an elapsed time. The result is always positive. A pending
+// jump can postpone the deadline, but never brings it forward.
 func (t *Timeline) WallDeadline(wall int64) int64 {
 	return max(add(wall, -t.orZero().Offset-t.ExpirySkew()), 1)
 }
@@ -174,8 +173,8 @@ func (t *Timeline) PendingAging() int64 {
 	return next.effectiveJumpsSince(math.MinInt64) - t.effectiveJumpsSince(math.MinInt64)
 }
 
-// Skew returns the milliseconds by which a clock reading (the parameter wall), taken when the elapsed time was now, is ahead of
-// the effective wall-clock time.
+// Skew returns how many milliseconds a wall-clock reading is ahead of the effective wall-clock time. It takes the reading and the
+// elapsed time of the same instant.
 func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().Offset }
 
 // WithJump returns a copy of t that includes the newly detected jump j. j first cancels pending jumps in the opposite direction,

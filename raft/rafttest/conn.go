@@ -99,8 +99,7 @@ type part struct {
 	due   time.Time
 }
 
-// newPipe creates a pipe and registers it with the link (one direction between two hosts), so that the link's faults apply to the
-// pipe. n.mu must be held.
+// newPipe creates a pipe that is subject to the faults of the link between the two hosts. n.mu must be held.
 func newPipe(n *Network, from, to string) *pipe {
 	l := n.linkLocked(from, to)
 	p := &pipe{blocked: n.blockedLocked(l), delay: l.delay, mtu: l.mtu}

@@ -210,8 +210,7 @@ func (n *Network) set(from, to string, f func(*link)) {
 	n.applyLocked(l)
 }
 
-// applyLocked copies the settings of a link to the link's pipes, of which there is one per connection. Unless the link is
-// blocked, applyLocked also wakes the waiting dialers.
+// applyLocked copies a link's settings to its pipes. If the link is up, it also wakes the waiting dialers.
 func (n *Network) applyLocked(l *link) {
 	blocked := n.blockedLocked(l)
 	if !blocked {

@@ -100,8 +100,7 @@ func pick(short bool, a, b byte) byte {
 	return b
 }
 
-// commonCode returns a format code that can encode v as well as everything that the parameter code can encode. It panics if v is
-// not of the AMQP type that code stands for.
+// commonCode widens an array's format code, if necessary, so that it can also encode v. It panics if v is of another AMQP type.
 func commonCode(code byte, v any) byte {
 	c := constructorOf(v)
 	if formats[c].name != formats[code].name {

@@ -15,9 +15,9 @@ var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 // without this check one publisher could disconnect every subscriber. Errors that leave the structure intact are tolerated, such
 // as invalid UTF-8 or a symbol in place of a string.
 //
-// Only the server may add annotations whose keys start with [ReservedPrefix]. CheckMessage accepts a publisher's key with that
-// prefix only if an [Edit] can remove it later, so the key must be valid text and outside the footer. The same applies to a key
-// that a client could misread as having the prefix.
+// A publisher must not be able to forge the server's annotations. So if a client could read a key as starting with
+// [ReservedPrefix], an [Edit] must be able to remove that key later. CheckMessage rejects such a key if it is in the footer or is
+// not valid text.
 //
 // If complete is false, payload is only the start of a message, and truncation is not an error. CheckMessage does not allocate
 // for a valid message.

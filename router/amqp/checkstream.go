@@ -36,7 +36,7 @@ type openValue struct {
 	element   byte // The format code of an array's items, or fcDescribed until the code has been read.
 }
 
-// maxDescriptorName exceeds the length of every section's symbolic descriptor.
+// maxDescriptorName caps the bytes that are buffered for a section's symbolic descriptor. All valid names are shorter.
 const maxDescriptorName = 64
 
 // NewStreamChecker checks the first part of a message, which must include the start of the body, and returns a checker for the
@@ -63,7 +63,7 @@ func NewStreamChecker(first []byte) (*StreamChecker, error) {
 	return c, nil
 }
 
-// Check checks the next part of the message. last must be true for the final part.
+// Check checks the next part of the message. The flag marks the final part.
 func (c *StreamChecker) Check(part []byte, last bool) error {
 	for c.r.err == nil {
 		skipped := min(c.skip, int64(len(part)))
@@ -95,7 +95,7 @@ func (c *StreamChecker) Check(part []byte, last bool) error {
 }
 
 // step processes c.token and returns 0. If the token is incomplete, step instead returns the total length that the token needs.
-// The methods section, constructor and item follow the same convention.
+// Its helpers do the same.
 func (c *StreamChecker) step() (need int) {
 	if len(c.open) == 0 {
 		return c.section()
@@ -199,9 +199,8 @@ func (c *StreamChecker) item(parent *openValue) (need int) {
 	switch {
 	case parent.depth == 0:
 		c.r.b = c.token
-		// This is the outermost value of a body section or of the footer, so check that its type suits the section. Passing
-		// SectionFooter is right in both cases: sectionType ignores that argument unless c.body is BodyNone, which here means the
-		// footer.
+		// Check that the type of a section's outermost value suits the section. SectionFooter is safe to pass for a body section
+		// too, because sectionType then looks only at c.body.
 		c.r.sectionType(SectionFooter, c.body)
 	case textKey && resemblesReservedKey(header[width:]):
 		c.r.reservedKey()

@@ -37,8 +37,8 @@ func (r *reader) value(depth int) any {
 	return r.data(code, depth)
 }
 
-// descriptorValue decodes a descriptor. Besides ulong and symbol, it accepts the types that the specification reserves (1.1.3).
-// The exception is null, because a nil Described.Descriptor means "not described".
+// descriptorValue decodes a descriptor of any type, although the specification reserves all but ulong and symbol (1.1.3). It
+// rejects null, because a nil Described.Descriptor means "not described".
 func (r *reader) descriptorValue(depth int) any {
 	d := r.value(depth)
 	if d == nil {

@@ -57,7 +57,7 @@ func (s *Sections) Delay() (Delay, error) {
 	return d, nil
 }
 
-// MaxRetryDelay is the longest [Modified.RetryDelay]. 49 days is the most whose milliseconds fit in 32 bits.
+// MaxRetryDelay is the longest [Modified.RetryDelay]. In milliseconds, 50 days would overflow 32 bits.
 const MaxRetryDelay = 49 * 24 * time.Hour
 
 // RetryDelay returns how many milliseconds the consumer wants the redelivery to be delayed. now is the current time in Unix

@@ -5,7 +5,7 @@ package amqp
 type Disposition struct {
 	Role      Role
 	First     uint32
-	Last      uint32 // equal to the field First if absent
+	Last      uint32 // equal to Disposition.First if absent
 	Settled   bool
 	State     DeliveryState // nil if absent
 	Batchable bool

@@ -117,8 +117,7 @@ func changeOf(changes []Change, last map[string]int, key Raw) (int, bool) {
 	return lastChange(changes, last, k)
 }
 
-// lastChange returns the index of the last change for key. last, if not nil, maps each key to that index, and replaces the linear
-// search.
+// lastChange returns the index of the last change for key. It uses the map if there is one, and otherwise searches the slice.
 func lastChange[K string | []byte](changes []Change, last map[string]int, key K) (int, bool) {
 	if last != nil {
 		i, ok := last[string(key)]

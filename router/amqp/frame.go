@@ -62,8 +62,8 @@ func BeginFrame(b []byte, typ uint8, channel uint16) []byte {
 	return append(b, 0, 0, 0, 0, FrameHeaderSize/4, typ, byte(channel>>8), byte(channel))
 }
 
-// EndFrame fills in the size of the frame that starts at b[start]. The size covers the rest of b, plus extra, which is the number
-// of payload bytes that the caller writes separately.
+// EndFrame fills in the size of the frame that starts at b[start]. The frame consists of the rest of b, and any extra bytes of
+// payload that the caller writes separately.
 func EndFrame(b []byte, start, extra int) []byte {
 	binary.BigEndian.PutUint32(b[start:], uint32(len(b)-start+extra))
 	return b
@@ -76,8 +76,8 @@ func AppendFrame(b []byte, channel uint16, p Performative) []byte {
 	return EndFrame(p.Append(BeginFrame(b, FrameAMQP, channel)), start, 0)
 }
 
-// AppendTransferFrame appends the header and performative of a transfer frame. The parameter payload is the length of the
-// payload, which the caller must write after the result. AppendTransferFrame allocates only to grow b.
+// AppendTransferFrame appends the header and performative of a transfer frame. The caller must follow them with the given number
+// of payload bytes. AppendTransferFrame allocates only to grow b.
 //
 // Clearing t.More never makes the result longer, so a payload that fits in a frame with t.More set also fits without it.
 func AppendTransferFrame(b []byte, channel uint16, t *Transfer, payload int) []byte {

@@ -23,9 +23,9 @@ const (
 // AnnotationAppID is a message annotation that holds the name of the publishing application. If a message's group-id equals this
 // name, the message does not belong to a message group.
 //
-// The annotation is needed because RabbitMQ converts the app_id of AMQP 0-9-1 to a group-id, which would put all of an
-// application's messages in one group. A broker rule that receives such a message cannot remove the group-id, because properties
-// must not change in transit (3.2), so the rule sets the annotation instead.
+// RabbitMQ converts the app_id of AMQP 0-9-1 to a group-id, which would put all of an application's messages in one group. A
+// broker rule cannot remove that group-id, because properties must not change in transit (3.2), so the rule sets this annotation
+// instead.
 const AnnotationAppID Symbol = "x-opt-app-id"
 
 // Properties is the decoded properties section of a message (3.2.4). An absent string decodes as ""; use [Sections.Property] to

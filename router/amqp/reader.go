@@ -78,8 +78,8 @@ func (r *reader) take(n int) []byte {
 	return v
 }
 
-// code returns the format code of the next value without consuming the code. On error the result is 0. That equals fcDescribed,
-// so a caller that tests for fcDescribed must also check r.err.
+// code peeks at the format code of the next value. On error it returns 0, which equals fcDescribed, so a caller that tests for
+// fcDescribed must also check r.err.
 func (r *reader) code() byte {
 	if len(r.b) == 0 {
 		if r.err == nil {

@@ -81,9 +81,8 @@ func (m Map) Get(key string) (any, bool) {
 // Array is an AMQP array. All items must have the same type.
 type Array struct {
 	Items []any
-	// Descriptors apply to every item, outermost first. The items themselves are not wrapped in [Described], because a traversal
-	// would then visit the descriptors once per item. A descriptor can itself be such an array, so the time could be exponential
-	// in the encoded size.
+	// Descriptors apply to every item, outermost first. They are stored once, instead of wrapping each item in [Described], so
+	// that a traversal visits them once. Otherwise arrays nested in descriptors could make a traversal take exponential time.
 	Descriptors []any
 	// Constructor preserves the item type of an empty array, as the encoded descriptors and format code. The field is ignored if
 	// there are items.

@@ -46,8 +46,8 @@ type Budget struct {
 	user string       // empty for the Budget that NewBudget returns
 	held atomic.Int64 // bytes charged to the user; unused if user is empty
 
-	// The state of the user's readers that wait for memory (budget_wait.go). The field turn is the one connection that may finish
-	// a partly received message while the others wait.
+	// These fields coordinate the user's readers that wait for memory. One connection at a time has the turn, and may finish a
+	// partly received message (budget_wait.go).
 	waiting    atomic.Int32
 	advanced   atomic.Bool // a multi-frame message has grown since the last waitList.poll
 	advancedAt time.Time   // when a reader last made progress; guarded by waitList.mu
@@ -65,7 +65,7 @@ type budgetPool struct {
 	waiters  waitList
 	partials partialSet
 
-	// Bytes of extra session window granted under Config.WidenWindow, over all sessions. Not included in the field used.
+	// Bytes of extra window granted to all sessions under Config.WidenWindow. They do not count as used.
 	lentToWindows atomic.Int64
 }
 

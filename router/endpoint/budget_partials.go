@@ -59,13 +59,12 @@ func (s *partialSet) startEviction() bool {
 	return true
 }
 
-// evict detaches one link that has an unfinished message. The parameter stalled is the Budget of a user whose readers have been
-// waiting for memory without progress. The victim belongs to the user who holds the most memory, and is that user's link with the
-// largest unfinished message. A user who holds less than the stalled user is never chosen.
+// evict frees memory for a stalled user, whose readers are waiting without progress. It picks the user who holds the most memory,
+// and detaches that user's link with the largest unfinished message. A user who holds less than the stalled user is never chosen.
 //
-// A link under backpressure (the engine withholds its session window, or has paused its reader for memory) is spared, because
-// the delay is not the sender's fault. There are two exceptions:
-//   - The parameter deadlocked is set, which means that the stall has lasted for deadlockTimeout.
+// A link is spared if the engine itself is delaying the sender, by withholding the session window or pausing the reader. There
+// are two exceptions:
+//   - The stall has lasted for deadlockTimeout, so the caller reports a deadlock.
 //   - The link belongs to another user, who holds more than half of the limit. No user may starve another (G15).
 //
 // The caller holds no lock.

@@ -133,13 +133,11 @@ type waiter struct {
 	done   chan time.Duration // receives 0 if the frame is admitted, and otherwise how long the user has been stalled
 }
 
-// wait blocks until the frame is admitted, the channel stop is closed or the channel interrupt is signaled, and then returns
-// true. The parameter since is when the frame began to wait.
-//
-// It returns false if the wait times out, which depends on the frame:
+// wait blocks until the frame is admitted, or the reader is stopped or interrupted, and then returns true. It returns false on a
+// timeout, which depends on the frame:
 //   - A frame of the class frameBacklogged never times out.
-//   - Otherwise, a frame with heldBack set times out after budgetWaitTimeout.
-//   - Any other frame times out when the user's readers are stalled. To free memory, wait may then detach a link that has an
+//   - Any other held-back frame times out budgetWaitTimeout after it began to wait.
+//   - The remaining frames time out when the user's readers are stalled. To free memory, wait may then detach a link that has an
 //     unfinished message.
 func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan struct{}) bool {
 	w := &waiter{budget: b, frame: frame, since: since, done: make(chan time.Duration, 1)}
@@ -210,8 +208,8 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 	}
 	stalled := min(now.Sub(w.since), now.Sub(b.advancedAt))
 	if w.frame.heldBack {
-		// Time a held-back frame from the start of its own wait. Such a frame pauses earlier than the user's other frames, so the
-		// progress of those frames does not show that the awaited consumer is making progress.
+		// Ignore the progress of the user's other frames. They need less free memory than a held-back frame, so they can advance
+		// even while the consumer is stuck.
 		stalled = now.Sub(w.since)
 	}
 	reportedRecently := now.Sub(conn.stallReportedAt) < budgetWaitTimeout

@@ -40,10 +40,12 @@ type Config struct {
 	MaxAttachBytes int64
 	// SessionWindow is the incoming window of each session, in transfer frames (2.5.6). The default is 2048.
 	SessionWindow uint32
-	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. Each limit is raised by
-	// what the peer's session window has room for, up to five times the configured value. A full queue makes Send fail even if
-	// there is link credit. A single message may exceed SendQueueBytes. The defaults are 1024 and 1 MiB. While the Budget is
-	// exhausted, the queue takes only a few deliveries, unless Internal or Trunk is set.
+	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. The defaults are 1024
+	// and 1 MiB. Room in the peer's session window raises each limit, to at most five times the configured value. A single
+	// message may exceed SendQueueBytes.
+	//
+	// When the queue is full, Send fails even if there is link credit. While the Budget is exhausted, the queue takes only a few
+	// deliveries, unless Internal or Trunk is set.
 	SendQueue      int
 	SendQueueBytes int64
 	// MaxMessageSize is the largest incoming message, in bytes, on links whose local attach sets no max-message-size.
@@ -158,8 +160,8 @@ type Authentication struct {
 	// EXTERNAL is offered only if External is set and the client presented a certificate. ANONYMOUS is then offered too,
 	// and gives the same identity.
 	External func(chains [][]*x509.Certificate) (identity string, err error)
-	// IsKnown, if set, reports whether the function External has an identity for a certificate. If IsKnown returns false, the
-	// ANONYMOUS mechanism ignores the certificate.
+	// IsKnown, if set, reports whether Authentication.External has an identity for a certificate. If not, the ANONYMOUS mechanism
+	// ignores the certificate.
 	IsKnown func(chains [][]*x509.Certificate) bool
 	// OnCertificate, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. OnCertificate
 	// is called before Finish, and only if there is a certificate.

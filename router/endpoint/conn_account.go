@@ -100,9 +100,8 @@ func (c *Conn) SetAccount(a *account.Account) error {
 // Account returns the argument of SetAccount, or nil. The result does not change after Handler.Opened.
 func (c *Conn) Account() *account.Account { return c.charges.account }
 
-// takeLocked charges the account for a retained open, begin or attach frame. The parameter frame is the frame's size, and
-// overhead is the engine's own memory for the new object, both in bytes. If a limit is exceeded, takeLocked returns the error for
-// the peer.
+// takeLocked charges the account for keeping an open, begin or attach frame, plus the overhead of the object that the frame
+// creates. Both sizes are in bytes. If a limit is exceeded, it returns the error for the peer.
 func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
 	if c.charges.attachBytes+frame > c.cfg.MaxAttachBytes {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,

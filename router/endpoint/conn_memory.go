@@ -20,7 +20,7 @@ func (r *deliveryRecords) setBufferAccountLocked(bufferAccount *account.Account)
 	r.freePrefixes.bufferAccount = bufferAccount
 }
 
-// trimLocked frees the cached objects that went unused since the last call, or every cached object if the parameter all is set.
+// trimLocked trims each free list; see freeList.trim.
 func (r *deliveryRecords) trimLocked(all bool) {
 	r.freeIn.trim(all)
 	r.freeOut.trim(all)

@@ -12,49 +12,48 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// reader is the receiving half of a connection. It is owned by the goroutine that called Run.
+// reader is the receiving half of a connection. It is owned by the goroutine that called Run, which repeats three steps:
+//  1. Read from the socket into a reference-counted buffer, the chunk.
+//  2. Lock Conn.mu and process the complete frames. Handler calls are only queued, as events.
+//  3. Unlock, and make the queued Handler calls.
 //
-// The reader reads from the socket into a chunk (a reference-counted buffer), and processes the complete frames under Conn.mu.
-// Processing queues events, which are Handler calls that the reader makes after unlocking. If a frame cannot be processed yet,
-// the reader pauses until one of these has happened:
-//   - The Handler has answered the attach of the frame's link.
-//   - The forwarding of a Stream (a large message that is still arriving) has caught up.
-//   - The Budget has room for the frame.
+// If a frame cannot be processed yet, the reader pauses. It waits for the Handler to answer an attach, for the forwarding of a
+// Stream to catch up, or for room in the Budget.
 type reader struct {
 	c            *Conn
 	chunk        *chunk
 	r, w         int    // chunk.b[r:w] is read but not yet processed
 	bufferCharge uint64 // bytes charged to account.Buffers for a large chunk
 
-	smallReads         int // consecutive reads of less than smallChunk bytes; -1 after a read that filled the buffer
+	smallReads         int // consecutive reads below smallChunk bytes, or -1 if the last read filled the chunk
 	handshakeDeadline  time.Time
-	lastFrame          time.Time // start of the idle timeout (2.4.5)
-	busyUntil          time.Time // extended idle deadline for a silent peer whose host still responds
-	readDeadline       time.Time // the socket's current read deadline
+	lastFrame          time.Time // when the peer last counted as active; the idle timeout runs from here (2.4.5)
+	busyUntil          time.Time // when to check again on a peer that is silent but busy (conn_silence.go)
+	readDeadline       time.Time
 	deadlineSet        bool
 	opened             bool     // the peer's open has arrived
-	discardInput       bool     // framing is lost or the peer floods; all input is discarded
+	discardInput       bool     // set after a framing error, a flood, or a close while waiting for a buffer
 	pause              bool     // the next frame cannot be processed yet
 	refusing           bool     // refuse deliveries instead of pausing for memory
-	pausedSession      *Session // the session whose Streams the reader waits for, or nil
-	pendingLink        *link    // the link whose attach the Handler must answer first; guarded by Conn.mu
+	pausedSession      *Session // the session whose Streams must catch up before reading resumes, or nil
+	pendingLink        *link    // the link whose unanswered attach has paused the reader; guarded by Conn.mu
 	flood              floodLimiter
 	unproductiveFrames int           // frames that moved no message, not yet counted by the floodLimiter
 	requests           atomic.Uint32 // begins, attaches and other requests, not yet charged to the user's rate limit
 
-	// The field next is the transfer frame that waits for memory.
+	// These fields describe the transfer frame that is waiting for room in the Budget.
 	next          nextFrame
-	waitingLink   *Receiver // the link of the waiting frame, or nil if no frame waits; guarded by Conn.mu
+	waitingLink   *Receiver // nil if no frame is waiting; guarded by Conn.mu
 	waitingSince  time.Time
-	firstWaitedAt time.Time // when the waiting frame's message first had to wait for memory
+	firstWaitedAt time.Time // like waitingSince, but kept across the frames of a message
 
 	bytes   uint64 // bytes read but not yet added to Conn.stats
 	reads   uint64 // number of socket reads so far, for Delivery.Read
-	stretch uint64 // numbers the runs of consecutive pre-settled deliveries, for markMore
+	stretch uint64 // a counter that only Conn.markMore uses
 
 	handling   []event
 	tapScratch []*Tap
-	maxEvents  int // most events handled at once since the last reader.trim
+	maxEvents  int // longest event queue since the last trim, which frees an oversized queue
 	delivery   Delivery
 	outcome    Outcome
 
@@ -72,8 +71,8 @@ func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 func (rd *reader) end() {
 	rd.chunk.release()
 	rd.releaseBufferCharge()
-	// Drop the references to buffers and links. The application may hold on to a link (Receiver.Pin), and through it the Conn,
-	// which would otherwise keep all of them in memory.
+	// The application may keep the ended Conn in memory through a pinned link (Receiver.Pin). Clear these fields, so that the
+	// buffers and the other links can be freed.
 	c := rd.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -131,12 +130,12 @@ func (rd *reader) awaitAttachResponse() {
 	rd.pendingLink = nil
 }
 
-// maxEventsPerLock is the number of queued events at which the reader unlocks, even before maxFramesPerLock. A single disposition
-// can queue an event for every unsettled delivery.
+// maxEventsPerLock makes the reader unlock early when this many events are queued. Limiting the frames is not enough, because one
+// disposition can queue an event for every unsettled delivery.
 const maxEventsPerLock = 4096
 
-// maxBatchDelay is how long the reader may defer waking writers while more frames are buffered. Deferring pays off because each
-// wake-up costs a write here and a read at the next hop.
+// maxBatchDelay is how long the reader may put off flushing Conn.batch while it has more frames to process. Waking the writers
+// later lets them send more frames per write.
 const maxBatchDelay = time.Millisecond
 
 // processFrames processes all complete buffered frames and dispatches the resulting events. It returns false if the reader should
@@ -149,7 +148,7 @@ func (rd *reader) processFrames() bool {
 		n := 0
 		batch := maxFramesPerLock
 		if !rd.opened && !c.isClient {
-			batch = 1 // Stop after the open, because Handler.Opened decides which user is charged for the following frames.
+			batch = 1 // Process only the open, because Handler.Opened chooses the user to charge for later frames.
 		}
 		full := false
 		for !full && !rd.discardInput && !c.closing.received && !c.closing.dead && rd.nextLocked() {
@@ -168,7 +167,7 @@ func (rd *reader) processFrames() bool {
 
 		c.handleEvents()
 		if n > 0 {
-			// Time spent in the Handler does not count as idle, because the peer's frames wait unread meanwhile.
+			// Restart the idle timeout after the Handler calls, so that a slow Handler does not make the peer look idle.
 			rd.lastFrame = time.Now()
 		}
 		moreFrames := full && !done
@@ -217,7 +216,6 @@ func (rd *reader) nextLocked() bool {
 	return true
 }
 
-// toAMQPError converts a decoding error into the error to send to the peer.
 func toAMQPError(err error) *amqp.Error {
 	var d *amqp.DecodeError
 	if errors.As(err, &d) {
@@ -226,7 +224,7 @@ func toAMQPError(err error) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDecodeError, "%v", err)
 }
 
-// fill reads from the socket once. It returns false if the socket has ended.
+// fill reads from the socket once. It returns false if the reader should stop.
 func (rd *reader) fill() bool {
 	c := rd.c
 	if !rd.prepareBuffer() {
@@ -259,8 +257,8 @@ func (rd *reader) fill() bool {
 	return false
 }
 
-// prepareBuffer ensures free space after rd.w by compacting or replacing the chunk. It returns false if the reader
-// must wait for memory, which cannot happen before the open.
+// prepareBuffer makes room for the next read by compacting or replacing the chunk. It returns false if the reader must wait for
+// memory. That never happens during the handshake, when no account is charged yet.
 func (rd *reader) prepareBuffer() bool {
 	if rd.discardInput {
 		rd.r = 0
@@ -302,12 +300,11 @@ func (rd *reader) prepareBuffer() bool {
 	return true
 }
 
-// trimInterval is the number of consecutive small reads after which the reader trims the connection's caches. Small reads suggest
-// an idle connection, which receives only heartbeats. But a busy connection that only sends also has nothing but small reads, so
-// the periodic trim frees only the objects that were not used recently.
+// trimInterval is the number of consecutive small reads after which the reader frees unused cached objects. Small reads, such as
+// heartbeats, suggest an idle connection. The connection may still be busy sending, so recently used objects are kept.
 const trimInterval = 16
 
-// trim frees the cached objects that were not used recently, or every cached object if the parameter all is set.
+// trim frees cached objects. Recently used objects are kept, unless all is true.
 func (rd *reader) trim(all bool) {
 	c := rd.c
 	c.mu.Lock()
@@ -332,9 +329,10 @@ func (rd *reader) noteReadSize(n int) {
 	}
 }
 
-// armDeadline sets the read deadline to the handshake deadline or the idle timeout. To save calls of SetReadDeadline, it keeps an
-// existing deadline that is early by less than an eighth of the timeout. An early deadline is harmless, because handleDeadline
-// checks whether the timeout has really passed.
+// armDeadline sets the socket's read deadline, which enforces first the handshake timeout and then the idle timeout.
+//
+// Every frame moves the idle deadline, so to save work the socket is updated only when the deadline has moved by an eighth of the
+// timeout. A read may therefore time out early, in which case handleDeadline lets the reader continue.
 func (rd *reader) armDeadline() {
 	c := rd.c
 	until := rd.handshakeDeadline
@@ -358,8 +356,8 @@ func (rd *reader) armDeadline() {
 	_ = c.nc.SetReadDeadline(until)
 }
 
-// handleDeadline handles an expired read deadline. Either a timeout has passed, or interruptReaderLocked has set the deadline in
-// the past to wake the reader. It returns false if the reader should stop.
+// handleDeadline is called when a socket read times out, and returns false if the reader should stop. The cause may be a real
+// timeout, an outdated deadline, or a wake-up by interruptReaderLocked.
 func (rd *reader) handleDeadline() bool {
 	c := rd.c
 	now := time.Now()

@@ -11,7 +11,7 @@ type sessionTable struct {
 	byRemoteChannel []*Session
 	byLocalChannel  []*Session
 	links           int
-	refusedLinks    int // Links refused because of a resource limit, which the peer has not yet detached. Included in the field links.
+	refusedLinks    int // How many of the links were refused because of a resource limit, and still await the peer's detach.
 	peakLinks       int // The highest number of links so far. Maps never shrink, so the user's account is charged for this many entries.
 }
 

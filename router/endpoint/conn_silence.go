@@ -30,9 +30,8 @@ func (c *Conn) probeHost() {
 	}
 }
 
-// isBusy reports whether a peer that has been inactive for the given duration counts as busy, and so gets more time. The peer is
-// not busy if Config.BusyTimeout has passed, or if the host is dead. A host counts as dead if a TCP probe or retransmission is
-// unanswered, and the host's last acknowledgment is older than the parameter tolerance.
+// isBusy reports whether an inactive peer should get more time, because its host is alive and Config.BusyTimeout has not passed.
+// A host counts as dead if a TCP probe or retransmission is unanswered, and nothing was acknowledged within the given tolerance.
 func (c *Conn) isBusy(inactive, tolerance time.Duration) bool {
 	socket := rawSocket(c.socket)
 	return inactive < c.cfg.BusyTimeout && socket != nil && socketIsResponsive(socket, tolerance)

@@ -47,8 +47,8 @@ const (
 // MaxTraces is the maximum number of concurrent traces per connection.
 const MaxTraces = 4
 
-// Trace starts capturing frames. The parameter payload is how many bytes of each transfer's payload to capture. The error is
-// [ErrClosed], or [ErrLimit] if the connection already has [MaxTraces] traces.
+// Trace starts capturing frames, with up to the given number of payload bytes per transfer. The error is [ErrClosed], or
+// [ErrLimit] if the connection already has [MaxTraces] traces.
 func (c *Conn) Trace(payload int) (*Trace, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -166,8 +166,8 @@ func (w *writer) trace(traces []*Trace) {
 	}
 }
 
-// add copies a frame into the buffer, or counts the frame as dropped. The frame's body is the parameter body followed by the
-// slices in extra. Neither is retained.
+// add copies a frame into the buffer, or counts the frame as dropped. The frame's bytes start in body and continue in extra.
+// Neither is retained.
 func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

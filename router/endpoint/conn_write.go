@@ -16,8 +16,7 @@ import (
 // writer "parks": it sleeps until another goroutine wakes it or a heartbeat is due.
 type writer struct {
 	c *Conn
-	// buf holds the bytes of the pending write, except for large payloads. Those are listed in the field pieces, to avoid copying
-	// them.
+	// buf holds the bytes of the pending write. Large payloads go in writer.pieces instead, to avoid a copy.
 	buf         []byte
 	pieces      []piece
 	pieceBytes  int     // total size of pieces

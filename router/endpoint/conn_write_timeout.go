@@ -135,9 +135,9 @@ func (c *Conn) checkWriteProgress() {
 	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	now := time.Now()
 	isReading := p.sufficient(c.stats.Writes, bytes, now)
-	// The deadline would move to WriteTimeout from now, so ask whether the peer would still be within BusyTimeout at that time.
-	// The zero means that any unanswered TCP probe makes the host count as dead. That strictness is safe: a failed check only
-	// skips one extension, and several more checks run before the deadline.
+	// An extension must not outlast BusyTimeout, so count the added WriteTimeout as inactive time. A tolerance of zero treats any
+	// unanswered TCP probe as a dead host. A false alarm only skips one extension, and several more checks run before the
+	// deadline.
 	isBusy := c.isBusy(now.Sub(p.lastTime)+c.cfg.WriteTimeout, 0)
 	if (isReading || isBusy) && !c.cfg.Budget.Exhausted() {
 		_ = c.nc.SetWriteDeadline(now.Add(c.cfg.WriteTimeout))

@@ -47,7 +47,7 @@ func (f *freeList[T]) put(v *T, limit int) bool {
 	return true
 }
 
-// trim drops the objects that went unused since the last trim, or every object if the parameter all is set.
+// trim drops the objects that went unused since the last trim. If all is true, it empties the list.
 func (f *freeList[T]) trim(all bool) {
 	if all {
 		f.items = nil

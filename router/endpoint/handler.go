@@ -22,10 +22,9 @@ type Handler interface {
 	// is valid until the method returns; retain d.Message to use the payload later. Unless d.Settled is set, d.Ref must
 	// eventually be passed to Receiver.Settle, from any goroutine.
 	Delivered(r *Receiver, d *Delivery)
-	// StreamEnded is called when a Stream has fully arrived or, if the parameter complete is false, when the sender aborted the
-	// message or the link ended. The engine itself finishes or aborts the outgoing deliveries that forward the Stream. An
-	// incoming delivery that was aborted counts as settled, so its Ref is stale and has no effect. Whether or not the Stream is
-	// complete, the handler must replenish the link's credit.
+	// StreamEnded is called when a Stream has fully arrived, or was cut short because the sender aborted the message or the link
+	// ended. Either way, the handler must replenish the link's credit. The engine itself finishes or aborts the outgoing
+	// deliveries that forward the Stream. An aborted incoming delivery counts as settled, so its Ref is stale.
 	StreamEnded(r *Receiver, st *Stream, complete bool)
 	// PendingWork announces that the peer has added work to the transaction txnID (4.4). The work may never reach the Handler,
 	// which must then not commit the transaction. PendingWork is called in two cases:

@@ -33,8 +33,8 @@ type LinkInfo struct {
 	NoCreditSince time.Time // when credit ran out; zero if there is credit
 	Window        uint32    // remaining session window, in transfer frames
 	Unsettled     int
-	// OldestSince is when the outgoing delivery that is first in line to be settled reached that position. The time is zero
-	// unless that delivery is completely written and still has no outcome.
+	// OldestSince is when the oldest unsettled outgoing delivery became the oldest. It is zero unless that delivery is completely
+	// written and still has no outcome.
 	OldestSince time.Time
 	Queued      int // outgoing deliveries not yet completely written
 	Deliveries  uint64
@@ -47,8 +47,8 @@ const (
 	maxHandlesPerPage = 4096
 )
 
-// Links returns one page of the connection's links, starting at the given position. Pass the zero LinkPosition for the first
-// page. If the result more is true, call Links again with the result next, even if this page was empty.
+// Links returns one page of the connection's links. Start with the zero LinkPosition, and continue from the returned position
+// while more is true, even after an empty page.
 func (c *Conn) Links(from LinkPosition) (infos []LinkInfo, next LinkPosition, more bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -15,8 +15,8 @@ type Message struct {
 	chunk  *chunk // the connection's read buffer that data points into, or nil
 	budget *Budget
 	charge int64
-	// Notified when the Message is freed. Set by NewBorrowedMessage (buf is then nil), and for a part of a Feed, which is an
-	// outgoing message that is read from a source while it is sent (buf is then set).
+	// Notified when the Message is freed. Only two kinds of Message have an owner: a borrowed Message, whose buf is nil, and a
+	// part of a Feed, whose buf is set.
 	owner Releaser
 
 	holders holders

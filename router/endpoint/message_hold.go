@@ -17,7 +17,7 @@ import (
 type holders struct {
 	mu    sync.Mutex
 	all   []holder
-	first [1]holder // backs the slice holders.all, so that the first holder needs no allocation
+	first [1]holder // initial storage, so that the first holder needs no allocation
 }
 
 type holder struct {

@@ -11,8 +11,8 @@ import (
 type Receiver struct {
 	link
 
-	// Conn.markMore numbers each uninterrupted run of settled deliveries among the queued events. stretch is the number of the
-	// last run in which markMore saw this link. Owned by the reader.
+	// stretch lets Conn.markMore detect that a run of pre-settled deliveries has several for this link. It is the number of the
+	// last run that included the link. Owned by the reader.
 	stretch uint64
 
 	count           uint32 // delivery-count (2.6.7)
@@ -29,7 +29,7 @@ type Receiver struct {
 	streamHead      uint64              // bytes that the Handler needs in one piece (SetStreamHead); 0 if not set
 	checkStreams    bool                // check that each Stream is a well-formed message
 	joinStreams     bool                // deliver a Stream in one piece if it ends during the read-ahead
-	errantAfter     uint64              // highest Session.transfers that the peer can reach without having read the local detach
+	errantAfter     uint64              // once Session.transfers exceeds this, the peer must have seen our detach
 
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
@@ -57,7 +57,7 @@ type partial struct {
 	in         *inDelivery // the record of the unsettled delivery; nil if settled
 	message    *Message
 	ahead      *Stream // holds the payload of a large message that the Handler has not seen yet
-	stream     *Stream // the same Stream, moved from the field ahead when it is passed to the Handler
+	stream     *Stream // replaces partial.ahead once the Stream is passed to the Handler
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int

@@ -34,9 +34,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
 		frame.heldBack = frame.first && l.rcv.holdsReaderBack()
 		frame.pausable = frame.heldBack && c.pausableLocked()
-		// Receiver.HoldBack marks a link whose messages wait for a consumer. Once the reader has begun to refuse such a link's
-		// messages, keep refusing until the mark is removed. Otherwise the link would use up any free memory and stall the reader
-		// again.
+		// This link's messages may be waiting for a consumer (Receiver.HoldBack). Once we refuse them, keep refusing until that
+		// wait ends. Otherwise the link would use up any free memory and stall the reader again.
 		l.rcv.refusing = l.rcv.refusing && l.rcv.holdsReaderBack()
 		refuses := c.rd.refusing || (frame.heldBack && l.rcv.refusing)
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
@@ -78,8 +77,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory bool) {
 	detached := r.needDetach || r.detachSent
 	if r.failed && r.detachSent && r.session.transfers > r.errantAfter {
-		// We detached the link with an error, and the peer kept sending although it knew of the detach, which ends the session
-		// (2.6.5). The peer must have known, because the window for this transfer came in a flow that followed the detach.
+		// The peer is still sending although it has seen our detach with an error, so end the session (2.6.5). We know that the
+		// peer has seen the detach, because we granted the window for this transfer only afterwards.
 		r.session.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "transfer on link %.64q, which was detached with an error", r.name))
 		return
 	}

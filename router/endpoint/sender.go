@@ -22,8 +22,7 @@ type Sender struct {
 	available  uint32
 	properties map[amqp.Symbol]any // sent with the next flow
 
-	// queue, the send queue, holds the deliveries that are not completely written, in order. Only the first can be partly
-	// written.
+	// queue holds the deliveries that are not completely written, in order. Only the first can be partly written.
 	queue         queue.FIFO[*outDelivery]
 	queuedBytes   int64
 	unsettled     list[outDelivery, *outDelivery]
@@ -113,9 +112,9 @@ func (s *Sender) Flows() uint32 {
 	return s.flows
 }
 
-// DrainedAt is like Drained, for an application that answers a drain asynchronously. The application calls Flows before reading
-// the credit, and passes the result as the parameter flows. If the peer has sent another flow since then, DrainedAt does nothing,
-// because that flow may begin a new drain that the application has not served yet. Handler.Credit reports the new flow.
+// DrainedAt is like Drained, for an application that answers a drain asynchronously. Call Flows before reading the credit, and
+// pass that count here. If another flow has arrived since, DrainedAt does nothing, because that flow may begin a new drain.
+// Handler.Credit reports the new flow.
 func (s *Sender) DrainedAt(flows uint32, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()

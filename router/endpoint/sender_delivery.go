@@ -20,7 +20,7 @@ type outDelivery struct {
 	holdSettle    bool
 	hasState      bool   // the peer has sent a disposition for the delivery
 	hasOutcome    bool   // the peer sent an outcome and waits for Sender.Settle
-	revoked       bool   // ended by Sender.Revoke, so the field state replaces the peer's outcome
+	revoked       bool   // Sender.Revoke took the delivery back, and settling awaits the peer's outcome
 	aborted       bool   // the next frame is an aborted transfer
 	cookieRecords uint16 // the memory charged for cookie (Outgoing.CookieSize), in units of recordSize
 	messages      uint8  // how many messages the delivery counts as in Handler.Dropped

@@ -74,9 +74,9 @@ func (s *Sender) creditLocked() uint32 {
 	return uint32(free)
 }
 
-// notifyCapacityLocked queues a Credit event for an application that was limited by the send queue. To batch notifications, the
-// event is delayed until the queue is at most half full. Unless a Send has failed, the event also waits until
-// queueCapacity.remaining is at most half of the limit, because until then the application can still send.
+// notifyCapacityLocked calls Handler.Credit, through an event, when the send queue has room again. To batch notifications, it
+// waits until the queue is at most half full. Unless a Send has failed, it also waits while the application knows of room for
+// more than half a queue.
 func (s *Sender) notifyCapacityLocked() {
 	if !s.capacity.refused && !s.capacity.reported {
 		return

@@ -5,21 +5,25 @@ import "github.com/posthouse/posthouse/router/amqp"
 // Revoked describes a delivery ended by [Sender.Revoke].
 type Revoked struct {
 	Cookie any
-	// Sent reports that the delivery was completely written. Otherwise the delivery was withdrawn as by [Sender.Abort].
+	// Sent is true if the peer was sent the whole message, and false if the delivery was canceled before that.
 	Sent bool
 }
 
-// Revoke takes back the deliveries that have no outcome yet and whose Outgoing.Cookie satisfies the function match. A completely
-// written delivery is settled with state, although the peer has not chosen that outcome (2.6.12, 3.4.5). A delivery that is not
-// completely written is withdrawn. match runs under the connection's lock, and must not block or call into the connection.
+// Revoke takes deliveries back from the peer, for example when a consumer is too slow to acknowledge them. It selects each
+// delivery that has no outcome yet and whose Outgoing.Cookie satisfies match. The callback runs under the connection's lock, and
+// must not block or call into the connection.
 //
-// With awaitOutcome, a written delivery is settled with state only after the peer has sent its own outcome, which the Handler
-// gets with Outcome.Revoked set. A delivery that was sent with Outgoing.HoldSettle always waits in this way. The reason is
-// go-amqp, which accepts one disposition per delivery: after an early disposition, go-amqp would wait forever for the answer to
-// its own outcome.
+// What happens to a selected delivery depends on how far it has got:
+//   - If it is not completely written, it is canceled. The Handler gets no Outcome.
+//   - If it is written, and awaitOutcome or Outgoing.HoldSettle is set, settling waits for the peer's outcome. The Handler gets
+//     that outcome with Outcome.Revoked set, and the peer is answered with the given state.
+//   - Otherwise, Revoke settles it at once with the given state (2.6.12, 3.4.5). The Handler gets no Outcome.
 //
-// The result deferred is the number of revoked deliveries on the link that still await the peer's outcome. No other revoked
-// delivery produces an Outcome.
+// Waiting matters for go-amqp, which accepts only one disposition per delivery. If we settled first, go-amqp would wait forever
+// for the answer to its own outcome.
+//
+// Revoke returns the selected deliveries. It also returns how many revoked deliveries still await the peer's outcome, including
+// those of earlier calls.
 func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOutcome bool, b *Batch) (revoked []Revoked, deferred int) {
 	c := s.session.conn
 	c.mu.Lock()
@@ -58,12 +62,13 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOut
 	return revoked, deferred
 }
 
-// forgotten is the cookie that Forget gives a delivery, so that the Handler gets no Outcome for the delivery.
+// forgotten replaces a delivery's cookie in Forget. The reader discards any Outcome that has this cookie.
 type forgotten struct{}
 
-// Forget settles a delivery without waiting for the peer's outcome (2.6.12). A delivery that is not completely written is still
-// sent, and then settled without a state. No Outcome follows. Forget returns false if the delivery is already settled or lost, in
-// which case the Outcome is reported as usual.
+// Forget is for a delivery whose outcome no longer matters. The message is still sent, but the Handler gets no Outcome. A written
+// delivery is settled at once with the given state (2.6.12). Any other delivery is settled without a state after its last frame.
+//
+// Forget does nothing and returns false if the delivery is already settled, lost or forgotten.
 func (s *Sender) Forget(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	c, d := s.session.conn, ref.d
 	if d == nil || d.conn != c {

@@ -42,8 +42,8 @@ type Session struct {
 	incomingWindow
 	nextIncoming       uint32
 	transfers          uint64 // transfer frames received
-	transfersAtFlow    uint64 // the value of transfers when the peer's last flow arrived
-	nextOutgoingAtFlow uint32 // the value of nextOutgoing when the peer's last flow arrived
+	transfersAtFlow    uint64 // Session.transfers when the peer's last flow arrived
+	nextOutgoingAtFlow uint32 // nextOutgoing when the peer's last flow arrived
 	received           bool   // lastID is valid
 	lastID             uint32 // delivery-id of the last delivery started
 
@@ -155,8 +155,8 @@ func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
 	s.unblockLocked()
 }
 
-// remainingWindow returns how many transfers may still be sent (2.5.6). The peer's window starts at the transfer-id in the
-// parameter from, and the parameter next is our next outgoing transfer-id.
+// remainingWindow returns how many transfers may still be sent (2.5.6): the peer's window, minus our transfers that the peer had
+// not received when it announced that window.
 func remainingWindow(from, window, next uint32) uint32 {
 	inFlight := next - from
 	if serialLess(next, from) {

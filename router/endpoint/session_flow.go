@@ -88,9 +88,8 @@ func (s *Session) Throttle(on bool) {
 	}
 }
 
-// adjustLagCount updates two levels of counters when a Tap starts or stops lagging, or being overrun. n counts such Taps in one
-// Stream, and the parameter streams counts the Streams that have such a Tap. The result reports whether that second counter
-// dropped to zero.
+// adjustLagCount counts a Tap that starts or stops being too far behind. n counts such Taps in one Stream. The shared counter
+// counts the source's Streams that have such a Tap, and adjustLagCount reports whether it dropped to zero.
 func adjustLagCount(n *int, increment bool, streams *atomic.Int32) (none bool) {
 	if increment {
 		if *n++; *n == 1 {

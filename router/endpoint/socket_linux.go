@@ -38,7 +38,7 @@ func socketPeerClosed(socket syscall.RawConn) (closed bool) {
 }
 
 // socketIsResponsive reports whether the peer's host still answers at the TCP level. That is the case if no probe or
-// retransmission is unanswered, or if the last acknowledgment arrived within the duration tolerance.
+// retransmission is unanswered, or if the last acknowledgment is more recent than the tolerance.
 func socketIsResponsive(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)

@@ -269,8 +269,7 @@ func (st *Stream) unreadBytes() (lag int64) {
 	return lag
 }
 
-// wake notifies the Taps that wait for data. The caller holds no lock. The parameter taps is scratch space, and is returned for
-// reuse.
+// wake notifies the Taps that wait for data. The caller holds no lock. The slice is scratch space, and is returned for reuse.
 func (st *Stream) wake(taps []*Tap, b *Batch) []*Tap {
 	st.mu.Lock()
 	for _, t := range st.taps {

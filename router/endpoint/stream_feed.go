@@ -41,9 +41,8 @@ const feedReadAhead = 256 << 10
 // NewFeed returns a Feed for a message that starts with b and continues with the bytes of tail. b must be a slice of m, which
 // NewFeed retains.
 //
-// The function end is called once when reading stops, and its argument reports whether tail reached io.EOF. The function is not
-// called if the caller closes the Feed after a failed Send. Both tail.Read and end may run on any goroutine, with no connection
-// lock held.
+// When reading stops, the Feed calls the callback once, with true if tail reached io.EOF. Closing the Feed after a failed Send
+// skips the callback. Both tail.Read and the callback may run on any goroutine, with no connection lock held.
 func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Feed {
 	f := &Feed{tail: tail, end: end}
 	st := &f.stream

@@ -32,8 +32,9 @@ func (r *Receiver) SetStreamHead(size uint64) {
 const pressureStreamThreshold = 1 << 20
 
 // bufferingHeadroom is the free memory, in percent of the Budget, below which memory counts as short for every user.
-// Budget.UnderPressure alone is not enough, because it exempts a user who holds little memory. A few large unfinished messages of
-// such users could take all the memory that is kept for the other users.
+// Budget.UnderPressure alone is not enough, because it exempts light users, who each hold less than a sixteenth of the limit,
+// until memory is nearly exhausted. Several light users with large unfinished messages could together use up the memory that
+// remains after heavy users are throttled, and so block everyone else.
 const bufferingHeadroom = 25
 
 // isShortOfMemoryLocked reports whether unfinished messages should be passed to the Handler as early as possible.
@@ -51,9 +52,10 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	case after > r.streamThreshold:
 		return true
 	}
-	// Below the threshold, a Stream starts only while memory is short. pressureStreamThreshold applies only to clients. A router
-	// that forwards a message has checked that the head fits within that router's own threshold, so a shorter first part here
-	// could cut off the head.
+	// Below the threshold, a Stream starts only while memory is short. On a link from another router, it must not start before
+	// the head has arrived. That router has checked only that the head fits within its own threshold, which may exceed
+	// pressureStreamThreshold. An earlier start could cut the head short. The Handler parses the head from the Stream's first
+	// part, and would then reject a valid message.
 	cfg := &r.session.conn.cfg
 	isClient := !cfg.Internal && !cfg.Trunk
 	hasHead := r.streamHead > 0 && before >= r.streamHead
@@ -145,8 +147,7 @@ func (r *Receiver) checkStreamLocked(st *Stream, payload []byte, last bool) bool
 	return true
 }
 
-// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's Taps (the read
-// positions through which the Stream is forwarded).
+// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's Taps.
 func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.stream
 	if !r.checkStreamLocked(st, payload, last) || len(payload) == 0 {

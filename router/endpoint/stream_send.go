@@ -2,8 +2,7 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// FramesWritten returns the number of transfer frames written on the link. Sampling the number shows whether the peer is making
-// progress.
+// FramesWritten returns the number of transfer frames written on the link. Compare two samples to detect a stalled delivery.
 func (s *Sender) FramesWritten() uint64 {
 	c := s.session.conn
 	c.mu.Lock()
@@ -11,8 +10,8 @@ func (s *Sender) FramesWritten() uint64 {
 	return s.framesWritten
 }
 
-// checkTapLocked reports whether a delivery that forwards a Stream through a Tap (a read position) can continue. It aborts the
-// delivery if the Stream was aborted, or has outgrown the peer's max-message-size.
+// checkTapLocked reports whether the writer may go on forwarding a Stream in d. If the incoming message was aborted, or has grown
+// beyond the peer's max-message-size, it aborts d and returns false.
 func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	maxSize := s.remote.MaxMessageSize
 	switch {
@@ -27,8 +26,8 @@ func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	return false
 }
 
-// abortTapDeliveryLocked cancels d. If d is unsettled or was sent with Outgoing.Track, the Handler gets an Outcome with Lost set.
-// The caller need not be the connection's reader.
+// abortTapDeliveryLocked cancels a delivery that is not completely written, with or without a Tap. If the application expects an
+// Outcome, the delivery is reported as lost, with the given state. Any goroutine may call this method.
 func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState) {
 	c := s.session.conn
 	if !d.settled || d.tracked {
@@ -39,7 +38,8 @@ func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState
 	s.cancelLocked(d)
 }
 
-// tapPayloadLocked appends the next n payload bytes of a delivery that reads a Tap.
+// tapPayloadLocked adds the next n bytes of a forwarded Stream to the frame being written: first the rest of d's prefix, and then
+// bytes from the Tap.
 func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	k := min(n, d.remaining())
 	snd.queuedBytes -= int64(k)
@@ -56,16 +56,16 @@ func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	}
 }
 
-// closeTapLocked closes d's Tap. If the Tap's lag was holding back the Stream's source (the incoming session or a Feed),
-// closeTapLocked arranges for the source to resume.
+// closeTapLocked closes d's Tap, and resumes the Stream's source if the source was waiting for this Tap. Resuming must happen
+// outside Conn.mu, so it is deferred.
 func (d *outDelivery) closeTapLocked() {
 	t, c := d.tap, d.conn
 	d.tap = nil
 	switch {
 	case !t.close():
 	case t.stream.receiver != nil:
-		// The source is an incoming session, and resuming it takes that connection's lock, so it cannot be done here. Use a new
-		// goroutine rather than this connection's writer, which may be blocked on a peer that does not read.
+		// The source is an incoming session. Unlike a Feed, it must not wait for our writer, which may be blocked on a peer that
+		// does not read.
 		go t.stream.source.resume()
 	default:
 		c.out.unblocked = append(c.out.unblocked, t.stream.source)

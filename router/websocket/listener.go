@@ -23,7 +23,7 @@ type Listener struct {
 	sockets  sync.WaitGroup
 
 	mu       sync.Mutex
-	isClosed bool // the closed channel has been closed
+	isClosed bool
 }
 
 // New returns a Listener whose Addr is addr. A web page may connect if it comes from the host that it connects to, or if its

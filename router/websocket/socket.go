@@ -17,8 +17,7 @@ const (
 	// maxMessageSize is the size in bytes of the largest WebSocket message that a socket sends. It is below 64 KiB because Qpid
 	// JMS rejects WebSocket frames of that size.
 	maxMessageSize = 32 << 10
-	// readSize is the size of a read buffer.
-	readSize = 16 << 10
+	readSize       = 16 << 10
 	// closeTimeout is how long the peer has to respond to a close frame. Most peers have disconnected by then.
 	closeTimeout = time.Second
 )
@@ -65,8 +64,8 @@ func (s *socket) receive() {
 	s.err = err
 	s.mu.Unlock()
 	if errors.Is(err, errNotBinary) {
-		// Only the first close status is sent. So send this status before closing the pipe, which makes the caller of Read see
-		// the error and call Close with the normal status.
+		// Send this status before closing the pipe. Otherwise the reader would see the error and call Close first, and the peer
+		// would get the normal status instead.
 		s.closeWith(websocket.StatusUnsupportedData, err.Error())
 	}
 	s.feed.Close()

@@ -34,7 +34,8 @@ func Every(ctx context.Context, interval time.Duration, f func()) {
 	})
 }
 
-// Poll is like Every, except that when f returns true (idle), the next call of f is at the next multiple of idleInterval.
+// Poll is like Every, but slows down while there is no work: after f reports that it is idle, Poll waits for the next multiple of
+// idleInterval.
 func Poll(ctx context.Context, interval, idleInterval time.Duration, f func() (idle bool)) {
 	timer := time.NewTimer(Until(interval))
 	defer timer.Stop()

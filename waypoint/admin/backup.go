@@ -34,7 +34,7 @@ type backupStream struct {
 	cancel  context.CancelCauseFunc
 }
 
-// watch starts a timer that cancels the request with the error cause after s.timeout. stop stops the timer.
+// watch cancels the request with the given error after s.timeout, unless stop is called first.
 func (s *backupStream) watch(cause error) (stop func()) {
 	if s.timeout == 0 {
 		return func() {}

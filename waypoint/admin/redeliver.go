@@ -37,9 +37,8 @@ type Redelivery struct {
 // far.
 func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progress func(Redelivery)) (Redelivery, error) {
 	r := redeliverer{client: c, req: req}
-	// Count the messages with a dry run first. The dry run also fixes the range that later pages select, and reads
-	// RedeliverPage.Total, the number of messages ever redelivered to the subscription. The growth of that total shows the
-	// progress even if the response to a later request is lost.
+	// Start with a dry run, which counts the messages and pins the range of drops. The dry run also gives a baseline for
+	// RedeliverPage.Total, so that we can measure progress even if a later response is lost.
 	count, err := r.count(ctx)
 	done := Redelivery{DryRun: req.DryRun, Through: r.req.Through, Selected: count.Amount}
 	if err != nil || count.Messages == 0 {
@@ -117,8 +116,8 @@ func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) 
 	}
 }
 
-// page requests one page, with retries, and updates r.req so that later pages select from the same range of drops. For a dry run,
-// the parameter counted is the amount that the earlier pages have found. For a real redelivery, counted is nil.
+// page requests one page, with retries, and pins r.req to the returned range of drops. A non-nil counted makes the request a dry
+// run, and holds the total of the earlier pages.
 func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (RedeliverPage, error) {
 	req := r.req
 	req.From = from

@@ -68,8 +68,8 @@ var (
 	ErrAborted     = errors.New("the node aborted the backup")
 )
 
-// Header describes a backup. The counts of users, subscriptions and messages are only informational. They are taken just after
-// the time Created, so under load they differ slightly from the contents.
+// Header describes a backup. The counts are only informational. They are taken just after the snapshot, so under load they differ
+// slightly from the contents.
 type Header struct {
 	Cluster      string    `json:"cluster"`
 	Node         string    `json:"node"`    // the member that wrote the backup

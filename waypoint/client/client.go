@@ -50,8 +50,8 @@ type Client struct {
 // retries until ctx ends or, if ctx has no deadline, for [Options.Timeout].
 //
 // ctx applies to the first connection only. Afterwards the client reconnects indefinitely, and stops only if its login is
-// refused. Because credentials can be rotated, a refused login is first retried for Options.Timeout if the password or
-// certificate comes from a file, and is retried forever with [Options.Token].
+// refused. If the password or certificate comes from a file, which may be about to be updated, the client first retries for
+// Options.Timeout. With [Options.Token], a refused login never stops the client.
 func Connect(ctx context.Context, urls string, options *Options) (*Client, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -73,8 +73,8 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 		return nil, err
 	}
 	if !c.options.KeepURLOrder {
-		// A failover moves to the next node in the list. So shuffle the whole list, instead of only picking a random first node,
-		// or all clients of a failed node would move to the same node.
+		// Shuffle the whole list, because a failover moves to the next node in the list. With only a random first node, all
+		// clients of a failed node would move to the same node.
 		rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] })
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -144,7 +144,6 @@ func (c *Client) registerCloser(closer io.Closer) error {
 	return nil
 }
 
-// unregisterCloser undoes registerCloser.
 func (c *Client) unregisterCloser(closer io.Closer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -26,9 +26,8 @@ type connection struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 
-	// quorumLink is the link that monitors the node's health. The node keeps the link attached only while the node has a quorum
-	// and is not draining (about to disconnect its clients). The field needs no lock: the goroutine that dials uses it first, and
-	// Client.supervise afterwards.
+	// quorumLink monitors the node's health: the node detaches this link when it loses its quorum or starts draining. The field
+	// needs no lock, because only the dialing goroutine uses it at first, and only Client.supervise afterwards.
 	quorumLink *link
 	draining   atomic.Bool
 
@@ -90,8 +89,7 @@ var errDetached = temporary(errors.New("the link was detached"))
 // quorumAddress is the special address that connection.quorumLink receives from.
 const quorumAddress = "$quorum"
 
-// checkHealth attaches c.quorumLink. It returns nil if the node is healthy, which means that the node has a quorum and is not
-// draining. Otherwise it returns the reason.
+// checkHealth attaches c.quorumLink. It returns nil if the node has a quorum and is not draining, and otherwise the reason.
 func (c *connection) checkHealth(ctx context.Context) error {
 	l, err := c.attach(ctx, func(l *link) error { return l.openReceiver(quorumAddress, goamqp.ReceiverOptions{Credit: -1}) })
 	c.quorumLink = l
@@ -185,8 +183,8 @@ const (
 	maxSelectorBytes = 32 << 10
 )
 
-// checkText returns an error if text cannot be sent in an attach frame. Given such a text, go-amqp would close the connection
-// with all other links. The failure would look like an outage, so the client would retry forever.
+// checkText rejects text that cannot be sent in an attach frame. go-amqp would react to such text by closing the whole
+// connection. That looks like an outage, so the client would retry forever.
 func checkText(field, text string) error {
 	if len(text) > maxTextBytes {
 		return fmt.Errorf("%s has %d bytes, which no node accepts; shorten it", field, len(text))

@@ -37,8 +37,7 @@ type Consumer struct {
 	newest atomic.Pointer[link] // the latest link, which may have ended
 	// attached signals that newest has changed.
 	attached chan struct{}
-	// replay tracks where a new link must resume a replay (a consumer that reads retained messages without a durable
-	// subscription). The field is nil for other consumers.
+	// replay tracks where a new link must resume. It is nil unless the consumer is a replay.
 	replay *replayCursor
 	// recreated is set when the durable subscription has disappeared during an outage, and a new link has created it again. The
 	// next delivery reports the lost backlog in its Gap, and clears the field.
@@ -97,8 +96,8 @@ func (c *Consumer) open(l *link) error {
 	switch isFirstLink := c.newest.Load() == nil; {
 	case isFirstLink:
 	case s.Durable != "":
-		// Always request a start position when attaching again, because only then does the node report whether the link has
-		// created the subscription. keepAttached needs that report to detect a lost subscription.
+		// Detect whether the subscription was lost during the outage. The node says that a link has created the subscription only
+		// if the link requests a start position, so always request one. keepAttached checks the answer.
 		s.Start = cmp.Or(s.Start, Latest())
 	case c.replay == nil:
 	case c.replay.position() > 0:
@@ -197,8 +196,8 @@ func (c *Consumer) keepAttached(l *link) {
 func (c *Consumer) canResumeAfter(err error) bool {
 	e, ok := errors.AsType[*Error](err)
 	wasRemoved := ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceDeleted
-	// A replay is the exception. The cluster serves a replay from a hidden subscription, which is also removed when the client's
-	// node is an edge router and loses its uplink. So a replay resumes after a removal.
+	// A replay resumes even after a removal. The cluster serves a replay from a hidden subscription, and also removes that
+	// subscription when the client's edge router loses its uplink.
 	return IsTemporary(err) || (wasRemoved && c.subscription.isReplay())
 }
 
@@ -237,8 +236,8 @@ func (c *Consumer) receive(ctx context.Context, prefetch int) (*Delivery, error)
 	}
 }
 
-// fetch returns the next message of c.reading, still in the wrapper that frameReader puts around each message (newDelivery
-// unwraps it). fetch returns nil if the wait was interrupted, or if the consumer has switched to another link.
+// fetch returns the next message of c.reading, as wrapped by frameReader. It returns nil if the wait was interrupted, or if the
+// consumer has switched to another link.
 func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
 	l := c.reading
 	m := l.receiver.Prefetched()
@@ -338,8 +337,8 @@ func (c *Consumer) leave() error {
 	l := c.newest.Load()
 	if !l.isOpen() {
 		l.discard()
-		// The link has already ended, so the last acknowledgements may not have been stored. Return an error, unless Receive
-		// already reports a permanent failure, or nothing was delivered that could have been acknowledged.
+		// The link has already ended, so the last acknowledgements may be lost. Report that, unless the consumer had already
+		// failed or has delivered nothing.
 		if hasFailed || c.delivered == 0 {
 			return nil
 		}
@@ -383,8 +382,8 @@ func (c *Consumer) Unsubscribe(ctx context.Context) error {
 	_ = c.Close() // lost outcomes do not matter, because the backlog is about to be deleted
 	ctx, cancel := c.client.withTimeout(ctx)
 	defer cancel()
-	// To delete the subscription, attach a new link with propOnClose set to "remove", and close that link. The consumer's own
-	// link could not be used, because it was attached with "keep", and the property cannot change after the attach.
+	// To delete the subscription, attach a new link with propOnClose set to "remove", and close it. The consumer's own link was
+	// attached with "keep", which cannot be changed afterwards.
 	o := s.receiverOptions()
 	o.Properties[propOnClose] = "remove"
 	l, err := c.client.attach(ctx, isOutage, func(l *link) error { return l.openReceiver(s.Address, o) })

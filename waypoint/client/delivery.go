@@ -28,8 +28,8 @@ type Delivery struct {
 	// Sequence is the message's sequence number, similar to an offset in Kafka. The numbers of an address increase, but are not
 	// consecutive. Sequence is 0 for a direct message, which is a message that was forwarded without being stored.
 	Sequence uint64
-	// CopyOf is set if this message is a copy that was made to redeliver a dropped message. CopyOf is then the Sequence of the
-	// dropped message, and is otherwise 0.
+	// CopyOf is the Sequence of the original message if this message is a copy that redelivers a dropped message. Otherwise it is
+	// 0.
 	CopyOf uint64
 	// Time is when the cluster stored the message. It is zero for a direct message.
 	Time time.Time
@@ -110,8 +110,7 @@ func newDelivery(c *Client, l *link, wrapped *goamqp.Message, address string) *D
 	d.Sequence = unsigned(annotations[annotationSequence])
 	d.CopyOf = unsigned(annotations[annotationCopyOf])
 	d.Time, _ = annotations[annotationTime].(time.Time)
-	// Read the delivery history only from the header of a stored message. The header of a direct message is still as the
-	// publisher wrote it, and says nothing about deliveries.
+	// Only the header of a stored message has a delivery history. A direct message still has the header that its publisher wrote.
 	if header := d.Raw.Header; header != nil && d.isStored() {
 		d.Redelivered = !header.FirstAcquirer
 		d.Attempt += int(header.DeliveryCount)
@@ -183,7 +182,7 @@ func (e *retryAfterError) Unwrap() error { return e.cause }
 
 // requestedRetry returns the retryAfterError in err's chain, or nil.
 func requestedRetry(err error) (request *retryAfterError) {
-	// The error may be a nil pointer that a handler has returned, and errors.As then panics in the error's Unwrap method.
+	// A handler may return a typed nil pointer as its error. errors.As can then panic in that error's Unwrap method.
 	defer func() { _ = recover() }()
 	errors.As(err, &request)
 	return request

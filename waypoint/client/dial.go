@@ -34,10 +34,9 @@ type dialResult struct {
 	err   error       // why the attempt has failed or, if conn is set, why the node is unhealthy
 }
 
-// dialAny tries each node once, and returns the first connection to a healthy node (a node that has a quorum and is not about to
-// disconnect its clients). If no node is healthy, dialAny falls back to a node that only lacks a quorum, because such a node can
-// still forward messages that are not stored. The result then has both conn and err. If there is no connection at all, err has
-// the errors of all nodes.
+// dialAny tries each node once, and returns the first connection to a healthy node. If no node is healthy, dialAny settles for a
+// node that only lacks a quorum, because such a node can still forward direct messages. The result then has both conn and err. If
+// there is no connection at all, err has the errors of all nodes.
 //
 // The attempts overlap, so that a frozen node does not cost a whole dialTimeout. The next attempt starts when an earlier attempt
 // ends, or after fallbackDelay. For example, if node A is frozen and B refuses connections, dialAny tries A at once, B after 1 s,
@@ -173,9 +172,8 @@ func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 	}
 	c.abort(err)
 	if lost, ok := errors.AsType[*connectionLostError](err); ok {
-		// A node refuses a connection with an open frame followed by a close frame, so a refusal arrives as a
-		// connectionLostError, which always counts as temporary. Return the error from the close frame instead, because that
-		// error may be permanent.
+		// A node refuses a connection by opening and then closing it. That looks like a lost connection, which always counts as
+		// temporary. Return the error from the close frame instead, because the refusal may be permanent.
 		if isRefusal {
 			return nil, refusal
 		}

@@ -44,8 +44,7 @@ var ErrOutcomeUnknown = errors.New("the message may have been stored or delivere
 // the cluster's configuration. Examples are an outage, a timeout and a full queue. A refused login, a missing permission,
 // an invalid selector and a subscription that another consumer has taken over are permanent.
 func IsTemporary(err error) bool {
-	// The outermost classification in the chain wins. An error that joins the failures of several nodes (see summarize) can thus
-	// overrule the individual failures.
+	// The outermost classification in the chain wins, so that summarize can overrule the errors of the individual nodes.
 	if e, ok := errors.AsType[classifier](err); ok {
 		return e.isTemporary()
 	}
@@ -188,7 +187,7 @@ func waitError(ctx context.Context, stallReason error) error {
 	return &classified{error: fmt.Errorf("%w: %w", cause, stallReason), temporary: IsTemporary(cause)}
 }
 
-// timeoutError is the error of an operation that has exceeded Options.Timeout. It matches context.DeadlineExceeded.
+// timeoutError is the error of an operation that has timed out after this duration. It matches context.DeadlineExceeded.
 type timeoutError time.Duration
 
 func (e timeoutError) Error() string        { return fmt.Sprintf("timed out after %v", time.Duration(e)) }

@@ -78,8 +78,8 @@ func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 		switch {
 		case attempt > 0:
 		case isDraining:
-			// The node may be draining all its connections, or only this connection because of its login token. The
-			// client learns which only from the close frame, so the log line covers both cases.
+			// The node may be draining all its connections, or only this one because of its login token. The client cannot tell
+			// yet, so the log line covers both cases.
 			c.options.Logger.Info("posthouse: the node will close this connection; finishing the work in progress", "node", conn.node.url)
 		default:
 			c.options.Logger.Warn("posthouse: the node has no quorum; looking for another", "node", conn.node.url)
@@ -98,8 +98,8 @@ func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 	return dialResult{}
 }
 
-// reconnect tries all nodes, with backoff, until a node accepts a connection. If the nodes keep refusing the login for longer
-// than Client.loginGrace, reconnect stops the client, because the nodes throttle repeated failed logins.
+// reconnect tries all nodes, with backoff, until a node accepts a connection. If the login is still refused after
+// Client.loginGrace, reconnect stops the client, because the nodes throttle repeated failed logins.
 func (c *Client) reconnect(lost *connection) dialResult {
 	log := c.options.Logger
 	cause := errors.Unwrap(context.Cause(lost.ctx))
@@ -108,8 +108,8 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	var logged, firstRefused time.Time
 	for {
 		r := dialAny(c.ctx, c.nodesAfter(lost.node), c.files.reread())
-		// A refused login counts toward stopping the client only if the client uses no token. A token may be refused merely
-		// because its issuer is down and cannot renew it, so a later token may be accepted.
+		// Never stop a client that uses a token. The token may have expired only because its issuer is down, so a later token may
+		// be accepted.
 		isRefused := isLoginError(r.err) && c.options.Token == nil
 		if !isRefused {
 			firstRefused = time.Time{}

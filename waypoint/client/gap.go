@@ -30,9 +30,9 @@ type Gap struct {
 	// never stored: direct messages, and messages with CausePartitioned.
 	Ranges []GapRange `json:"ranges,omitempty"`
 
-	// PartitionedUnknown counts partitioned nodes (nodes that were cut off from the quorum). A message that is published at such
-	// a node can bypass a subscription that the node does not know. The count is of the nodes that have not yet reported how many
-	// messages did so. If it is not 0, further messages may be missing.
+	// If PartitionedUnknown is not 0, further messages may be missing. While a node is cut off from the quorum, messages
+	// published there can bypass a subscription that the node does not know. The node reports their number later.
+	// PartitionedUnknown counts the nodes that have not reported yet.
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 	// UnknownCause, if not empty, is why an unknown number of further messages may be missing. Messages can then be 0.
 	UnknownCause Cause `json:"unknownCause,omitempty"`
@@ -164,10 +164,10 @@ func gapRangeOf(value any) GapRange {
 // The filter compares running totals. For example, the old link's last gap had Total 100, and the new link's first gap has
 // Messages 30 and Total 110. Only 10 of these drops are new, so the application gets a gap with Messages 10.
 type gapFilter struct {
-	// allowsRepeats turns off the removal of repeats. It is set in the two cases in which totals cannot identify a repeat:
-	//   - With competing consumers, the total that this consumer has seen can include drops that were reported only to another
-	//     consumer. If that consumer crashes, the drops are reported again, and are new to this consumer.
-	//   - In a replay (a read of retained messages without a durable subscription), each link has its own total.
+	// allowsRepeats turns off the removal of repeats, where totals cannot identify a repeat:
+	//   - With competing consumers, the total includes drops that were reported to another consumer. If that consumer crashes,
+	//     the drops are reported again. They do not raise the total, but are new to this consumer.
+	//   - In a replay, each link has its own total.
 	allowsRepeats bool
 
 	total         uint64 // Gap.Total of the latest gap
@@ -206,8 +206,8 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	return g
 }
 
-// restart is used instead of gapFilter.filter for the first delivery after a durable subscription has disappeared and the
-// consumer has created it again. The old backlog and its counters are lost, so the gap reports an unknown loss with CauseRemoved.
+// restart replaces gapFilter.filter for the first delivery after the consumer has recreated a lost subscription. The old backlog
+// and its counters are gone, so the gap reports an unknown loss with CauseRemoved.
 func (f *gapFilter) restart(d *Delivery) *Gap {
 	f.total = 0
 	g := cmp.Or(f.filter(d), new(Gap))

@@ -47,20 +47,19 @@ func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Deli
 	return err
 }
 
-// slowHandler is the running time at which a handler counts as slow. A slow handler resets the default prefetch of a competing
-// consumer, because prefetched messages would wait behind slow handlers while other consumers are idle.
+// slowHandler is the running time at which a handler counts as slow. After a slow handler, a competing consumer with the default
+// prefetch stops fetching ahead for a while, and leaves the messages to idle consumers.
 const slowHandler = time.Second
 
 // handlerPool runs the handlers of one call of Consume, each in its own goroutine.
 //
-// The cluster sends a consumer several messages of a message group at once, so the pool must preserve their order. If a
-// delivery's group already has a running handler, the delivery is queued, and starts when that handler ends. Other groups can
-// overtake in the meantime. For example, if A1, A2 and B1 arrive with a Concurrency of 2, then A1 and B1 run at once, and A2
-// starts when A1 ends.
+// The cluster sends a consumer several messages of a message group at once, so the pool must preserve their order. A delivery is
+// queued while its group has a running handler, and other groups can overtake. For example, if A1, A2 and B1 arrive with a
+// Concurrency of 2, then A1 and B1 run at once, and A2 starts when A1 ends.
 //
-// The pool stops receiving when too many direct (not stored) messages are queued. Queued stored messages are not counted, because
-// the cluster already limits them with max-in-flight. If the pool stopped sooner than that, the messages behind one hung handler
-// could fill the pool and block all other groups.
+// To bound the queues, the pool stops receiving when too many direct messages are queued. Stored messages do not count, because
+// max-in-flight already bounds them. If they counted, the messages behind one hung handler could fill the pool and block all
+// other groups.
 type handlerPool struct {
 	consumer *Consumer
 	handler  func(*Delivery) error
@@ -73,8 +72,8 @@ type handlerPool struct {
 	queued   int                      // the number of direct messages that are queued in handlerPool.groups
 	// fastHandlerStreak counts the handlers that have ended since the last slow handler, up to defaultSharedPrefetch.
 	fastHandlerStreak int
-	// gap collects the Gap reports of queued deliveries that were released without being handled. The next delivery to start
-	// carries these reports, which would otherwise be lost, because the Consumer reports each gap only once.
+	// gap saves the Gap reports of queued deliveries that were released unhandled, because the Consumer reports each gap only
+	// once. The next delivery to start carries the saved reports.
 	gap *Gap
 }
 
@@ -164,9 +163,9 @@ func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
 	})
 }
 
-// extendQueued extends the ack timeout of the deliveries that are queued behind a running handler, until the channel ended is
-// closed. Otherwise, if the handler hung, the queued messages would time out repeatedly, and reach max-deliveries without ever
-// being processed. Queued redeliveries of the running message itself (runningSequence) are not extended, and do time out.
+// extendQueued keeps the deliveries that wait behind a running handler from timing out. Otherwise a hung handler could make them
+// reach max-deliveries without ever being processed. Redeliveries of the running message itself are left to time out.
+// extendQueued returns when the handler ends.
 func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended <-chan struct{}) {
 	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // without an ack timeout, ticks is nil and never fires
 	for {
@@ -235,8 +234,8 @@ func (p *handlerPool) handle(d *Delivery) {
 
 var errHandlerExited = errors.New("the handler called runtime.Goexit")
 
-// fail reports a handler's error to the cluster and to the log. The log line never says that the message will be retried, because
-// the client cannot be sure: it knows max-deliveries only as of the attach, and an operator may have lowered the limit since.
+// fail reports a handler's error to the cluster and to the log. The log line never promises a retry, because an operator may have
+// lowered max-deliveries since the consumer attached.
 func (p *handlerPool) fail(d *Delivery, err error) {
 	log := p.consumer.client.options.Logger.With("address", d.Address, "id", d.ID, "attempt", d.Attempt, "error", err)
 	isReported := d.fail(err) == nil

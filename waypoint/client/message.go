@@ -222,8 +222,8 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 		// The body may be malformed, so index only the sections before the body. If that fails too, sections is empty.
 		_, _ = sections.ScanHead(encoded)
 	}
-	// The annotations that the node has added (those with amqp.ReservedPrefix) share a section with the publisher's annotations,
-	// on which go-amqp may have failed. So copy the node's annotations into a message of their own, and decode that message.
+	// Rescue the node's annotations. They share a section with the publisher's annotations, which go-amqp may be unable to
+	// decode. So copy them into a message of their own, and decode that message.
 	var head amqp.Message
 	for entries := sections.Map(amqp.SectionMessageAnnotations); entries.Next(); {
 		if key, _ := entries.Key().Text(); bytes.HasPrefix(key, []byte(amqp.ReservedPrefix)) {
@@ -243,8 +243,8 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
-// decodeShared is like Decode, but the data sections of the result point into the parameter encoded instead of being copied. The
-// copy that go-amqp makes would lower a consumer's throughput by about 7% with messages of 16 KiB.
+// decodeShared is like Decode, but the body of the result may alias the input. Copying the body, as go-amqp does, would lower a
+// consumer's throughput by about 7% with messages of 16 KiB.
 func decodeShared(encoded []byte) (*goamqp.Message, error) {
 	var sections amqp.Sections
 	endsWithData := sections.Scan(encoded) == nil && sections.BodyKind() == amqp.BodyData && !sections.Has(amqp.SectionFooter)

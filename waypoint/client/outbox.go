@@ -19,16 +19,15 @@ type Receipt struct {
 	done   chan struct{}
 	err    error // set before done is closed
 
-	// outbox.mu guards the fields below. They are the message's state in the outbox (the publisher's list of unfinished
-	// messages).
+	// The fields below are the message's state in the outbox. outbox.mu guards them.
 	message  *outgoing
 	element  *list.Element // in outbox.pending; nil once the message has its result
 	weight   int64         // the message's share of outbox.window
 	isAsync  bool
 	inFlight bool // sent on the current link, with no outcome yet
 	inDoubt  bool // sent on an earlier link that ended before the outcome arrived
-	// abandoned is the error with which endSend must fail the message. It is set if the client stopped trying, for example after
-	// a timeout, while go-amqp was sending the message.
+	// abandoned is set if the client stops trying, for example after a timeout, while go-amqp is still sending the message.
+	// endSend then fails the message with this error.
 	abandoned error
 }
 
@@ -72,9 +71,8 @@ type outbox struct {
 	address string
 	timeout time.Duration
 	outage  func() error // returns why the client has no connection, or nil
-	// If sendsOnce is set, a message that may have reached the node fails instead of being resent. The field is set for the
-	// messages of Client.Request. A request that is not stored is not deduplicated either, so a responder could process a resent
-	// request twice.
+	// sendsOnce makes a message fail instead of being resent, if it may have reached the node. Client.Request needs this: direct
+	// messages are not deduplicated, so a responder could process a resent request twice.
 	sendsOnce bool
 
 	// window limits both the number and the bytes of the pending messages. A message weighs its size, but at least minWeight. By
@@ -113,8 +111,8 @@ func newOutbox(address string, window int, timeout time.Duration, outage func() 
 	return o
 }
 
-// add appends m, and blocks while the window is full. The outbox takes ownership of m. Unless isAsync is set, a caller that stops
-// waiting for the result must call abandon.
+// add takes ownership of m and appends it, blocking while the window is full. A synchronous caller that stops waiting for the
+// result must call abandon.
 func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, error) {
 	size := m.verbatimBytes
 	for _, section := range m.Data {
@@ -298,8 +296,7 @@ func (o *outbox) finishLocked(r *Receipt, err error) {
 	o.pending.Remove(r.element)
 	r.element = nil
 	if r != o.sending {
-		// Put the message's buffer back into the pool only if go-amqp is not sending the message. Otherwise go-amqp may still be
-		// reading the buffer, so leave the buffer to the garbage collector.
+		// Recycle the buffer only if go-amqp is no longer reading it. Otherwise leave it to the garbage collector.
 		r.message.recycle()
 	}
 	r.message = nil
@@ -346,10 +343,9 @@ func (o *outbox) abandonLocked(r *Receipt, cause error) {
 		o.finishLocked(r, err)
 		return
 	}
-	// go-amqp is sending the message, or is waiting for credit and could send the message at any later time. Only ending the link
-	// stops go-amqp, but then all other messages in flight must be resent. So end the link only if the send has not completed
-	// after sendGrace. In both cases endSend fails the message, because only endSend knows whether the message may have been
-	// sent.
+	// go-amqp has the message, and may be waiting for credit to send it. Only ending the link can stop the send, but that forces
+	// a resend of all other messages in flight. So first give the send sendGrace to complete. Either way, leave it to endSend to
+	// fail the message, because only endSend knows whether the message may have been sent.
 	r.abandoned = err
 	time.AfterFunc(sendGrace, func() {
 		o.mu.Lock()

@@ -47,8 +47,8 @@ type Publisher struct {
 	cancel context.CancelCauseFunc
 	close  func() error
 
-	// anycast is set once the node has refused the producer name. The node does so for an address that passes each message to one
-	// consumer without storing it, and so cannot deduplicate. Later links omit the name.
+	// anycast is set once the node has refused the producer name, because the address stores nothing and cannot deduplicate.
+	// Later links omit the name.
 	anycast     atomic.Bool
 	dedupWindow atomic.Pointer[DedupWindow]
 }
@@ -260,8 +260,8 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 	properties := l.sender.Properties()
 	p.dedupWindow.Store(&DedupWindow{Time: duration(properties[propProducerWindow]), Messages: unsigned(properties[propProducerMessages])})
 	if p.noDedup && p.DedupWindow() != (DedupWindow{}) {
-		// The caller has asked for NoDeduplication, but the node has announced a deduplication window, because the policy
-		// deduplicates all publishers. Fail, or a message with a repeated ID would be accepted without being stored.
+		// The policy deduplicates all publishers, so NoDeduplication cannot be honored. Fail, or a message with a repeated ID
+		// would be accepted without being stored.
 		l.discard()
 		return nil, errAlwaysDeduplicated
 	}
@@ -386,9 +386,9 @@ func (p *Publisher) handleOutcome(l *link, r *Receipt, state goamqp.DeliveryStat
 		switch {
 		case e.lacksQuorum():
 			p.outbox.resendLater(r, e)
-			// r will be resent, but the node may still hold messages that were sent after r. If the quorum returned now, those
-			// messages would be stored before r. So end the link, which makes the node withdraw them. An anonymous link
-			// (p.address is empty) has no order to preserve, because each caller waits for its own message.
+			// Preserve the order. The node may still hold messages that were sent after r, and would store them before the resent
+			// r if the quorum returned. Ending the link makes the node withdraw those messages. An anonymous link has no order to
+			// preserve, because each caller waits for its own message.
 			if p.address != "" {
 				l.end(e)
 			}

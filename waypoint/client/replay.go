@@ -67,9 +67,9 @@ func (r *replayCursor) track(d *Delivery) {
 	}
 }
 
-// forgetDroppedLocked is called when the cluster reports that it has dropped n messages. It removes from r.unfinished up to n
-// messages that are waiting for redelivery. A dropped message is never redelivered, and would otherwise hold back the position
-// forever. The report does not identify individual messages, so the oldest waiting messages are assumed to be the dropped ones.
+// forgetDroppedLocked handles a report that the cluster has dropped n messages. A dropped message is never redelivered, so it
+// would stay in r.unfinished and hold back the position forever. The report does not say which messages were dropped, so assume
+// the n oldest that are waiting for redelivery.
 func (r *replayCursor) forgetDroppedLocked(n uint64) {
 	for _, sequence := range slices.Sorted(maps.Keys(r.unfinished)) {
 		if isAtCluster := r.unfinished[sequence]; isAtCluster && n > 0 {

@@ -84,9 +84,9 @@ func (s *socket) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// insertIf adds a frame that does not come from go-amqp. It appends the frame to the buffer if isValid returns true, and returns
-// the result of isValid. Nothing else can be written between the check and the append. The frame never lands in the middle of
-// another frame, because go-amqp writes each frame with one call of Write.
+// insertIf writes a frame that does not come from go-amqp, provided that isValid returns true, and reports whether it did. The
+// check and the write are atomic. The frame never lands inside another frame, because go-amqp writes each frame with one call of
+// Write.
 func (s *socket) insertIf(isValid func() bool, frame []byte) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -168,7 +168,7 @@ func (s *Subscription) receiverOptions() goamqp.ReceiverOptions {
 type Position struct {
 	text string // the value of the link property posthouse:start
 
-	// If isRelative is set, the position is the time at which the link attaches, minus ago.
+	// A relative position counts back from the time at which the link attaches.
 	isRelative bool
 	ago        time.Duration
 }
@@ -176,9 +176,9 @@ type Position struct {
 // Earliest returns the position of the oldest retained message.
 func Earliest() Position { return Position{text: "earliest"} }
 
-// Latest returns the position of the next message to be published. The zero Position means the same, except for a consumer
-// without a durable subscription. With Latest, such a consumer reads from the address's retained history, so it can have Limits,
-// and resumes where it stopped after a failover. With the zero Position, it receives messages only while connected.
+// Latest returns the position of the next message to be published. It differs from the zero Position only without a durable
+// subscription. Latest then makes the consumer a replay, which reads the retained history, can have Limits, and resumes where it
+// stopped after a failover. With the zero Position, the consumer receives messages only while connected.
 func Latest() Position { return Position{text: "latest", isRelative: true} }
 
 // AtTime returns the position of the first message that was stored at or after t.
@@ -271,8 +271,7 @@ type limitField struct {
 	field    string
 	property string
 	value    *int64
-	// unit divides the field's value to give the property's value: 1 for a count, or 1 ms for a duration. A Switch has
-	// switchUnit.
+	// unit is the unit of the link property: 1 for a count, 1 ms for a duration, or switchUnit.
 	unit int64
 }
 

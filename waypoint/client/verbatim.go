@@ -15,8 +15,8 @@ type sendBuffer interface {
 // verbatimValue is an encoded message. B is go-amqp's buffer type, which cannot be imported.
 type verbatimValue[B sendBuffer] []byte
 
-// Marshal replaces the contents of buffer with v. This discards only the opening bytes of the body section that go-amqp has begun
-// for v, because the message has no other sections.
+// Marshal replaces the contents of buffer with v. The buffer holds only the header that go-amqp has written for the body section,
+// so nothing else is lost.
 func (v verbatimValue[B]) Marshal(buffer B) error {
 	buffer.Reset()
 	buffer.Append(v)

@@ -49,11 +49,10 @@ func NewLedger(window int) *Ledger {
 	}
 }
 
-// admit waits for room in the window, and records a new message. ok is false if ctx has ended.
+// admit waits for room in the window, and records a new message. It returns false if ctx has ended.
 //
-// The parameter due is when a rate-limited publisher should have sent the message, or zero without a rate limit. The message's
-// latency counts from that time. Otherwise the latencies would hide most of a stall, because the time that messages wait for room
-// in the window would not be measured.
+// A rate-limited publisher passes the time at which the message was due, and other publishers pass zero. Latency counts from the
+// due time, so that it includes the wait for the window. Otherwise the latencies would hide most of a stall.
 func (l *Ledger) admit(ctx context.Context, publisher int, due time.Time) (e entry, ok bool) {
 	if l.window.Acquire(ctx, 1) != nil {
 		return entry{}, false

@@ -64,8 +64,7 @@ func (p *pair) open(ctx context.Context) (err error) {
 		s.Limits.MaxBytes = backlogWindows*int64(p.cfg.Window)*messageBytes + spareBytes
 		s.Limits.MaxMessages = s.Limits.MaxBytes / messageBytes
 	}
-	// Do not cancel the attach, because an interrupted attach could create the subscription and leave no consumer with which to
-	// remove it.
+	// Do not let ctx interrupt the attach. The subscription might be created anyway, and removing it requires the consumer.
 	if p.consumer, err = p.receiving.Subscribe(context.WithoutCancel(ctx), s); err != nil {
 		return err
 	}
@@ -102,8 +101,8 @@ func (p *pair) close(ctx context.Context) (err error) {
 	return err
 }
 
-// run publishes count messages, and waits for their delivery. Ending the context named publishing stops the publisher early, and
-// ending ctx stops the wait.
+// run publishes count messages, and waits for their delivery. The second context stops only the publisher, and ctx stops the wait
+// too.
 func (p *pair) run(ctx, publishing context.Context, count int) error {
 	ctx, finish := context.WithCancelCause(ctx)
 	publishing, stop := context.WithCancel(publishing)
@@ -161,8 +160,7 @@ func (s *schedule) await(ctx context.Context, offset time.Duration) time.Time {
 	return s.start.Add(max(offset, s.woke.Sub(s.start)))
 }
 
-// consume records, acknowledges and answers deliveries until ctx ends. It passes each error to the function fail, which must
-// cancel ctx.
+// consume records, acknowledges and answers deliveries until ctx ends. It passes errors to the callback, which must cancel ctx.
 func (p *pair) consume(ctx context.Context, fail func(error)) {
 	for ctx.Err() == nil {
 		d, err := Receive(ctx, p.consumer)

@@ -17,9 +17,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. A Group (the
-// node's reloader) reloads the CRLFile independently of the certificates, which are in a Set. So an invalid CRL does not delay a
-// certificate renewal, and an invalid certificate does not delay a revocation. CRLFile is safe for concurrent use.
+// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. Group reloads CRLs
+// and certificates separately, so an invalid CRL does not delay a renewal, and an invalid certificate does not delay a
+// revocation. CRLFile is safe for concurrent use.
 type CRLFile struct {
 	name    string
 	trust   *Set // holds the CAs that sign the CRLs
@@ -41,8 +41,8 @@ type crl struct {
 	serials                map[string]bool   // the revoked serial numbers, in decimal
 }
 
-// LoadCRLFile reads a file in PEM or DER, which may have at most one CRL for each CA in the Set trust. Errors name the file. An
-// expired CRL is not an error, because its revocations still apply; see Expired.
+// LoadCRLFile reads a file in PEM or DER, which may have at most one CRL for each trusted CA. Errors name the file. An expired
+// CRL is not an error, because its revocations still apply; see Expired.
 func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 	f := &CRLFile{name: name, trust: trust}
 	f.current.Store(&loadedCRLs{})

@@ -40,8 +40,8 @@ type loaded struct {
 	contents []string          // contents holds the text of the files, to detect changes. Modification times are too coarse for that.
 }
 
-// Load reads the files. Errors name the file. The certificate in files is the main certificate. A configuration from Set.Server
-// presents one of the extra certificates only if the requested server name matches that certificate and not the main certificate.
+// Load reads the main certificate and any extra ones. A server presents an extra certificate only if the requested server name
+// matches it and not the main certificate. Errors name the file.
 func Load(files Files, extra ...Pair) (*Set, error) {
 	s := &Set{pairs: append([]Pair{{files.Cert, files.Key}}, extra...), ca: files.CA}
 	if _, err := s.Reload(); err != nil {
@@ -219,10 +219,11 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 	}}
 }
 
-// NodeServer returns a configuration for the ports between nodes. The function names is called at each handshake, and the peer
-// must present a certificate for one of the returned node names. A name that ends with * matches by prefix. The certificate must
-// also be valid for servers, although the peer is a client here. Otherwise a user's certificate that has a DNS name could pass as
-// a node's.
+// NodeServer returns a configuration for the ports between nodes. At each handshake, the callback lists the nodes that may
+// connect, and the peer's certificate must name one of them. A name that ends with * matches by prefix.
+//
+// The certificate must also be valid for servers, although the peer is a client here. Otherwise a user's certificate that has a
+// DNS name could pass as a node's.
 func (s *Set) NodeServer(names func() []string) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		return &tls.Config{ClientCAs: l.ca, ClientAuth: tls.RequireAndVerifyClientCert,

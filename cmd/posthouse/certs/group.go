@@ -74,8 +74,8 @@ func (g *Group) poll(now time.Time, requested bool) {
 		}
 		g.logOnce(slog.LevelError, message, err.Error(), "error", err)
 	}
-	// refused is the path of the node's certificate, if its Set (the first in g.sets) has failed to reload. Later Sets that use
-	// the same file are not reloaded either, because clients would most likely refuse that certificate too.
+	// If the node's own certificate fails to reload, skip the other Sets that use the same file, because clients would most
+	// likely refuse that certificate too. The node's Set is the first in g.sets.
 	var refused string
 	for _, s := range g.sets {
 		if s.pairs[0].Cert == refused {

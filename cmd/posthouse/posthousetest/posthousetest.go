@@ -96,9 +96,8 @@ func open(ctx context.Context, dir string, log *slog.Logger) (*node.Node, error)
 	cfg.Data = dir
 	cfg.AMQP.Listen = "127.0.0.1:0"
 	cfg.Admin.Listen = "127.0.0.1:0"
-	// Most of the startup time is the wait for the first election, so shorten only that timeout. Setting cfg.TimeScale, which
-	// shortens timeouts in general, would also shorten the router's leases, and a busy machine would then fail to renew them in
-	// time.
+	// Startup mostly waits for the first election, so shorten that timeout. cfg.TimeScale would also shorten the router's leases,
+	// which a busy machine would then fail to renew in time.
 	cfg.ElectionTimeout = 100 * time.Millisecond
 	// Require little free disk space, because the nodes of many tests may share a small temporary volume.
 	cfg.Disk.Reserve = 1 << 20

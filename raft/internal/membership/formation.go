@@ -51,7 +51,7 @@ type Membership struct {
 	NoPeerJoined bool     `json:",omitempty"` // this directory was recovered, and has not met another member since
 	// This directory was recovered, and starts no replica until it has checked that the old cluster is gone; see lineage.go.
 	Pending bool `json:",omitempty"`
-	// For each entry of Predecessors, the directory that the recovery of that formation ran on.
+	// Survivors[i] is the directory from which Predecessors[i] was recovered.
 	Survivors []Survivor `json:",omitempty"`
 }
 
@@ -143,8 +143,8 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 	return Membership{State: StateFormed, Initial: m.Initial, Formation: FormationID(cluster, m.Initial)}, nil
 }
 
-// CheckShards returns an error if the live peers have a different number of shards, in which case a directory that is not a
-// member yet must not call Advance. A number of 0 means unknown, and agrees with any number.
+// CheckShards returns an error if the live peers have a different number of shards. A directory that is not a member yet must
+// then not call Advance. 0 means unknown, and matches any number.
 func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error {
 	var memberErr, founderErr error
 	for _, name := range slices.Sorted(maps.Keys(peers)) {

@@ -29,7 +29,7 @@ func (h Handover) Within(d time.Duration) bool { return h.From != "" && h.Age < 
 // Penalizes reports whether the balancer should still avoid node.
 func (h Handover) Penalizes(node string) bool { return h.From == node && h.Within(h.Penalty) }
 
-// Next returns the record that follows h after a new handover. The parameters name the stalled leader and its term.
+// Next returns the record for a new handover by a leader that stalled in term. h is the previous record.
 func (h Handover) Next(from string, term uint64) Handover {
 	penalty := minPenalty
 	if h.From == from && h.Within(2*maxPenalty) {

@@ -18,8 +18,8 @@ type Choice struct {
 	// Confirmed means that the copy has every committed entry: a majority of the copy's voters have nothing newer, so the copy
 	// could win an election.
 	Confirmed bool
-	// Stale means that the copy may be a leftover: it is Complete, but only by comparison with replicas on nodes that the group
-	// has moved away from.
+	// Stale means that the copy may be left over from before a move. The only evidence that it is Complete comes from nodes that
+	// no longer store the group.
 	Stale bool
 
 	Holders   []string // the members that stored the group, sorted
@@ -91,8 +91,8 @@ func (s Inventories) Choose(group uint32) Choice {
 		}
 	}
 	for _, v := range s {
-		// Compare with the directory's original copy too. Even if an interrupted recovery has overwritten that copy, its
-		// description still shows how far the group's log had advanced.
+		// An interrupted recovery may have overwritten the original copy. Compare with the original too, because it still shows
+		// how far the log had advanced.
 		for _, other := range []Copy{v.Copies[group], v.CurrentCopy(group)} {
 			if c.covers(other) && other.complete() {
 				c.Complete = true
@@ -120,8 +120,7 @@ func (c Choice) mayBeBetterOn(name string) bool {
 	case c.Confirmed:
 		return false
 	case !c.Complete || c.Stale:
-		// The chosen copy is incomplete or stale, so any member could have a better copy, even a member that the group has moved
-		// away from.
+		// Any member could have a better copy, even one that the group has moved away from.
 		return true
 	}
 	votes := slices.ContainsFunc(c.Voters, func(id string) bool { return NodeOf(id) == name })

@@ -52,8 +52,8 @@ func (s Survivor) RemovedIn(r Roster) bool {
 	return r.Version > s.Since && slices.Contains(r.Removed, NodeOf(s.Directory))
 }
 
-// ReplacedIn reports whether the configuration c at index is newer than s.Config, and has a different directory for the
-// survivor's node.
+// ReplacedIn reports whether the survivor's node has since changed its directory, according to the configuration c. index is the
+// log index of c.
 func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
 		directory := DirectoryOf(string(server.ID))
@@ -99,8 +99,8 @@ func (m Membership) Supersedes(other Membership, claimed bool) bool {
 	case other.Succeeds(m):
 		return false
 	case !m.SharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
-		// Formations without a common history are rivals only if m claims the member's name and address, and a recovery or a
-		// restore has given them different generations. Formations from empty directories all have generation 0.
+		// Unrelated formations are rivals only if m lists the other node's name and address, and their generations differ. Only a
+		// recovery or a restore raises a generation above 0.
 		return false
 	case m.NoPeerJoined != other.NoPeerJoined && m.Generation > 0 && other.Generation > 0:
 		// Both rivals were recovered or restored. The rival that other nodes have joined wins, even if it is older.

@@ -103,7 +103,7 @@ func withZones(peers []Peer, nodes []*NodeStatus) []Peer {
 // isRepair reports whether m takes a replica off a leaving node.
 func (r Roster) isRepair(m placement.Move) bool { return Departing(r, m.From) }
 
-// needsRepair reports whether a started move is a repair, or its group has another replica on a leaving node.
+// needsRepair reports whether the group of a started move still has to move a replica off a leaving node.
 func (r Roster) needsRepair(started placement.Move) bool {
 	isLeaving := func(name string) bool { return Departing(r, name) }
 	return r.isRepair(started) || slices.ContainsFunc(r.Placement[started.Group], isLeaving)
@@ -158,8 +158,7 @@ func (r Roster) startedMove(group uint32) (placement.Move, bool) {
 	return placement.Move{}, false
 }
 
-// plan is the part of changeCheck (roster_change.go) that plans moves. It adds to k.next, the resulting Roster, the moves that
-// are needed when c is applied to the Roster old.
+// plan adds to k.next the moves that the change c requires. old is the Roster before the change.
 func (k *changeCheck) plan(old Roster, c RosterChange) error {
 	if c.Replicas != nil {
 		if !ValidReplicas(*c.Replicas) {

@@ -85,8 +85,8 @@ func hasFinished(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 		return true
 	}
 	if to := statusOf(m.To, nodes); to != nil && to.Group(m.Group) != nil && !to.Group(m.Group).CaughtUp {
-		// The move is not finished until the new replica has caught up, because once the move is deleted, the destination counts
-		// as ready only if that replica is ready.
+		// Wait for the new replica to catch up. Once the move is deleted, a lagging replica would make its node count as not
+		// ready.
 		return false
 	}
 	return includesNode(leader.Members, m.To) && !includesNode(leader.Nonvoters, m.To)
@@ -160,8 +160,8 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	started := slices.Contains(r.Moving, m)
 	// Removing a running replica without a replacement is safe only while all remaining replicas are running.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
-	// The group's leader removes a voter only once all nodes that should store the group are voters, so these nodes must be able
-	// to join. The rule does not apply if the move's source is not a voter, such as a lost node after a recovery.
+	// A move that removes a voter needs every node that should store the group, because the leader makes them all voters first. A
+	// source that does not vote, such as a lost node after a recovery, is removed without that wait.
 	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)
@@ -177,7 +177,7 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	return ""
 }
 
-// otherIncomingBytes returns the total size of the groups that are planned to move to a node, not counting group except.
+// otherIncomingBytes returns the total size of the groups that are planned to move to a node, apart from the given group.
 func (r Roster) otherIncomingBytes(name string, except uint32, nodes []*NodeStatus) (bytes int64) {
 	for _, m := range r.Planned {
 		if m.To != name || m.Group == except {

@@ -55,9 +55,8 @@ func (k Observations) Check(reported *NodeStatus, shards uint32) error {
 		isSurplus := shards != 0 && reported.Shards == shards && group > shards
 		switch {
 		case g == nil && isSurplus:
-			// The group was observed in an earlier run of the peer, which was configured with too many shards. Both nodes agree
-			// that the group does not exist, so do not wait for a report. The observation is kept, and applies to any later run
-			// that has the group.
+			// An earlier run of the peer had too many shards. Both nodes agree that this group does not exist, so do not wait for
+			// a report. The observation is kept in case the group reappears.
 		case g == nil:
 			return ErrUnverified
 		case g.Replica != known.Replica || g.Opened == nil: // a new or damaged replica, so there is nothing to compare

@@ -158,7 +158,8 @@ func WithAddresses(r Roster, configured []Peer) Roster {
 	return r
 }
 
-// Contacts returns the configured nodes that are neither members nor former members.
+// Contacts returns the configured nodes that are neither members nor former members. They are polled too, because they may have a
+// newer Roster.
 func Contacts(r Roster, configured []Peer) []Peer {
 	return slices.DeleteFunc(slices.Clone(configured), func(p Peer) bool { return Staying(r, p.Name) || Departing(r, p.Name) })
 }

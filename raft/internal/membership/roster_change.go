@@ -20,8 +20,7 @@ type RosterChange struct {
 	Resume []string // drained members that may lead again
 
 	Replicas *int // if not nil, the new Roster.Replicas
-	// Spreads the replicas evenly, and then the leaders, without the usual wait for a replica to be stable
-	// (Config.BalanceStable).
+	// Rebalance spreads the replicas evenly, and then the leaders, without waiting for Config.BalanceStable.
 	Rebalance    bool
 	Compare      bool   // compares the replicas of every group without waiting for Config.CompareInterval
 	FeatureLevel uint32 // if not 0, raises the cluster's feature level to this value
@@ -57,7 +56,6 @@ type changeCheck struct {
 	added   []*NodeStatus // the nodes that the change adds
 }
 
-// apply returns the Roster after a change, or r itself if the change has no effect.
 func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 	k.next = r.next()
 	if err := checkNames(c); err != nil {
@@ -242,9 +240,8 @@ func (k *changeCheck) contact(p Peer) (*NodeStatus, error) {
 	if !s.Membership.Member() && len(s.Names) == 1 {
 		return nil, refuse("the cluster.nodes of %s lists only itself; add the members there, and restart it", p.Name)
 	}
-	// Catch a wrong router port in the change, by comparing p with s, which has the addresses in the node's own configuration.
-	// Compare only the ports, because a host can have several names. Skip the check if the Raft ports differ, because port
-	// forwarding is then in use, and the router ports may differ too.
+	// Catch a mistyped router port by comparing it with the node's own configuration. Hosts are not compared, because a host can
+	// have several names. If the Raft ports differ, port forwarding is in use, so the router ports may differ too.
 	if port(s.Address) == port(p.Address) && s.Router != "" && port(s.Router) != port(p.Router) {
 		return nil, refuse("the router of %s is at %s according to its cluster.nodes, not at %s; correct the router port", p.Name,
 			s.Router, p.Router)
@@ -388,8 +385,8 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 	if s == nil {
 		return "is down"
 	}
-	// With a Placement, a voter may have a full disk if the change adds at least as many nodes as it removes, which puts no more
-	// data on the voters that stay. Otherwise a cluster with full disks could never replace a member with a larger node.
+	// A cluster with full disks must be able to replace a member with a larger node. So a voter may be full if the change puts no
+	// more data on it: the Roster has a Placement, and at least as many nodes join as leave.
 	isExchange := k.next.Placement != nil && len(k.added) >= len(k.removed)
 	mayBeFull := isExchange && includesNode(voters, name)
 	switch gs := s.Group(group); {

@@ -53,7 +53,7 @@ func noRoute(s Stall) bool { return s.NoRoute }
 // StallReports holds the stalls of one group, by reporting node.
 type StallReports map[string][]Stall
 
-// has reports whether the first node has reported a stall that satisfies match, for work that it sent to the second node.
+// has reports whether a matching stall was reported for work sent from one node to the other.
 func (r StallReports) has(from, to string, match func(Stall) bool) bool {
 	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
 }
@@ -70,8 +70,8 @@ func (r StallReports) Score(node string, senders []string, match func(Stall) boo
 	return len(r.StalledWith(node, senders, match))
 }
 
-// Isolated reports whether the voters that node has a route to are fewer than a quorum. Unlike slow work, a missing route is a
-// definite fault, so it counts without waiting for StallTimeout.
+// Isolated reports whether node has routes to fewer than a quorum of the voters. Unlike slow work, a missing route is a definite
+// fault, so it counts without waiting for StallTimeout.
 func (r StallReports) Isolated(node string, voters []string) bool {
 	return len(voters)-r.Score(node, voters, noRoute) <= len(voters)/2
 }

@@ -76,7 +76,8 @@ type GroupStatus struct {
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
-	// SourceTerm is the term in which the replica last offered a snapshot whose transfer can still be resumed, or 0.
+	// SourceTerm is the term in which the replica last offered a snapshot, or 0 if it has no transfer to resume; see
+	// raft/snapshot_source.go.
 	SourceTerm uint64 `json:",omitempty"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
@@ -112,9 +113,9 @@ func (s *NodeStatus) Group(id uint32) *GroupStatus {
 	return nil
 }
 
-// IdleSince reports whether the node has been idle since its earlier status, the parameter before. Idle means that the node is a
-// member without stalls, and that its disk space level, Roster version and replicas' progress are unchanged. A node with a
-// damaged replica or a full disk can be idle. The result is false if before is nil.
+// IdleSince reports whether the node has been idle since an earlier status, or false if that status is nil. An idle node is a
+// member without stalls whose disk space level, Roster version and replicas' progress are unchanged. It may have a damaged
+// replica or a full disk.
 func (s *NodeStatus) IdleSince(before *NodeStatus) bool {
 	return before != nil && s.Membership.Member() && len(s.Stalls) == 0 && s.Level == before.Level &&
 		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b GroupStatus) bool {
@@ -182,8 +183,8 @@ func leaderOrLongestLog(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
 	return best
 }
 
-// runningVoters returns the server IDs of the given replica's Voters that are running: the voter's node has responded, still has
-// that exact replica, and has Raft open.
+// runningVoters returns the server IDs of the running voters in a replica's configuration. A voter is running if its node has
+// responded, still has that exact replica, and has Raft open.
 func runningVoters(of *GroupStatus, nodes []*NodeStatus) (running []string) {
 	for _, s := range nodes {
 		if gs := s.Group(of.ID); gs != nil && len(gs.Voters) > 0 && slices.Contains(of.Voters, gs.Replica) {

@@ -49,7 +49,7 @@ type Candidate struct {
 	Running  bool   // Raft is running, perhaps only as a witness (a damaged replica that still votes).
 	Intact   bool   // the replica is not about to be discarded, for damage or for disk space
 	Current  bool   // the node has reported the leader's term and Roster version
-	Copying  bool   // in some group that the node hosts, its replica is too far behind for a promotion
+	Copying  bool   // The node's replica of some group, not necessarily this group, is too far behind for a promotion.
 	Joining  bool   // the node does not vote in some group that every member stores
 }
 
@@ -63,7 +63,7 @@ type GroupView struct {
 	MinIndex   uint64               // the log index that a replica needs for promotion
 }
 
-// NextStep returns the next step towards one voter for each node that hosts the group, or false if none is possible now.
+// NextStep returns the next step, or false if none is possible now. The goal is one voter on each node that hosts the group.
 func (v GroupView) NextStep() (Step, bool) {
 	if !v.confirmed() {
 		return Step{}, false
@@ -98,9 +98,9 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 	case v.replica(m).Running || !Departing(v.Roster, m.Node):
 		return false
 	case isMoving:
-		// m is a stopped voter on a node that is leaving or removed. Keep m while the group has a started move, because the copy
-		// can take hours and the node may only be restarting. The exception is a move without a destination, which shrinks the
-		// group: no new voter will come, and stopped voters must be removed before running voters.
+		// m is a stopped voter on a departing node. Keep m during a move, because the copy can take hours and the node may only
+		// be restarting. But if the move only shrinks the group, no new voter will come. Then remove m now, because stopped
+		// voters must go before running voters.
 		return move.To == ""
 	}
 	return v.surplus(m) && !v.awaitsMoves(m)
@@ -112,8 +112,8 @@ func (v GroupView) awaitsMoves(m Member) bool {
 		// A node keeps its replica of RosterGroup until its other replicas have moved away, because they depend on that replica.
 		return v.Roster.hasMovesFrom(m.Node)
 	}
-	// After a recovery, the recovered node also has replicas of groups that the Roster assigns to lost nodes. Such a replica is
-	// surplus, but substitutes for the lost nodes, so it stays until the group's moves have replaced them.
+	// After a recovery, the recovered node stands in for lost nodes, in groups that the Roster does not assign to it. Keep such a
+	// surplus replica until the group's moves have finished.
 	move, _ := v.Roster.startedMove(v.Group)
 	isSubstitute := m.Node != move.From && !Departing(v.Roster, m.Node)
 	return isSubstitute && v.Roster.hasMovesOf(v.Group)
@@ -133,9 +133,9 @@ func (v GroupView) movingLeader() (Member, bool) {
 	return Member{}, false
 }
 
-// confirmed reports whether a quorum of the voters has the leader's Roster, and had no newer Roster on entering the leader's
-// term. Every step requires such a quorum, because a leader with an outdated Roster could remove a node that was added again, or
-// add a node that has left. Any two quorums overlap, so no step is based on an older Roster than the previous step.
+// confirmed reports whether the leader's Roster is recent enough to act on. An outdated Roster could remove a node that was added
+// again, or add a node that has left. So a quorum of the voters must have reported both the leader's term and its Roster version.
+// Any two quorums overlap, so no step uses an older Roster than the previous step.
 func (v GroupView) confirmed() bool {
 	return v.hasQuorum("", func(c Candidate) bool { return c.Current })
 }
@@ -148,7 +148,7 @@ func (v GroupView) replica(m Member) Candidate {
 	return Candidate{}
 }
 
-// hasQuorum reports whether a quorum of the voters would satisfy ok if the replica named by the parameter without were removed.
+// hasQuorum reports whether a majority of the voters satisfy ok, as if the given replica had been removed.
 func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 	voters, count := 0, 0
 	for _, m := range v.Members {
@@ -166,9 +166,8 @@ func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
-	// A group of two voters stops if either fails. So a leader that is the sole voter waits until it can promote two replicas in
-	// a row, and until both their nodes have copied all groups. It promotes a single replica only if no other live, intact
-	// replica is catching up.
+	// A group of two voters stops if either fails, so a sole voter tries to go straight to three. It waits until two replicas are
+	// ready and their nodes have copied all groups. It settles for one if no other live, intact replica is catching up.
 	sole := len(v.Members) > 0 && !slices.ContainsFunc(v.Members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.Candidates)) {
 		c := v.Candidates[node]
@@ -195,9 +194,8 @@ func (v GroupView) nextAddition() (Step, bool) {
 			behind++
 		}
 	}
-	// If the Roster has a Placement, a sole voter does not wait for a second replica, because the wait might never end. That
-	// replica may be behind for lack of disk space, and the move that would free space cannot start until the current move has
-	// finished.
+	// With a Placement, waiting for a second replica could deadlock. That replica may lack disk space, and the move that would
+	// free the space cannot start until the current move has finished.
 	awaitsSecondCandidate := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
 	if len(ready) == 0 || awaitsSecondCandidate {
 		return Step{}, false

@@ -228,8 +228,8 @@ func (ps *Set) Refresh(ctx context.Context) (fresh []*membership.NodeStatus) {
 			if p.Last != nil && !p.Requested.Before(start) {
 				fresh = append(fresh, p.Last)
 			} else if p.Live || p.failed.Before(start) {
-				// Keep waiting unless the member is not live and a poll has failed since start. A live member's poll may have
-				// failed only because the connection was old, so its next poll may succeed.
+				// Stop waiting for a member only when it is not live and a poll has failed since start. One failure is not enough
+				// for a live member, because the cause may be a stale connection.
 				complete = false
 			}
 		}

@@ -58,9 +58,9 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 	return moves
 }
 
-// Retarget returns m with another destination, for a replica that cannot wait until m.To is usable. The parameter after is the
-// layout with m applied, and target is the final layout. Retarget returns m unchanged unless a usable node spreads the group over
-// the zones as well as m.To does.
+// Retarget finds another destination for a move that cannot wait until m.To is usable. The new destination must spread the group
+// over the zones as well as m.To does. If there is none, m is returned unchanged. The two layouts are the one with m applied, and
+// the final one.
 func Retarget(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
 	domains := map[string]Node{}
 	for _, n := range nodes {

@@ -39,9 +39,9 @@ func (l Layout) groups() []uint32 { return slices.Sorted(maps.Keys(l)) }
 // The costs that Plan and Leaders minimize. Each cost exceeds any possible sum of the smaller costs, for up to 4,096 groups on 15
 // nodes, so the goals have a strict priority.
 const (
-	changeCost = 1       // of a replica that has to be copied, or of a leader other than the default
-	loadCost   = 1 << 16 // of a replica or leader, times the number that the node already has
-	zoneCost   = 1 << 48 // of a replica, times the number that the group already has in the zone
+	changeCost = 1       // for copying a replica, or choosing a leader other than the default
+	loadCost   = 1 << 16 // A replica or leader costs this much for each one already on its node.
+	zoneCost   = 1 << 48 // A replica costs this much for each replica of its group already in its zone.
 )
 
 // Plan returns the best layout that puts each group of current on the given number of nodes, or on all nodes if there are fewer.
@@ -122,8 +122,7 @@ func newAssignment() *assignment {
 	return a
 }
 
-// offer adds an edge that lets a group choose a node at most once. The edge starts at the given vertex. The choice costs
-// changeCost unless preferred is set.
+// offer adds an edge that lets a group choose a node at most once. The choice costs changeCost unless it is preferred.
 func (a *assignment) offer(group uint32, from vertex, node string, preferred bool) {
 	if _, ok := a.nodes[node]; !ok {
 		a.nodes[node] = a.addVertex()

@@ -86,8 +86,8 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 
 func (s *Log) append(entries []storage.Entry) error {
 	s.writes.begin()
-	// Only a batch that consists of commands may return before its sync. A configuration entry takes effect at once, and may
-	// leave this replica as the only voter, whose unsynced copy would then be enough to commit.
+	// Only commands may be synced in the background. A configuration entry takes effect at once, and may make this replica the
+	// only voter. Its unsynced copy would then be enough to commit.
 	isNoCommand := func(e storage.Entry) bool { return e.Type != uint8(hraft.LogCommand) }
 	if slices.ContainsFunc(entries, isNoCommand) || !s.writes.mayDefer() {
 		defer s.writes.end()
@@ -145,9 +145,8 @@ func (s *Log) DeleteRange(low, high uint64) error {
 }
 
 // ReconcileLog discards the log unless the log continues the snapshot at (index, term). hashicorp/raft would keep a conflicting
-// suffix forever (hashicorp/raft#697). ReconcileLog runs after a snapshot is installed, and at every open in case the process
-// crashed right after an installation. The result past reports whether the log extended beyond the snapshot, in which case Raft's
-// cached last index may be wrong.
+// suffix forever (hashicorp/raft#697). ReconcileLog runs after a snapshot is installed, and at every open in case of a crash in
+// between. It reports whether the log extended past the snapshot, in which case Raft's cached last index may be wrong.
 //
 // The snapshot must already be durable, because ReconcileLog may discard acknowledged entries.
 func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {

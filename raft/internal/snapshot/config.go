@@ -26,7 +26,7 @@ type Config struct {
 	DialTimeout time.Duration
 }
 
-// expiry returns how long one side of a transfer waits for a silent other side before releasing the transfer's resources.
+// expiry returns how long a transfer keeps its resources while the other side is silent.
 func (c *Config) expiry() time.Duration { return 3 * c.Idle }
 
 // Counters counts the transfers of one group, for metrics.

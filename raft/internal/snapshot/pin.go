@@ -75,9 +75,9 @@ func pinRoom(free, warn, full, share int64) int64 {
 	return max(ample, short, 0)
 }
 
-// pinAllowance returns how large the pin may be before the publishers are throttled, once the copy has sent the given bytes of
-// its estimated size. The allowance is half of room when half of size is sent, and two thirds when all of size is sent. It never
-// reaches room, because the copy can exceed size if the data on disk is compressed.
+// pinAllowance returns how large the pin may grow before the publishers are throttled. The allowance rises as the copy proceeds:
+// it is half of the room at the halfway point, and two thirds at the estimated end. The rest is a reserve, because the copy can
+// exceed its estimated size if the data on disk is compressed.
 func pinAllowance(room, sent, size int64) int64 {
 	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
 }
@@ -198,8 +198,8 @@ func (s *transfer) observe(r Progress, leads bool) {
 // reached reports whether the follower has ever responded.
 func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
 
-// NeedsRecord reports whether a transfer needs the leader's snapshot record (the index of its latest snapshot) to stay unchanged.
-// Raft would start another transfer if the record changed before the follower has appended an entry after the snapshot.
+// NeedsRecord reports whether the leader must put off its next snapshot. Raft would start another transfer if the snapshot record
+// changed before the follower has appended an entry after its snapshot.
 func (o *Sender) NeedsRecord() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -15,8 +15,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// ErrNotStaged means that the replica cannot install a snapshot, because neither its live state (the state in use) nor a
-// staged state (a copy received from the leader) has reached the snapshot's index.
+// ErrNotStaged means that a snapshot cannot be installed, because neither the live nor the staged state has reached its index.
 var ErrNotStaged = errors.New("no matching snapshot is staged on this replica")
 
 // Follower is the local replica, for which a Receiver receives snapshots.
@@ -55,7 +54,7 @@ type Receiver struct {
 	received, size atomic.Int64 // see Progress
 }
 
-// NewReceiver returns an idle Receiver. Waits for the disk end when ctx ends.
+// NewReceiver returns an idle Receiver. Canceling ctx interrupts disk waits.
 func NewReceiver(ctx context.Context, cfg Config, follower Follower) *Receiver {
 	return &Receiver{cfg: cfg, follower: follower, ctx: ctx, slot: make(chan struct{}, 1)}
 }

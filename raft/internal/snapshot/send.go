@@ -24,8 +24,8 @@ type Leader interface {
 	// UsualLogBytes returns the log's normal size. Bytes beyond that size count as pinned, which means kept from truncation for a
 	// follower that needs them after its snapshot.
 	UsualLogBytes() int64
-	// WithinTrailing reports whether a follower whose log ends at index is within the entries that truncation retains anyway, and
-	// so needs no pin.
+	// WithinTrailing reports whether a follower whose log ends at index can catch up without a pin, from the entries that
+	// truncation keeps anyway.
 	WithinTrailing(index uint64) bool
 	// GroupCount returns the number of groups that share the disk.
 	GroupCount() int
@@ -140,8 +140,7 @@ func (o *Sender) begin(to string, index uint64) *transfer {
 	defer o.mu.Unlock()
 	s := o.transfers[to]
 	if s == nil || s.index != index {
-		// Start a new transfer. Only a retry for the same snapshot keeps the old transfer and its export, so that the follower
-		// can resume.
+		// Only a retry for the same snapshot can resume the old transfer.
 		if s != nil {
 			s.closeExport()
 		}
@@ -308,8 +307,8 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 			return stream.ErrNotLeader // the transfer resumes if this replica leads again
 		}
 		if o.cfg.Record.Last().Index > offered.Header.Index {
-			// The leader has recorded a snapshot that is newer than the export, having begun it before this transfer pinned the
-			// log. The entries that the follower would need after the export may be truncated, so abandon the export.
+			// A newer snapshot, begun before this transfer pinned the log, has just finished. It may have truncated entries that
+			// the follower needs after the export, so abandon the export.
 			return storage.ErrExportGone
 		}
 		want, err := parseWant(body)

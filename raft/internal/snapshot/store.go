@@ -45,8 +45,7 @@ var (
 	errNoBody     = errors.New("this snapshot has no body")
 )
 
-// NewStore returns the store for a group's state. Waits for the disk end when ctx ends. Last returns zero until SetLast is
-// called.
+// NewStore returns the store for a group's state. Canceling ctx interrupts disk waits. Last returns zero until SetLast is called.
 func NewStore(ctx context.Context, state *storage.State) *Store {
 	return &Store{state: state, ctx: ctx}
 }

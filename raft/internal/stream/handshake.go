@@ -40,7 +40,7 @@ const (
 	KindRaft     Kind = 1 // hashicorp/raft's RPCs for one group
 	KindControl  Kind = 2 // status exchange between nodes
 	KindTransfer Kind = 3 // snapshot transfer
-	KindCut      Kind = 8 // pauses a leader for a consistent cut across groups, and reads a copy of its state
+	KindCut      Kind = 8 // Pauses a leader and reads its state, to copy all groups as of one moment.
 )
 
 // Preamble is the dialer's first message. It identifies both ends, and the purpose of the connection.

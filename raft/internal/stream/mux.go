@@ -17,8 +17,7 @@ type Mux struct {
 	ln      net.Listener
 	timeout time.Duration
 	logger  *slog.Logger
-	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's goroutine and owns
-	// the connection. If the handler is nil, the connection is refused.
+	// see NewMux
 	route func(c net.Conn, p Preamble) (handler func(net.Conn), a Response)
 
 	ctx    context.Context // canceled by Close

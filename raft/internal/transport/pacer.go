@@ -51,10 +51,9 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	}
 	for start := time.Now(); ; delayed = true {
 		due, changed := p.due(id, args, start)
-		// Send the request if it is due. Also send an append at once if the log extends beyond its commit index, because the
-		// later entries would otherwise wait behind the delay. A concurrent write cannot be missed: if p.last does not show the
-		// write yet, then either the write is in progress and p.due has returned no delay, or the write will close the channel
-		// changed.
+		// Never delay an append while the log has entries beyond its commit index, because they would wait behind it. A write
+		// that p.last does not show yet is not missed: if it has begun, p.due returned no delay, and if it begins later, it wakes
+		// the select below.
 		if !due.After(time.Now()) || (!isHeartbeat(args) && args.LeaderCommitIndex != p.last()) {
 			return delayed
 		}
@@ -138,8 +137,8 @@ func (t *Transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
 // PaceLog returns the log that Raft must write through, so that no request is delayed during a write.
 func (t *Transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 
-// pacedLog reports log writes to the pacer, which then sends any delayed append at once. That append blocks the goroutine that
-// will replicate the new entries, so sending it at the start of the write lets its round trip overlap with the write.
+// pacedLog makes the pacer send any delayed append as soon as a log write starts. The new entries cannot be replicated until that
+// append returns, so its round trip should overlap with the write.
 type pacedLog struct {
 	hraft.LogStore
 	pacer *idlePacer

@@ -46,8 +46,8 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 		*resp = r.PreVote
 		onSlowDisks := t.cfg.DiskAllowance() > 0
 		if resp.Granted {
-			// On a slow network, this replica may have granted a pre-vote to a candidate of an earlier turn while this request
-			// was in flight. Then delay passing the grant to Raft, so that the two candidates do not split the vote.
+			// Avoid a split vote. While this request was in flight, this replica may have granted a pre-vote to a candidate with
+			// an earlier turn. If so, let that candidate go first.
 			wait := t.earlierCandidateDelay(rank)
 			if onSlowDisks && time.Since(sent) > pause {
 				// The slow response suggests that the voter was syncing a vote for another candidate. Wait, because that

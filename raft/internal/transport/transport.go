@@ -168,11 +168,12 @@ func (t *Transport) Serve(accepted net.Conn) {
 
 // submit passes an RPC to Raft's main goroutine, unless the transport closes first.
 //
-// If that goroutine is writing a leader's entries, submit itself responds to the same leader's heartbeat. A slow sync would
-// otherwise make the leader step down, because the leader needs responses from a quorum within a fixed time (its lease). Unlike
-// the library's fast path, this response changes no state. The response makes the same promise as Raft's would: the follower has
-// not voted in a later term, and will not campaign for a heartbeat timeout, because the end of the append counts as contact with
-// the leader.
+// That goroutine cannot answer heartbeats while it writes the leader's entries, so a slow sync could make the leader lose its
+// lease and step down. During such a write, submit therefore answers that leader's heartbeats itself.
+//
+// This is safe because, unlike the library's fast path, the response changes no state. It also keeps Raft's promises. The
+// follower has not voted in a later term. Nor will it campaign for a heartbeat timeout, because the end of the write counts as
+// contact with the leader.
 func (t *Transport) submit(rpc hraft.RPC) {
 	req, isAppend := rpc.Command.(*hraft.AppendEntriesRequest)
 	for {

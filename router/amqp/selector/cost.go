@@ -12,7 +12,7 @@ const (
 	nodeWork      = 15 * time.Nanosecond  // evaluating an operator or operand
 	lookupWork    = 30 * time.Nanosecond  // finding and decoding an application property
 	equalityWork  = 100 * time.Nanosecond // comparing two strings of the message
-	remainderWork = 400 * time.Nanosecond // a % of floating-point numbers whose exponents are as far apart as possible
+	remainderWork = 400 * time.Nanosecond // the worst case of a floating-point %
 	stepWork      = 3 * time.Nanosecond   // matching one byte against 64 states of a LIKE automaton (see pattern.go)
 	entryWork     = 60 * time.Nanosecond  // adding an application property to the hash table of a Message
 	scanWork      = 4 * time.Nanosecond   // scanning one byte of a message section
@@ -28,8 +28,8 @@ type Cost struct {
 	// Weight is the worst-case work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
 	// work grows at most in proportion. A comparison with a literal weighs 75, and LIKE '%text%' about 800.
 	//
-	// Weight is never less than the length of the selector's text in bytes, because long text is costly in itself: a shard hashes
-	// the text for each batch, and writes the text again when the shard deletes old messages.
+	// A long selector is costly in itself, because a shard hashes its text for each batch, and rewrites the text when deleting
+	// old messages. So Weight is at least the length of the text in bytes.
 	Weight int
 	// Memory is the size of the parsed selector in bytes.
 	Memory int

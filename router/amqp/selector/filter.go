@@ -6,9 +6,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// FromFilters returns the unparsed selector in a source's filter set (AMQP 3.5.8), trimmed of white space. The result found is
-// true if there is a selector filter, even with an empty text, which matches every message. err is set if the filter's value is
-// not a string, or begins with the NO-LOCAL prefix that only the server may write (see CheckNoExclusion).
+// FromFilters looks for a selector filter in a source's filter set (AMQP 3.5.8), and returns the unparsed, trimmed text. An empty
+// text counts as found, and matches every message. It is an error if the filter's value is not a string, or begins with the
+// NO-LOCAL prefix that only the server may write (see CheckNoExclusion).
 func FromFilters(filters amqp.FilterSet) (text string, found bool, err *amqp.Error) {
 	f, found := filters.Find(amqp.FilterSelectorCode, amqp.FilterSelectorName)
 	if !found {
@@ -22,9 +22,9 @@ func FromFilters(filters amqp.FilterSet) (text string, found bool, err *amqp.Err
 	return text, true, CheckNoExclusion(text)
 }
 
-// ResponseFilters returns the filter set for the attach response of a link whose selector is text, or nil if text is empty. A
-// NO-LOCAL prefix in text, which excludes one client's messages (see Exclude), is reported as a separate no-local filter. If the
-// client's own filter set, requested, has a filter of the same type, that filter is echoed under the client's name for it.
+// ResponseFilters returns the filters that an attach response reports for a link's selector, or nil if text is empty. A NO-LOCAL
+// prefix (see Exclude) becomes a separate no-local filter. If the client has requested a filter of the same type, the response
+// echoes the client's filter unchanged.
 func ResponseFilters(requested amqp.FilterSet, text string) (set amqp.FilterSet) {
 	add := func(code uint64, symbol, name amqp.Symbol, value any) {
 		f, ok := requested.Find(code, symbol)

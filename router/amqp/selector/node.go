@@ -111,7 +111,7 @@ func (n *node) compare(v value, m *Message) truth {
 	}
 	w := n.args[1].value(m)
 	if shorter := min(len(v.s), len(w.s)); shorter > int(equalityWork)*bytesPerNanosecond {
-		// Selector.fixedWork includes only equalityWork for this comparison. These strings take longer, so charge by length.
+		// Long strings take more time to compare than the equalityWork that Selector.fixedWork includes, so charge by length.
 		m.work += time.Duration(shorter / bytesPerNanosecond)
 	}
 	return compare(n.op, v, w)

@@ -47,8 +47,8 @@ func CutExcluded(text string) (client ClientHash, rest string) {
 	return ClientHash(n), strings.TrimSpace(rest)
 }
 
-// CheckNoExclusion returns an error if text, a selector that a user has written, excludes a client. With such a selector, the
-// user could find out which messages another user's client has published.
+// CheckNoExclusion rejects a user-written selector that has the NO-LOCAL prefix. With that prefix, a user could find out which
+// messages another user's client has published.
 func CheckNoExclusion(text string) *amqp.Error {
 	if client, _ := CutExcluded(text); client != 0 {
 		return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: only the server may write NO-LOCAL; use the no-local filter", text)
@@ -61,8 +61,8 @@ func FindNoLocal(filters amqp.FilterSet) (amqp.Filter, bool) {
 	return filters.Find(amqp.FilterNoLocalCode, amqp.FilterNoLocalName)
 }
 
-// MatchFrom reports whether m satisfies the selector, as Selects does, and also applies the no-local exclusion. client is the
-// publisher of m, and the result is false if the selector excludes that client.
+// MatchFrom is like Selects, but also applies the no-local filter: it returns false if the selector excludes the client that
+// published m.
 func (s *Selector) MatchFrom(client ClientHash, m *Message) bool {
 	return (client == 0 || client != s.excluded) && s.Selects(m)
 }

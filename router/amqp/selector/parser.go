@@ -60,7 +60,7 @@ func (p *parser) fail(at int, format string, args ...any) {
 	p.tok = token{offset: len(p.text)}
 }
 
-// nested runs the parsing function read one nesting level deeper. It records an error instead if that would exceed MaxNesting.
+// nested runs a parsing function one nesting level deeper, or records an error if that would exceed MaxNesting.
 func (p *parser) nested(read func() node) node {
 	if p.depth == MaxNesting {
 		p.fail(p.tok.offset, "nested deeper than %d", MaxNesting)
@@ -322,8 +322,8 @@ func (p *parser) name(t token) node {
 	return node{op: opProperty, slot: uint8(slot)}
 }
 
-// requireKind records an error, at the token start, if n's type is evident from the text and is incompatible with k. All numbers
-// are compatible, so the kind exact (integer) stands for any number.
+// requireKind is the parser's type check. It records an error if n's type is known at parse time and is incompatible with k. To
+// require any number, pass the integer kind, exact.
 func (p *parser) requireKind(k kind, start token, n node) {
 	if is := n.kind(); is != null && !is.comparableTo(k) {
 		p.fail(start.offset, "expected %s, found %s%s", k.name(), is.name(), hint(&n))

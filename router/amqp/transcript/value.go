@@ -16,7 +16,7 @@ import (
 // An Object is an ordered list of composite fields or map entries. The text form is `a=1 b="x"`. The JSON form is an object, in
 // which the key "type" holds Kind.
 type Object struct {
-	Kind    string // the composite type, such as "accepted"; empty if the enclosing field has that name
+	Kind    string // the composite type, such as "accepted"; omitted if it repeats the field's name
 	Members []Member
 }
 
@@ -48,7 +48,7 @@ type formatter struct {
 	values int  // the number of values converted so far
 }
 
-// limit returns n, which is a truncation limit such as maxItems, or math.MaxInt if p.whole is set.
+// limit returns the truncation limit n, or math.MaxInt if truncation is off.
 func (p *formatter) limit(n int) int {
 	if p.whole {
 		return math.MaxInt
@@ -155,8 +155,7 @@ func (p *formatter) value(v any, parent string) any {
 	return word(fmt.Sprintf("(%T)", v))
 }
 
-// isJSONScalar reports whether v is a null, symbol or floating-point number, and package json can encode v as it is. Infinity and
-// NaN cannot be encoded.
+// isJSONScalar reports whether v is a null, a symbol or a finite floating-point number, which package json can encode as is.
 func isJSONScalar(v any) bool {
 	switch v.(type) {
 	case nil, amqp.Symbol, float32, float64:
@@ -234,8 +233,7 @@ func formatBinary(b []byte, size int64, maxBytes int) word {
 
 func truncate(s string) string { return truncateTo(s, maxStringBytes) }
 
-// truncateTo returns s if it has at most end bytes. Otherwise it cuts s to fit, on a character boundary, and appends the original
-// length.
+// truncateTo cuts an overlong string at a character boundary, and appends the original length.
 func truncateTo(s string, end int) string {
 	if len(s) <= end {
 		return s

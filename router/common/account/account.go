@@ -42,7 +42,7 @@ type Resource struct {
 	Name    string // shown in refusals, metrics and `user show`, such as "connections"
 	Cap     string // the name of the cap in the policy, such as "max-connections"; empty if there is none
 	Setting string // the setting that determines the bound; empty if the bound is fixed
-	Remedy  string // the advice in a refusal that the bound causes; default: "release some"
+	Remedy  string // advice for a client that hits the bound; default: "release some"
 	Bytes   bool   // whether amounts are bytes, not counts
 }
 
@@ -106,9 +106,8 @@ func (c Claim) Check() error {
 	return nil
 }
 
-// IsUser reports whether name belongs to a user who has logged in. It is false for the empty name and "anonymous", which stand
-// for all clients without a login, and for the system's names, which begin with '$'. Only users must leave the last tenth of a
-// bound for others.
+// IsUser reports whether name belongs to a logged-in user. Only such users must leave the last tenth of a bound for others. The
+// result is false for "" and "anonymous", which all clients without a login share, and for system names, which begin with '$'.
 func IsUser(name string) bool {
 	return name != "" && name != "anonymous" && !strings.HasPrefix(name, "$")
 }

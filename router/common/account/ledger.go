@@ -47,8 +47,8 @@ type Ledger struct {
 	accounts map[string]*Account
 }
 
-// NewLedger returns an empty ledger. bounds limits all users together, and the function caps returns the limits of one user. The
-// ledger calls that function at every Account.Take of a capped resource, so a new policy applies immediately.
+// NewLedger returns an empty ledger with the given bounds for all users together. The callback looks up one user's caps. It runs
+// at every Account.Take of a capped resource, so a new policy applies immediately.
 func NewLedger(bounds Amounts, caps func(user string) Amounts) *Ledger {
 	return &Ledger{bounds: bounds, caps: caps, accounts: map[string]*Account{}}
 }
@@ -124,7 +124,7 @@ func (l *Ledger) Usage() []Usage {
 				Refusals: account.refusals[kind].Load(),
 			})
 		}
-		// A user without a publish rate cap gets no such row, because that user's publishes are not counted, to save time.
+		// To save time, publishes are counted only for users with a rate cap.
 		if limit := account.Publishes.Limit(); limit > 0 {
 			tokens, delays := account.Publishes.recent()
 			rows = append(rows, Usage{User: account.user, Resource: publishRate, Held: tokens, Cap: limit, Refusals: delays})

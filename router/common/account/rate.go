@@ -23,7 +23,7 @@ type Rate struct {
 	paidUntil time.Time // when all reserved tokens will have been earned
 	delays    uint64
 
-	second            int64  // the Unix time, in seconds, that the field current refers to
+	second            int64  // the second being counted, in Unix time
 	current, previous uint64 // tokens reserved in that second, and in the preceding second
 }
 

@@ -7,18 +7,17 @@ import (
 )
 
 // Registry shares one record per user among that user's connections, links and messages. The registry holds only weak pointers,
-// so a record is freed when nothing else refers to it, and users that come and go leak no memory.
+// so a record is freed when nothing else refers to it, and users that come and go leak no memory. Deleting the record together
+// with the user would not work, because messages outlive their user.
 //
 // A freed record loses its contents, so a record must hold only counts that are zero when the record is unused. A caller that
 // adds to a count must keep a pointer to the record until the caller has subtracted the same amount.
-//
-// Deleting a record when the user is removed was rejected, because messages outlive their user, and would still need the record.
 //
 // The zero value is an empty registry. A Registry is safe for concurrent use.
 type Registry[K comparable, V any] struct {
 	mu      sync.Mutex
 	records map[K]weak.Pointer[V]
-	pruneAt int // the size of records at which Get deletes the keys of freed records
+	pruneAt int // Get prunes the map when it reaches this size
 }
 
 // Get returns the record of key. If there is no record, Get calls create, which must not use the registry.

@@ -25,17 +25,17 @@ func (t *Tally) Held(user string) int64 { return t.held[user] }
 // Total returns the amount that all users hold together.
 func (t *Tally) Total() int64 { return t.total }
 
-// Allows reports whether a user may take amount more under the rules of Claim.Check, if all users together may hold bound.
+// Allows reports whether Claim.Check would grant a user this additional amount, under the given bound.
 func (t *Tally) Allows(user string, amount, bound int64) bool {
 	claim := Claim{User: user, Amount: uint64(amount), Held: uint64(t.held[user]), Total: uint64(t.total), Bound: uint64(bound)}
 	return claim.Verdict() == Granted
 }
 
-// Excess tells which user must give back how much, for a resource that is reclaimed afterward instead of being refused. The
-// amount is 0 unless the total has entered the reserved last tenth of bound, and some user holds more than half of bound. That
-// user must give back enough to free the last tenth, or to get down to half, whichever is less.
+// Excess picks the user to evict from, for a resource that is reclaimed later instead of being refused up front. The amount is 0
+// unless the total exceeds 90% of bound, and some user holds more than half of bound. That user must give back until either
+// condition no longer holds.
 //
-// For example, if bound is 1,000, the total is 950, and one user holds 800, that user must give back 50 to free the last tenth.
+// For example, if bound is 1,000, the total is 950, and one user holds 800, that user must give back 50.
 func (t *Tally) Excess(bound int64) (user string, amount int64) {
 	inReserve := t.total - (bound - bound/10)
 	if inReserve <= 0 {

@@ -29,8 +29,8 @@ import (
 //   - A slot stays taken for the whole delay, even if the client disconnects.
 //   - The slots serve user names round-robin, so a name's next login waits behind at most one login of each other name.
 const (
-	// A name may fail allowedFailures times in a burst at a source, and then once per failureInterval. A name that exceeds this
-	// allowance is failing until it has stayed within the allowance for failingPeriod.
+	// A name may fail allowedFailures times in a burst at a source, and then once per failureInterval. Each failure beyond that
+	// marks the name as failing for the next failingPeriod.
 	allowedFailures = 10
 	failureInterval = time.Second
 	failingPeriod   = allowedFailures * failureInterval
@@ -108,9 +108,9 @@ func (s *sourceFailures) countFailure(name uint64, now time.Time) {
 	}
 }
 
-// observe counts a failed login of user at source, if the parameter failed is true. If user was already failing there before this
-// call, observe returns the source's slots, for which the login must wait. Otherwise it returns nil. The check and the count are
-// atomic, so that an attacker gains nothing by guessing in parallel.
+// observe checks whether a login must be delayed, and then counts the login if it has failed. The result is the source's slots to
+// wait for, or nil if the user name was not yet failing there. The check and the count are atomic, so that an attacker gains
+// nothing by guessing in parallel.
 func (t *failureTable) observe(source netip.Prefix, user string, failed bool) (slots *account.Slots) {
 	name := maphash.String(nameSeed, user)
 	t.mu.Lock()
@@ -146,9 +146,9 @@ func (t *failureTable) addLocked(source netip.Prefix) *sourceFailures {
 	return s
 }
 
-// delay counts a failure if the parameter failed is true. If the login's user name was already failing at the source, delay then
-// takes a slot and waits for answerDelay. A login waits only once, even if delay is called again. delay returns ErrBusy if the
-// login gets no slot, or if l.ctx ends.
+// delay throttles password guessing. If the user name is already failing at the client's source, the login takes a slot and waits
+// for answerDelay, but only once per login. A failed login is also counted. delay returns ErrBusy if the login gets no slot, or
+// if l.ctx ends.
 func (l *Login) delay(failed bool) error {
 	slots := l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, failed)
 	if slots == nil || l.delayed {

@@ -31,9 +31,8 @@ func (g *Guard) AuditDeletion(ctx context.Context, a Actor, message string, attr
 	_ = g.DeletionLimiter(a.User).Wait(ctx)
 }
 
-// DeletionLimiter returns the user's rate limiter that AuditDeletion waits on, for callers that must not block. Use the limiter
-// immediately, and do not keep it. The Guard discards limiters whose bucket is full, so a kept limiter may no longer be the one
-// that the user's other requests share.
+// DeletionLimiter returns the user's deletion rate limiter, for callers that cannot block in AuditDeletion. Do not keep the
+// limiter, because the Guard discards idle limiters and creates new ones on demand.
 func (g *Guard) DeletionLimiter(user string) *rate.Limiter {
 	if user == Anonymous && !g.cfg.Required {
 		// Do not limit anonymous clients. They all share one name, so one client would throttle all others. A limit would not

@@ -62,7 +62,7 @@ type Guard struct {
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
 
-	mu          sync.Mutex // serializes changes to the fields state and members
+	mu          sync.Mutex // serializes changes to Guard.state and Guard.members
 	watchers    []func()
 	ownsMembers bool // the member list comes from this node's own replicas (SetMembers)
 }
@@ -104,9 +104,9 @@ func (g *Guard) Required() bool { return g.cfg.Required }
 // State returns the current State, or nil if this node has never received a State.
 func (g *Guard) State() *State { return g.state.Load() }
 
-// Update installs an encoded State, and calls the functions registered with Watch. Unless force is set, Update ignores a State
-// that is from the same cluster (has the same State.Key) and is not newer than the current State. Otherwise a stale State from a
-// partitioned node could bring a removed user back.
+// Update installs an encoded State, and calls the functions registered with Watch. A stale State from a partitioned node must not
+// bring a removed user back. So unless force is set, a State from the same cluster (see State.Key) is installed only if it is
+// newer.
 func (g *Guard) Update(encoded []byte, force bool) error {
 	err := g.install(encoded, force)
 	if err == nil {
@@ -148,12 +148,11 @@ var noState = NewState()
 
 func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
-// Admit returns an error unless a router may connect to this node. The router connects as an interior router if the parameter
-// interior is true, and otherwise as an edge.
+// Admit returns an error unless a router may connect to this node in the role that it asks for, interior router or edge.
 //
-// A node that is not a member, and has no State yet, cannot check grants. It admits any router except a removed member, because
-// its only path to the cluster, and so to a State, may lead through that router. The admitted router has an empty Grant, which
-// allows nothing. As an exception, a node that requires logins admits no edge until the node has a State.
+// A non-member cannot check grants until it has a State, but may be able to get the State only through the connecting router. So
+// until then, it admits any router except a removed member, with an empty Grant that allows nothing. A node that requires logins
+// is stricter, and admits no edge until it has a State.
 func (g *Guard) Admit(router string, interior bool) error {
 	switch grant := g.current().GrantOf(router); {
 	case g.Removed(router):
@@ -216,8 +215,7 @@ func (g *Guard) UserAt(name, router string) *Permissions {
 	return g.through(g.current().permissions(name), router, g.cfg.Node)
 }
 
-// through restricts p to what the grants of the given routers allow, and returns p. The routers are those that the request passes
-// through.
+// through restricts p by the grant of each router that a request passes through, and returns p.
 func (g *Guard) through(p *Permissions, routers ...string) *Permissions {
 	for _, router := range routers {
 		if grant := g.Grant(router); grant != nil {

@@ -18,9 +18,10 @@ import (
 )
 
 // A JWT is an additional credential for an existing user. The token proves a set of claims, and the user's bindings (the claim
-// values in User.Logins) say which claims suffice to log in. Roles always come from the user, and never from the token. An
-// interior router does not see the tokens of an edge's clients, so it would otherwise have to trust the edge's report of their
-// roles.
+// values in User.Logins) say which claims suffice to log in.
+//
+// Roles come from the user, never from the token. An interior router does not see the tokens of an edge's clients, so it could
+// not verify roles that came from a token.
 //
 // Each node verifies tokens with the keys in the node's own State, so no login waits for the issuer or for a quorum. Keys that a
 // token carries or points to (jwk, jku, x5u) are ignored.
@@ -28,8 +29,8 @@ import (
 // Anyone can send a token, and decoding a token can take fifty times the token's size in memory. So a login proceeds in steps:
 //
 //  1. peekJWT reads only the three strings that select a key: alg, kid and iss.
-//  2. The login waits for a slot of Guard.hashing, the semaphore that limits concurrent credential checks. Only then does the
-//     JOSE library (go-jose) parse the token and verify the signature.
+//  2. The login waits for a slot of the semaphore Guard.hashing. Only then does the JOSE library (go-jose) parse the token and
+//     verify the signature.
 //  3. The claims are decoded only if the signature is valid.
 
 // MaxJWTBytes is the maximum size of an encoded token.
@@ -70,15 +71,15 @@ type signedToken struct {
 	header     jose.Header
 	standard   jwt.Claims
 	claims     map[string]any
-	// requestDeadline is when an admin API request that has logged in with this token must end, which matters for long requests
-	// such as a trace. It is zero for AMQP connections and console sessions, which Login.Lifetime limits.
+	// requestDeadline ends a long admin API request, such as a trace, that uses this token. It is zero for AMQP connections and
+	// console sessions, which Login.Lifetime limits.
 	requestDeadline time.Time
 	// consoleClient is the console's OAuth client ID if this token is the ID token of a console sign-in, and otherwise empty.
 	consoleClient string
 }
 
-// OnUnknownKey registers f, which should have the named issuer's keys fetched again. The Guard calls f when none of the issuer's
-// known keys verifies a token. Anyone can cause such calls, so f must do its own rate limiting. f must not block.
+// OnUnknownKey registers a callback that triggers a refetch of an issuer's keys. The Guard calls it when none of the known keys
+// verifies a token. Anyone can cause such calls, so the callback must do its own rate limiting. It must not block.
 func (g *Guard) OnUnknownKey(f func(issuer string)) { g.unknownKey.Store(&f) }
 
 // verifySignature returns a signedToken for each issuer whose URL matches the token's iss claim and whose key verifies the

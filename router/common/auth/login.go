@@ -62,8 +62,8 @@ const (
 
 type progressKey struct{}
 
-// WithProgress returns a context for LoginContext. A login with that context calls the function report at each stage, with the
-// user's name, or with "" if the named user does not exist.
+// WithProgress returns a context that makes LoginContext report each stage of the login to a callback. The callback gets the
+// user's name, or "" if there is no such user.
 func WithProgress(ctx context.Context, report func(user string, progress Progress)) context.Context {
 	return context.WithValue(ctx, progressKey{}, report)
 }
@@ -205,9 +205,8 @@ func (l *Login) Certificate(user, serial string) error {
 func (l *Login) Finish(err error) error {
 	anonymous := err == nil && l.user == nil
 	unchecked := errors.Is(err, ErrNoState) || errors.Is(err, ErrBusy)
-	// A JWT that has a valid signature (l.jwt is set) or names an unknown key is neither delayed nor counted toward throttling.
-	// Such logins commonly fail because a token has expired or the issuer has a new key, and that must not slow down other
-	// clients at the same source.
+	// Honest JWT logins often fail because the token has expired or the issuer has a new key. That must not slow down other
+	// clients at the same source. So a JWT with a valid signature or an unknown key is exempt from throttling.
 	exemptFromDelay := l.jwt != nil || errors.Is(err, ErrUnknownKey)
 	if !anonymous && !unchecked && !exemptFromDelay {
 		if busy := l.delay(err != nil); busy != nil {
@@ -256,8 +255,8 @@ func (r *recentUsers) add(user string) bool {
 	return isNew
 }
 
-// LoginFailed records a failed login in the metrics and the audit log, but does not delay later logins from the source. So use it
-// without Finish only for a failure that cannot be a password guess, such as a request without credentials.
+// LoginFailed records a failed login in the metrics and the audit log. Unlike Finish, it does not throttle. Call it directly only
+// if the failure cannot be a password guess, as when a request has no credentials.
 func (g *Guard) LoginFailed(a Actor, reason error) {
 	if errors.Is(reason, ErrNoState) {
 		return // not the client's fault

@@ -13,8 +13,7 @@ import (
 // ErrJWTNeedsTLS is the error for a JWT that was sent without TLS.
 var ErrJWTNeedsTLS = errors.New("an issuer's token is accepted only over TLS")
 
-// AmbiguousUserError means that a valid token may log in as several users, because it matches the User.Logins of each, and that
-// the client has not named a user.
+// AmbiguousUserError means that the client must name a user, because its valid token matches the User.Logins of several users.
 type AmbiguousUserError struct {
 	Users []string // sorted
 }
@@ -49,8 +48,8 @@ func (l *Login) JWT(user, token string) error {
 	return l.chooseUser(s, user)
 }
 
-// IDToken is like JWT, but checks the ID token that the console has received from the console's issuer. The token's audience must
-// be the console's client ID, and the token's nonce must equal nonce, which comes from the console's sign-in request.
+// IDToken is like JWT, but checks the ID token that the console has received from its issuer. The token must have the console's
+// client ID as its audience, and must carry the nonce of the console's sign-in request.
 func (l *Login) IDToken(user, token, nonce string) error {
 	if err := l.begin(user); err != nil {
 		return err
@@ -101,8 +100,7 @@ func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed 
 		if !allowsAlgorithm || token.Claims(t.key.Key) != nil {
 			continue
 		}
-		// This is safe, because token.Claims above has verified the signature. That call had no destination, so it decoded
-		// nothing.
+		// token.Claims above has verified the signature without decoding the claims, so it is safe to decode them here.
 		if token.UnsafeClaimsWithoutVerification(&t.standard, &t.claims) != nil {
 			return nil, errMalformedJWT
 		}

@@ -18,11 +18,12 @@ type Members struct {
 	Source    string `json:"source,omitempty"`
 }
 
-// hasRemovedSourceOf reports whether m lists other.Source as removed, and the two lists belong to different clusters.
+// hasRemovedSourceOf reports whether the other list comes from a member that m's cluster has removed, and that now belongs to a
+// different cluster.
 //
-// That happens when a removed member is recovered as a cluster of its own, and sends out its member list. Versions cannot
-// identify the real cluster's list then, because the recovery gives the removed member's list the higher version. If both lists
-// have the same Formation, the result is false, because the member may simply have been added again.
+// That happens when a removed member is recovered as a cluster of its own. The recovery gives its list the higher version, so
+// versions cannot identify the real cluster's list. Lists with the same Formation do not count, because the member may simply
+// have been added again.
 func (m *Members) hasRemovedSourceOf(other *Members) bool {
 	return m.Formation != other.Formation && slices.Contains(m.Removed, other.Source)
 }
@@ -41,9 +42,8 @@ func (g *Guard) SetMembers(m Members) {
 
 // LearnMembers is like SetMembers, but for a node without replicas, which gets m from a trusted router or from disk.
 //
-// Normally the list with the higher version wins, so that a partitioned member's stale list cannot bring a removed member back.
-// The exception is a list from a removed member that has formed its own cluster. That list loses to a list that has removed the
-// member, regardless of the versions; see MustDiscardCache.
+// Normally the higher version wins, so that a partitioned member's stale list cannot bring a removed member back. But if a
+// removed member has formed its own cluster, the real cluster's list wins regardless of version; see MustDiscardCache.
 //
 // If routers do not prove their names with certificates, all routers are trusted, so LearnMembers keeps only m.Formation.
 func (g *Guard) LearnMembers(m Members) {
@@ -65,9 +65,9 @@ func (g *Guard) LearnMembers(m Members) {
 // cluster. The result is empty until the node has learned the ID.
 func (g *Guard) Formation() string { return *g.formation.Load() }
 
-// MustDiscardCache reports whether LearnMembers has replaced the list of a removed member's own cluster with the real cluster's
-// list, despite a lower version. The node may also have cached users, addresses and Raft terms from the wrong cluster. The node
-// must discard them, because they would look newer than the real cluster's data, and take precedence.
+// MustDiscardCache reports whether this node has followed the wrong cluster, one formed by a removed member, until LearnMembers
+// switched to the real cluster. The node must then discard its cached users, addresses and Raft terms, because they would look
+// newer than the real cluster's data.
 func (g *Guard) MustDiscardCache() bool { return g.mustDiscardCache.Load() }
 
 func (g *Guard) storeMembersLocked(m *Members) {

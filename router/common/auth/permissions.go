@@ -102,8 +102,8 @@ func (s *State) CheckReceive(user, address string) error {
 	return s.permissions(user).Check(Receive, address)
 }
 
-// appliesTo reports whether a role's pattern applies to the named user. It does not if replacing UserVariable with the name would
-// give access to another user's addresses.
+// appliesTo reports whether a role's pattern is safe to expand for a user. It is unsafe if replacing UserVariable with the name
+// would give access to another user's addresses.
 func appliesTo(pattern, name string) bool {
 	// For user "a.b", "${user}.#" would expand to "a.b.#", whose addresses belong to user "a" through "a.#".
 	nests := strings.Contains(name, ".") && strings.Contains(pattern, UserVariable+".")
@@ -129,9 +129,9 @@ func (p *Permissions) Check(action Action, address string) error {
 	return nil
 }
 
-// CheckBacklog returns an error unless the principal may receive a subscription's older messages. When an edit removes an address
-// from a subscription, the backlog keeps the messages from that address, so consumers still need permission for it. addresses
-// lists the addresses that such messages may have, and is empty if there are no such messages.
+// CheckBacklog returns an error unless the principal may receive from the addresses of a subscription's older messages. An
+// address that is removed from a subscription leaves its messages in the backlog, so consumers still need permission for that
+// address. The list is empty if there are no such messages.
 func (p *Permissions) CheckBacklog(addresses string) error {
 	if addresses == "" {
 		return nil
@@ -168,7 +168,8 @@ func (p *Permissions) checkElement(action Action, address string) error {
 	}
 	creates := action == Create || action == CreateQueue
 	if creates && p.User != "" {
-		// The grants must also allow the creating user. That matters for anonymous clients, which connect without being granted.
+		// An anonymous client can connect even if the routers' grants do not list it, so check the creating user against the
+		// grants.
 		return p.CheckUser(p.User)
 	}
 	return nil

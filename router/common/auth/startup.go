@@ -65,8 +65,8 @@ func (g *Guard) canCheckCredentials(s *State, user string) bool {
 		// If s has neither this user nor any administrator, this node is about to create the user, so it is too early to tell.
 		return s.Users[user] != nil || s.HasAdministrator()
 	case g.cfg.Required:
-		// An empty s means that the cluster is new, and another node is about to create the first administrator. It is then too
-		// early to tell.
+		// The cluster is new if s is empty. It is then too early to tell, because another node is about to create the first
+		// administrator.
 		return s.Version > 0 || len(s.Users) > 0
 	}
 	return true

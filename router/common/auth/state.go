@@ -29,9 +29,8 @@ const MaxStateBytes = 3 << 20
 type State struct {
 	// Version increases with every change.
 	Version uint64 `json:"version"`
-	// Key is a random value that the cluster's first change to the State sets. The key tells apart the States of different
-	// clusters, whose versions are not comparable. It also seeds the fake SCRAM salts that are announced for unknown users (see
-	// decoyVerifier).
+	// Key is a random value, set when the State first changes. It tells apart the States of different clusters, whose versions
+	// are not comparable. It also seeds the fake SCRAM salts of unknown users (see decoyVerifier).
 	Key     []byte            `json:"key,omitempty"`
 	Users   map[string]*User  `json:"users"`
 	Roles   map[string]*Role  `json:"roles"` // without the built-in roles
@@ -127,9 +126,9 @@ func (g *Grant) AllowsUser(user string) bool {
 	return g == nil || (!strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) }))
 }
 
-// Payer returns the user whose resource caps are charged for a request that the router makes in the name of user. That is user,
-// unless the name is empty or the grant does not allow it, in which case it is Anonymous. So a router can neither use up the caps
-// of a user outside its grant, nor evade the caps by naming no user.
+// Payer returns the user to charge for a request that the router makes in a user's name. If the name is empty or the grant does
+// not allow it, Anonymous pays instead. So a router can neither use up the caps of a user outside its grant, nor evade the caps
+// by naming no user.
 func (g *Grant) Payer(user string) string {
 	if user == "" || !g.AllowsUser(user) {
 		return Anonymous
@@ -137,8 +136,8 @@ func (g *Grant) Payer(user string) string {
 	return user
 }
 
-// NarrowingLoss describes what clients lose if g is replaced by the grant in the parameter next. name is g's name, for use in the
-// text. The result is empty if the new grant allows everything that g allows. Neither grant may be nil.
+// NarrowingLoss describes what clients lose if a new grant replaces g, which has the given name. The result is empty if the new
+// grant allows everything that g allows. Neither grant may be nil.
 func (g *Grant) NarrowingLoss(name string, next *Grant) string {
 	losesUser := slices.ContainsFunc(g.Users, func(user string) bool { return !next.AllowsUser(user) })
 	losesAddress := slices.ContainsFunc(g.Addresses, func(pattern string) bool { return !next.AllowsAddress(pattern) })

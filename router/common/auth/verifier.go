@@ -58,8 +58,8 @@ var errPasswordCharacter = errors.New("the password contains a character that SA
 // NewVerifier returns a verifier of password with a random salt. It returns the same errors as CheckPassword.
 func NewVerifier(password string) (*Verifier, error) { return NewVerifierWithSaltOf(nil, password) }
 
-// NewVerifierWithSaltOf is like NewVerifier, but reuses the salt and the iteration count of the user's existing verifier, so that
-// both passwords can be valid at once. If the parameter other is nil, the salt is random.
+// NewVerifierWithSaltOf is like NewVerifier, but reuses the salt and the iteration count of an existing verifier, so that both
+// passwords can be valid at once. Given a nil verifier, it picks a random salt.
 func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) {
 	if err := CheckPassword(password); err != nil {
 		return nil, err

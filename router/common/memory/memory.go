@@ -88,8 +88,8 @@ func Divide(total int64, shardCount int) Budgets {
 		Memtables: 16 * mib, // larger memtables use more memory without making writes faster
 		Blocks:    clamp(scale(1, 4), 2*mib, 16*mib),
 	}
-	// Large nodes serve fleets of devices, which have many mostly idle subscriptions, so shift memory from Dispatch to
-	// Subscriptions. One user can then have 50,000 subscriptions on a node with 4 GiB.
+	// Shift memory from Dispatch to Subscriptions on large nodes, because they serve fleets of devices with many mostly idle
+	// subscriptions. With 4 GiB, one user can then have 50,000 subscriptions.
 	forFleets := max(total-Standard, 0) / 32
 	b.Subscriptions += forFleets
 	b.Dispatch -= forFleets
@@ -105,12 +105,12 @@ func Divide(total int64, shardCount int) Budgets {
 // program's resident code, about 40 MiB, and for a margin by which the garbage collector may overshoot the limit.
 func HeapLimit(total int64) int64 { return total - max(total/8, 56*mib) }
 
-// Garbage returns the most garbage, in bytes, that a node with a small live heap accumulates between two collections. Garbage is
-// not a budget, because the runtime collects earlier when the heap approaches HeapLimit.
+// Garbage returns how many bytes of garbage a node with a small live heap may accumulate between two collections. A node with a
+// larger live heap may accumulate as much as that heap. Garbage is not a budget, because the runtime collects earlier when the
+// heap approaches HeapLimit.
 //
-// Allowing more garbage has not proved faster. There are fewer collections, but payloads are then copied into memory that is new
-// or is no longer in the CPU's caches. A node with a larger live heap, such as a node that serves a fleet, may accumulate as much
-// garbage as the size of the live heap.
+// Allowing more garbage has not proved faster. There are fewer collections, but payloads are then copied into memory that is not
+// in the CPU's caches.
 func Garbage(total int64) int64 {
 	const useful = 32 * mib
 	affordable := (total - program) / 8

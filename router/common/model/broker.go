@@ -302,9 +302,9 @@ func (p *Policy) applyBrokerRules() {
 // BrokerOut and BrokerWaypoint rules, the result is BrokerWaypoint. The policy must be prepared.
 func (p *Policy) Brokered(address string) BrokerMode { return p.brokered[address] }
 
-// waypointPrefix begins the internal address for the consumers of an address with a BrokerWaypoint rule. Messages must travel
-// through the broker, and never straight from a publisher to a consumer, so routers register the consumers under a second,
-// balanced address. Clients cannot name that address, because the prefix begins with '$'.
+// waypointPrefix keeps messages from bypassing the broker of a BrokerWaypoint rule. Routers register the address's consumers
+// under a second, balanced address with this prefix, so that publishers cannot reach them directly. Clients cannot name that
+// address, because it begins with '$'.
 const waypointPrefix = "$waypoint/"
 
 var waypointOutputRule = Rule{Distribution: Balanced}

@@ -203,7 +203,8 @@ func Intersect(a, b string) (string, bool) {
 	return both.format(fillStars(wordsB, wordsA)), true
 }
 
-// fillStars returns a copy of the slice longer, in which each '*' is replaced by shorter[i], if that index exists.
+// fillStars merges the segments of two overlapping patterns. It copies the longer pattern, and replaces each '*' with the other
+// pattern's segment at that position, if any.
 func fillStars(longer, shorter []string) []string {
 	words := slices.Clone(longer)
 	for i := range shorter {

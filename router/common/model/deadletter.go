@@ -14,9 +14,9 @@ const UserVariable = "${user}"
 // contain only the comma. Dots are not escaped, so that a role's pattern such as "failed.${user}" still matches the user's queue.
 var ownerEscaper = strings.NewReplacer(listSeparator, escapedComma, "*", "$2A", "#", "$23", ":", "$3A", "$", "$24")
 
-// DeadLetterQueue returns the queue for the dead letters of owner's subscription on address. The parameter "to" is the policy
-// rule's dead-letter address. If that address ends with UserVariable, each user and each queue gets a different result:
-// "failed.${user}" becomes "failed.bob" for the user bob, and "failed.queue:jobs" for the queue jobs.
+// DeadLetterQueue expands a rule's dead-letter address into the queue for owner's subscription on address. A final UserVariable
+// gives each user and each queue a separate dead-letter queue: "failed.${user}" becomes "failed.bob" for the user bob, and
+// "failed.queue:jobs" for the queue jobs.
 func DeadLetterQueue(to, owner, address string) string {
 	prefix, perOwner := strings.CutSuffix(to, UserVariable)
 	switch {
@@ -122,8 +122,8 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 	if !p.For(pattern).IsQueue() {
 		return fmt.Errorf("dead-letter-address: %q is not a queue; add a rule with pattern: %q and type: queue", to, pattern)
 	}
-	// Refuse a dead-letter address that another address with UserVariable could expand to. Otherwise "failed.${user}" for the
-	// user eu.bob and "failed.eu.${user}" for the user bob would be the same queue.
+	// Two users must not end up with the same queue, so refuse an address that lies under a per-user address. For example,
+	// "failed.eu.${user}" for bob would collide with "failed.${user}" for eu.bob.
 	for end := range to {
 		outer := to[:end] + UserVariable
 		if outer != to && p.DeadLetterAddressOfQueue(outer) == outer {
@@ -162,8 +162,8 @@ func (p *Policy) CheckDeadLetterChains() error {
 	return nil
 }
 
-// formsLoop reports whether following dead-letter addresses from rule to rule leads back to the rule start. A rule whose pattern
-// covers its own dead-letter queue, such as "orders.#" with "orders.failed", is not a loop. The policy must be prepared.
+// formsLoop reports whether following dead-letter addresses from rule to rule leads back to the starting rule. A rule whose
+// pattern covers its own dead-letter queue, such as "orders.#" with "orders.failed", is not a loop. The policy must be prepared.
 func (p *Policy) formsLoop(start *Rule) bool {
 	r := start
 	for hops := range len(p.Rules) {

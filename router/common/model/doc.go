@@ -4,9 +4,7 @@
 // Limits and policies are described by field tables (LimitFields, Fields and UserFields). The code for configuration keys, policy
 // files, command-line flags, link properties, validation, inheritance, JSON and the binary encoding iterates over these tables.
 //
-// To add a limit, add a field to Limits and a row to limitFields, and then write the code that enforces the limit. A new limit
-// also needs a feature level, because an older replica ignores limits that it does not know, and would silently lose the new
-// limit during an upgrade. See "A limit" in ARCHITECTURE.md, and "Changing a format" in CONTRIBUTING.md.
+// To add a limit, see "A limit" in ARCHITECTURE.md.
 //
 // # Terms
 //

@@ -124,8 +124,8 @@ type Gap struct {
 	UnknownVersion uint64
 }
 
-// Keep returns a part of the gap. The function count selects the part: count must return how many of the versions in (after,
-// through] to keep.
+// Keep returns the part of the gap that the callback selects. Given the versions in (after, through], the callback returns how
+// many of them to keep.
 //
 // The result's Messages is exact. Causes is an estimate if only part of a range with several causes is kept.
 func (g Gap) Keep(count func(after, through uint64) uint64) Gap {

@@ -323,8 +323,8 @@ func (l Limits) Enforced() Limits {
 	return l.Bounds()
 }
 
-// LoweredBy describes each limit that would be lowered if the parameter next replaced l, as in "max-age from 7d to 1h,
-// max-deliveries from none to 5". It returns "" if no limit would be lowered.
+// LoweredBy describes each limit that a change from l to next would lower, as in "max-age from 7d to 1h, max-deliveries from none
+// to 5". It returns "" if there is none.
 //
 // A change from OverflowReject to another mode also counts, because only OverflowReject drops nothing. An unset field is treated
 // as Unlimited. Limits that only affect the timing of deliveries are omitted.

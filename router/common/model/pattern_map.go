@@ -23,7 +23,7 @@ type branch[V any] struct {
 	words   map[string]*patternNode[V]
 	star    *patternNode[V]
 	hash    *patternNode[V]
-	deleted int // the number of deletions from the Go map words since its allocation
+	deleted int // deletions since branch.words was allocated
 }
 
 // patternNode is a sequence of segments that one or more patterns share.

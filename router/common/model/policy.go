@@ -233,9 +233,9 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 	return prepared.tree
 }
 
-// DeadLetterAddressFor returns the address that receives the dead letters of address, or "" if such messages are dropped. Pass
-// true for the parameter expired to get the destination of expired messages. The result is "" for a dead-letter queue, because a
-// dead letter is never dead-lettered again. The result may contain UserVariable, which DeadLetterQueue expands.
+// DeadLetterAddressFor returns the address that receives the dead letters of address, or "" if such messages are dropped. If
+// expired is true, the answer is for expired messages. The result is "" for a dead-letter queue, because a dead letter is never
+// dead-lettered again. The result may contain UserVariable, which DeadLetterQueue expands.
 //
 // If address is a pattern, the result only says whether some matching messages may have a dead-letter address. The actual
 // destination depends on the address of each message.

@@ -200,9 +200,8 @@ func (r *Rule) checkDefaults() error {
 	return nil
 }
 
-// LoweredDefaults describes each default that the operator has set and that a cap lowers. This can happen only if the default or
-// the cap is inherited, or if the cap is the fixed maxInFlight, because checkDefaults refuses a rule that sets both values
-// itself.
+// LoweredDefaults describes each default that the operator has set and that a cap lowers. checkDefaults refuses such a pair
+// within one rule, so either one of the values is inherited, or the cap is the fixed maxInFlight.
 func (p *Policy) LoweredDefaults() (lowered []string) {
 	for _, rule := range append([]Rule{p.Default}, p.Rules...) {
 		chosen := rule.Defaults.Or(p.Default.Defaults)
@@ -279,8 +278,8 @@ func (r *Rule) lowerCaps(caps Limits) {
 	}
 }
 
-// applyDefaultBackoff gives l the built-in redelivery delays for a subscription with max-deliveries. The parameter chosen holds
-// the limits that the request or the policy has set explicitly, and a delay in chosen takes precedence.
+// applyDefaultBackoff gives l the built-in redelivery delays for a subscription with max-deliveries. A delay that the request or
+// the policy has explicitly chosen takes precedence.
 func (l *Limits) applyDefaultBackoff(chosen, caps Limits) {
 	l.MaxRedeliveryDelayMS = cmp.Or(chosen.MaxRedeliveryDelayMS, maxLimitedDelayMS)
 	if chosen.RedeliveryDelayMS == 0 {

@@ -12,8 +12,7 @@ import (
 
 // Counts, sizes and durations have the same syntax everywhere: in configuration, flags, the admin API and link properties.
 
-// The regexp grouped matches a number with commas as thousands separators, but not a number with a decimal comma, such as 1,5 or
-// 0,500.
+// grouped matches a number with commas as thousands separators. It does not match a decimal comma, as in 1,5 or 0,500.
 var grouped = regexp.MustCompile(`^[1-9]\d{0,2}(,\d{3})+(\.\d+)?$`)
 
 // ungroup removes the separators from a number such as 50,000 or 50_000.

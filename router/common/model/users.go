@@ -109,7 +109,6 @@ func (r *UserRule) Entries() []Entry {
 	return append([]Entry{{"name", r.Name}}, r.UserCaps.Entries()...)
 }
 
-// prepare indexes the users by name.
 func (u *UserPolicy) prepare() {
 	u.byName = make(map[string]UserCaps, len(u.Users))
 	for _, r := range u.Users {

@@ -100,9 +100,9 @@ type Publish struct {
 	// DiscardUnmatched lets the store discard a message that no consumer would get, and report Committed, instead of leaving the
 	// message at the external broker. The field applies only to messages from a broker rule, whose User is BridgeUser.
 	DiscardUnmatched bool
-	// HasReceiver reports that a non-durable receiver may get the message, and applies only if User is BridgeUser. If no queue or
-	// durable subscription gets the message, the result is then Unmatched instead of Rejected, even if a history has stored a
-	// copy.
+	// HasReceiver reports that a non-durable receiver may want a message from BridgeUser. If no queue or durable subscription
+	// gets the message, the store leaves the outcome to that receiver: the result is Unmatched instead of Rejected, even if a
+	// history has stored a copy.
 	HasReceiver bool
 }
 
@@ -151,8 +151,8 @@ type Result struct {
 	// Exclusive reports, with Forwarded, that no subscriber at this edge could take the message. State is then the publisher's
 	// outcome as it stands, instead of being merged with the outcomes of local subscribers.
 	Exclusive bool
-	// Taken reports that a subscriber beyond this edge has taken the message. The router can then stop pacing the message, which
-	// means withholding one unit of the publisher's credit until a subscriber takes the message.
+	// Taken reports that a subscriber beyond this edge has taken the message. The router then no longer needs to withhold a unit
+	// of the publisher's credit for the message.
 	Taken bool
 }
 

@@ -29,12 +29,11 @@ type QueueAdmin interface {
 	// Release removes an exclusive queue if q.Claim is the queue's claim, and returns the number of messages that the queue had.
 	Release(ctx context.Context, q QueueRequest) (MessageCount, *amqp.Error)
 
-	// Exchange returns the type of an exchange, or fails with amqp:not-found. If the exchange is missing and the parameter create
-	// names a type, Exchange first creates the exchange with that type, charged to user.
+	// Exchange returns the type of an exchange. If the exchange is missing and the caller passes a type, Exchange creates it,
+	// charged to user. Without a type, a missing exchange fails with amqp:not-found.
 	Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error)
 	// DeleteExchange removes an exchange, if present, and all bindings to the exchange. Only the exchange's creator or an
-	// operator may do so. For each queue that loses bindings, DeleteExchange calls the function unbound with the queue's name and
-	// backlog size.
+	// operator may do so. The callback gets the name and backlog size of each queue that loses bindings.
 	DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, backlog MessageCount)) *amqp.Error
 	// Bind adds a binding to a queue. Once Bind returns, every new message that the binding selects will be stored.
 	//

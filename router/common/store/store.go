@@ -26,9 +26,9 @@ type Store interface {
 	// as a gap. The router calls CountPartitioned before delivering the message. If the result is false, the publish must wait
 	// and be admitted again.
 	CountPartitioned(address string) bool
-	// WatchPattern returns a function that reports whether any queue or durable subscription currently overlaps pattern. The
-	// function ignores histories, removed subscriptions, and the subscriptions whose names are in the parameter except. The
-	// function is not safe for concurrent use.
+	// WatchPattern returns a function that reports whether any queue or durable subscription currently overlaps pattern.
+	// Histories, removed subscriptions and the subscriptions that the caller excludes by name do not count. The function is not
+	// safe for concurrent use.
 	WatchPattern(pattern string, except []string) func() bool
 	// Publish stores a message admitted as Durable. Messages from one goroutine to one address are stored in order. The
 	// receipt may be called before Publish returns.

@@ -40,18 +40,18 @@ type SubscribeRequest struct {
 	WaitsInOutage bool
 	// ReportedGaps holds the gaps that were already reported on the client's link, and applies only with Reattach.
 	ReportedGaps ReportedGaps
-	// EarlierLink names a link that the new link may displace, even if HasLeft returns true. To displace a link is to take over
-	// its subscription and end the link. EarlierLink exists for edges: the interior router cannot tell whether an edge's client
-	// is still connected, so HasLeft always returns true there. An edge sets EarlierLink to the SubscriptionInfo.Link of its
-	// previous attach, or to the InfoDisplaces value of a refusal.
+	// EarlierLink lets an edge's client displace a link, that is, take over its subscription and end it. An interior router
+	// cannot tell whether such a client is still connected, so HasLeft always returns true there, which forbids displacing. The
+	// link named here is the exception. The edge gets the name from SubscriptionInfo.Link of its previous attach, or from
+	// InfoDisplaces in a refusal.
 	EarlierLink string
 	// HasLeft reports whether the client has left, although the link may not be detached yet. A client that has left must not
 	// displace another link or replace a subscription, so such a request is refused, with InfoDisplaces in the error. HasLeft may
 	// take connection locks, and may be nil.
 	HasLeft func() bool
-	// CheckAddress checks the link's permission for an existing subscription whose address Source does not name. It returns an
-	// error unless the link may look up, use or replace a subscription on that address. CheckAddress may be called on any
-	// goroutine. If CheckAddress is nil, any address is permitted.
+	// CheckAddress authorizes access to an existing subscription, whose address may differ from the address in Source. It returns
+	// an error unless the link may look up, use or replace a subscription on that address. CheckAddress may be called on any
+	// goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error
 	// Source is nil if Lookup is set. If Source has no address, the link attaches to an existing subscription by name alone, and
 	// the subscription's address, selector and lifetime stay unchanged.
@@ -167,8 +167,8 @@ type Delivery struct {
 	// interior router. Payload is then sent unchanged, with Format as its AMQP message format.
 	Encoded bool
 	Format  uint32
-	// ArrivedAt is when the delivery reached this router, which needs the time to set Stale. ArrivedAt is zero if the store can
-	// never give the message to another consumer instead.
+	// ArrivedAt is when the delivery reached this router; see Stale. It is zero if the store can never reassign the message to
+	// another consumer.
 	ArrivedAt time.Time
 	// Stale is set by the router if the store may have given the message to another consumer since ArrivedAt, for example because
 	// this router was frozen. The message is then sent as a redelivery.

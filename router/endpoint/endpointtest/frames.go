@@ -29,9 +29,8 @@ func NewFrameConn(socket net.Conn, timeout time.Duration) *FrameConn {
 	return &FrameConn{socket: socket, in: bufio.NewReaderSize(socket, LinkFrameSize), timeout: timeout, maxFrameSize: 1 << 20}
 }
 
-// OpenLink writes the protocol header, an open, a begin and the given attach. The parameter window is the session's incoming
-// window, in frames. OpenLink does not wait for the responses (2.4.2). From then on, reading a frame larger than LinkFrameSize is
-// an error.
+// OpenLink writes the protocol header, an open, a begin with the given incoming window in frames, and the attach. It does not
+// wait for the responses (2.4.2). From then on, reading a frame larger than LinkFrameSize is an error.
 func (c *FrameConn) OpenLink(containerID string, window uint32, a amqp.Attach) error {
 	if a.Role == amqp.RoleSender {
 		a.InitialDeliveryCount = amqp.Some(uint32(0))

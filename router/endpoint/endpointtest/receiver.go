@@ -57,8 +57,8 @@ func WithSelector(a amqp.Attach, selector string) amqp.Attach {
 	return a
 }
 
-// Receiver attaches a receiving link for unsettled deliveries, and waits for the response. The parameter prefetch is the credit:
-// the number of messages that may arrive before Receive takes them.
+// Receiver attaches a receiving link for unsettled deliveries, and waits for the response. Up to prefetch messages may arrive
+// before Receive takes them.
 func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (*Receiver, error) {
 	a.Target = &amqp.Target{}
 	a.SndSettleMode = amqp.SenderUnsettled

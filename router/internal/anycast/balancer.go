@@ -196,7 +196,7 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 		if chosen.peer == nil {
 			bl.next++
 		}
-		// With localOnly, the message came from another router, whose own fairScheduler has already counted this router's turn.
+		// With localOnly, the message came from another router, which has already counted the turn.
 		if !localOnly {
 			bl.fairScheduler.take(*chosen)
 		}
@@ -204,8 +204,8 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 	}
 }
 
-// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination (this router or another) that took the
-// message, if any. The result again is true if a local consumer has left the ready set, so that the caller must retry.
+// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination that took the message, if any. It asks the
+// caller to try again if a local consumer has left the ready set.
 func (bl *balancer) tryDestinationsLocked(
 	destinations []destination, d *delivery.Delivery, b *endpoint.Batch,
 ) (chosen *destination, again bool) {

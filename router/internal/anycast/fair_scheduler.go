@@ -40,7 +40,7 @@ func (t *fairScheduler) take(s destination) {
 	t.due[s.peer] = s.due + 1/float64(s.location.Consumers)
 }
 
-// prune deletes the due time of each remote router that is missing from the parameter peers.
+// prune forgets the due times of all remote routers except the given peers.
 func (t *fairScheduler) prune(peers []*neighbor.Link) {
 	for peer := range t.due {
 		if peer != nil && indexOf(peers, peer) < 0 {

@@ -164,8 +164,8 @@ func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Deli
 	}
 }
 
-// endTentativeLocked ends the tentative send of d. The result wait is false only if d was the last copy that blocked a grant from
-// q (see remoteState.awaitsTentative), so that the caller can resume sending to q.
+// endTentativeLocked records that d is no longer tentative. It normally returns true. It returns false if a grant from q was
+// waiting only for d, in which case the caller can resume sending to q (remoteState.awaitsTentative).
 func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
 	d.Tentative = false
 	remote := bl.remotes[q]

@@ -45,9 +45,8 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	encoded, _ := response[wire.PropForwardNotice].([]byte)
 	notice, err := model.ParseStamp(encoded)
 	hasTakenOver := err == nil && notice.Takeover == notice.Link
-	// Decide whether the backlog was lost and recreated. A changed subscription ID shows that. So does creation by this attach,
-	// but only with the mode out, whose backlog exists from the start. A new rule with the mode in normally creates its backlog
-	// by attaching.
+	// The backlog was lost and recreated if its ID has changed. With the mode out, the backlog exists from the start, so having
+	// to create it here also means that it was lost. With the mode in, a new rule's first attach normally creates the backlog.
 	isReplaced := (b.id != 0 && b.id != id) || (created && rule.Mode == model.BrokerOut)
 	switch {
 	case hasTakenOver && rule.Mode == model.BrokerIn:

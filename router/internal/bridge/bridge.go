@@ -98,12 +98,11 @@ func (b *bridge) run(ctx context.Context) {
 }
 
 // connectAndRelay relays messages over one pair of connections: one to the broker, and one to the bridge's own router. It returns
-// nil if the bridge disconnected on purpose, for one of these reasons:
+// nil if the bridge disconnected on purpose:
 //   - ctx is done.
-//   - The source of a forwarding rule has diverged, which means that it reuses message numbers that the target has already seen.
-//   - The last receiver of the rule's address has left, so the bridge must revoke its credit at the broker. A flow frame could do
-//     that without disconnecting, but the broker would keep the bridge as its active consumer, and the parked messages (which the
-//     target can never accept) would stay unsettled.
+//   - The source of a forwarding rule reuses message numbers; see forwarder.decideStale.
+//   - The rule's address has lost its last receiver. Revoking the credit would not be enough: the broker would keep the bridge as
+//     its active consumer, and parked messages would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if b.spec.Rule.Forward && b.cfg.Router.Formation() == "" {
 		// The hub recognizes this site by its formation (the cluster's ID), which this node does not know yet. If the bridge
@@ -315,7 +314,7 @@ func selectorFilter(selector string) amqp.FilterSet {
 	return amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
 }
 
-// connections are the two connections of a relay.
+// connections holds a relay's two connections.
 type connections struct {
 	all []*endpoint.Conn
 	wg  sync.WaitGroup
@@ -369,7 +368,7 @@ func (h *handler) awaitAttach(ctx context.Context) *failure {
 
 // fail reports that the link, the session or the connection has ended. err is nil if the peer gave no reason.
 func (h *handler) fail(err error) {
-	// The cause is the step that the connection had reached.
+	// Classify the failure by how far the connection got.
 	f := &failure{causeConnect, h.peer + ": "}
 	select {
 	case <-h.attached:

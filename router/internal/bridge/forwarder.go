@@ -22,8 +22,8 @@ type forwarder struct {
 	installation   uint64 // Identifies this installation of the site, and changes when the site is reinstalled; see wire.PropForward.
 	source, target side   // fixed once the hub's open frame has arrived
 
-	// alias is a random suffix of the source's name, which makes the target treat the source as new. The alias is empty unless an
-	// earlier relay of this bridge ended with diverged set.
+	// alias is a random suffix for the source's name, so that the target treats the source as new. It is empty unless an earlier
+	// relay found the source reusing message numbers.
 	alias string
 	// relay.mu guards the following fields.
 	chains chains
@@ -83,8 +83,8 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	rule := &f.spec.Rule
 	if toTarget {
 		a.Properties = map[amqp.Symbol]any{
-			// The target remembers the forwarded messages under this name for the source. The name includes the source cluster,
-			// because the broker's URL may later point to another hub, whose subscription IDs could collide with the first hub's.
+			// The target keeps track of the forwarded messages by source name. The name includes the source cluster, because the
+			// broker's URL may later point to another hub that uses the same subscription IDs.
 			wire.PropForwardSource:          f.spec.Broker.ID + " " + f.source.cluster + f.alias,
 			wire.PropForwardPattern:         f.target.pattern,
 			wire.PropForwardReverseBacklogs: strings.Join(f.spec.ReverseBacklogs, "\n"),
@@ -139,9 +139,8 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	}
 	stamp.After = f.chains.add(m)
 	if len(via) == 0 {
-		// Drops.Upstream counts the messages that earlier clusters dropped on the way to the source. Only a message that came
-		// from such a cluster may carry that count, because the count could otherwise return to the cluster that dropped the
-		// messages. This message originates at the source, so clear the count.
+		// Drops.Upstream counts the drops at clusters before the source. This message originates at the source, so it could
+		// carry the count back to the cluster that dropped the messages. Clear the count to prevent that.
 		stamp.Drops.Upstream = 0
 	}
 	via = slices.Concat([]string{shortHash(m.address)}, via, []string{f.source.cluster})
@@ -161,9 +160,9 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	return head, s.Tail(), notLooped, nil
 }
 
-// visitedClusters returns the clusters that a message has left, from its wire.AnnotationVia. The annotation begins with a hash of
-// the address that the message was forwarded to. If the message now has a different address, it has since become a dead letter.
-// No other cluster has seen that dead letter, so the result is nil.
+// visitedClusters returns the clusters that a message has passed through, from wire.AnnotationVia. A message that has become a
+// dead letter counts as new, and gets nil. To detect that, the annotation starts with a hash of the address that the message was
+// forwarded to.
 func visitedClusters(s *amqp.Sections, address string) []string {
 	entries := strings.Fields(annotationText(s, wire.AnnotationVia))
 	if len(entries) == 0 || entries[0] != shortHash(address) {

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// noticeRetryDelay is how long to wait after the target has refused a notice (a report of dropped messages; see notifier).
+// noticeRetryDelay is how long to wait after the target has refused a notice.
 const noticeRetryDelay = 3 * time.Second
 
 // notifier tells the target of a forwarding rule how many messages the source has dropped, even when no message is being

@@ -28,9 +28,9 @@ func (c chains) add(m *message) (after uint64) {
 		last := &chain[len(chain)-1].stamp
 		after = last.Checksum
 		if m.stamp.Generation == last.Generation && m.stamp.Number <= last.Number {
-			// The number has not increased, so the source may be resending a message that the target already has. Keep m out of
-			// the chain. If the next message named m as its predecessor, the target would find m and accept that next message,
-			// even after refusing an earlier message of the chain.
+			// m may be a resend of a message that the target already has, so m must not become a predecessor. Suppose that the
+			// chain ends at 5, and the source resends 2 and then sends 6. If 6 named 2 as its predecessor, the target would
+			// accept 6 even after refusing 5.
 			return after
 		}
 	}

@@ -82,8 +82,7 @@ func isSubscribersRejection(err *amqp.Error) bool {
 	if err == nil || err.Info[wire.InfoBySubscriber] == nil {
 		return false
 	}
-	// The error is marked as a subscriber's, but with one of these reasons it comes from a router or bridge, which rejected the
-	// subscriber's copy without delivering it.
+	// These reasons mean that a router or bridge rejected the message on the subscriber's behalf. No application saw the message.
 	reason := err.Info["reason"]
 	return reason != reasonLoop && reason != "size" && reason != "memory"
 }

@@ -24,10 +24,10 @@ const (
 	blockedAfter = 5 * time.Second
 )
 
-// relay joins a link from the source to a link to the target, for as long as both links are attached. The relay gives the source
-// credit for only as many messages as the target can take now, and keeps the unsettled messages within a window, which is at most
-// the rule's prefetch. For example, with a window of 100, 70 unsettled messages that are all sent, and a target credit of 10, the
-// source gets a credit of min(100-70, 10) = 10.
+// relay joins a link from the source to a link to the target, for as long as both links are attached. The source gets only as
+// much credit as the target can take now. A window, at most the rule's prefetch, also bounds the unsettled messages. For example,
+// the window is 100, 70 messages await the target's outcome, and the target gives a credit of 10. The source then gets
+// min(100-70, 10) = 10.
 //
 // The reader goroutines of both connections call the relay's methods. relay.mu is taken before the locks of the connections and
 // the router.
@@ -115,8 +115,8 @@ func newRelay(b *bridge, url string) *relay {
 	return r
 }
 
-// hasForeignSource reports whether the source is a foreign broker, which is a broker of an unknown kind. Unlike a Posthouse
-// cluster, such a source may exceed its credit, and may count a released message against a delivery limit.
+// hasForeignSource reports whether the source is a broker of an unknown kind. Unlike a Posthouse cluster, such a broker may
+// exceed its credit, and may count a released message against a delivery limit.
 func (r *relay) hasForeignSource() bool {
 	return r.spec.Direction == model.BrokerIn && r.forwarder == nil
 }
@@ -183,8 +183,8 @@ func (r *relay) poll() bool {
 		}
 	}
 	r.advanceLocked(nil)
-	// Consumers may be slow, so with a foreign source, unsettled messages count toward a stall only once that source has no
-	// credit left.
+	// Unsettled messages can mean a stall, or only slow consumers. With a foreign source, assume slow consumers until the source
+	// has run out of credit.
 	waiting := r.unsettled > 0 && (!r.hasForeignSource() || r.credit == 0)
 	if !waiting && r.paused == nil && r.target.Credit() > 0 {
 		r.lastProgress = time.Now()
@@ -197,7 +197,7 @@ func (r *relay) poll() bool {
 		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
 			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
 	}
-	// A forwarding rule stays Blocked while it retries a message between two pauses.
+	// A forwarding rule counts as retrying between pauses too, so that it stays Blocked.
 	isRetrying := r.paused != nil || (r.forwarder != nil && !unexplained)
 	refusedRepeatedly := isRetrying && r.pause > minPause
 	if r.parked > 0 || refusedRepeatedly || stalled {
@@ -347,14 +347,13 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	// RabbitMQ 3 exceeds its credit if more is granted while deliveries are in flight, so a foreign broker gets new credit only
 	// when r.credit is 0.
 	mayGrant := r.flowing && r.paused == nil && !r.isRewinding() && (r.credit == 0 || !r.hasForeignSource())
-	// When memory is low, a rule with the mode in takes one message at a time. Its messages may wait indefinitely for room in a
-	// backlog, and must not hold memory that other users need (G15). The mode waypoint has an inbound direction too, but is
-	// exempt, because its messages wait only for consumers.
+	// An inbound message may wait indefinitely for room in a backlog, holding memory that other users need (G15). So when memory
+	// is low, take one message at a time. The mode waypoint is exempt, because its messages wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
 		// Allow one unsettled message in addition to the parked messages.
 		capacity = min(capacity, 1+r.parked-r.unsettled)
 	}
-	// The source's credit must fit both the free part of the window and the target's credit that the queued messages leave.
+	// Grant no more than the window has room for, and no more than the target can take after the queued messages.
 	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
 		r.credit += n
 		r.source.Grant(uint32(n), b)

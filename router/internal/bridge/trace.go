@@ -111,7 +111,7 @@ func (t trace) hash(s *amqp.Sections) string {
 	id, _ := raw.Value()
 	h := sha256.New()
 	fmt.Fprintf(h, "%s %q %v ", t.spec.Broker.ID, address, id)
-	// The body starts at the end of the last preceding section.
+	// Find where the body starts.
 	start := 0
 	for x := range amqp.SectionBody {
 		start = max(start, s.Span(x).End)
@@ -128,9 +128,8 @@ func (t trace) next(entries []string, hash string) ([]string, loop) {
 	kind := traceMoved
 	switch in := t.spec.Direction == model.BrokerIn; {
 	case in && rule.Mode == model.BrokerWaypoint:
-		// A rule with the mode waypoint routes its address through the broker, so the message is expected to come back. Remove
-		// the entry from the way out. Otherwise, if the consumer republished the message to the same address, that would look
-		// like a loop.
+		// In the mode waypoint, every message goes to the broker and comes back. Remove the entry that the outbound bridge added,
+		// so that a consumer can republish the message to the same address without causing a false loop.
 		return slices.DeleteFunc(entries, func(e string) bool { return e == traceMoved+hash }), notLooped
 	case in && has(traceCopied), rule.Subscription != "" && (has(traceCopied) || has(traceFromBroker)):
 		// Either the message is coming back and the topic's subscribers have already had it, or the message is going out and the

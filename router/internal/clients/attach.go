@@ -71,8 +71,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 			if h.server.partitionedFor() > 0 {
 				return h.awaitQueueList(l, req.address)
 			}
-			// Check again. The router is not partitioned, but may have received the list of queues only after the check that
-			// produced the argument queue.
+			// Check again, because the list of queues may have arrived since the first check.
 			queue = h.server.store.Distribution(req.address) == store.Queue
 		}
 		switch {

@@ -70,7 +70,8 @@ func bridgeTarget(b *model.Bridge) string {
 	return b.Rule.Address
 }
 
-// consumerAddress returns the key under which the address table keeps this connection's non-durable receivers of address.
+// consumerAddress returns the address at which this connection's non-durable receivers really subscribe. For a waypoint address,
+// clients get the broker's output.
 func (h *clientConn) consumerAddress(address string) string {
 	if h.bridge == nil && h.server.isWaypoint(address) {
 		return model.WaypointOutput(address)

@@ -238,8 +238,8 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	h.temporaries.detached(l, d)
 }
 
-// Ended handles the end of a session. Subscriptions whose links were detached earlier in the session start to expire, if their
-// expiry policy says so. They are then moved to the connection's detachedSubs, so that they learn of the connection's end too.
+// Ended handles the end of a session. A subscription whose link was detached earlier may expire with the session or with the
+// connection. Ended therefore notifies these subscriptions, and passes them to the connection for its own end.
 func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	l, ok := s.Data().(detachedSubs)
 	if !ok {

@@ -20,7 +20,7 @@ import (
 // turns of 1,000 connections are 24 ms apart, whereas 50 connections all get their turns within 5 s.
 type drainer struct {
 	node    string
-	skipped context.Context // canceled when the function in the field skip is called
+	skipped context.Context // canceled by drainer.skip
 	skip    func()          // makes a drain close the remaining connections immediately
 
 	mu       sync.Mutex

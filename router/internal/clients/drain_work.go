@@ -193,8 +193,8 @@ func (w *connWork) hasJobs() bool {
 
 // awaitsOutcomes reports whether a processed publish, or a request to a transaction coordinator, is still unsettled.
 func (w *connWork) awaitsOutcomes() bool {
-	// Ignored publishes are unsettled too, so they are discounted. Load their count before the statistics. In the opposite order,
-	// a publish that is ignored in between would be discounted without having been counted, and would hide a processed publish.
+	// UnsettledIn includes the ignored publishes, so subtract them. Read their count first. Otherwise a publish that is ignored
+	// between the two reads would be subtracted without being in UnsettledIn, and would hide a processed publish.
 	ignoredPublishes := w.ignoredPublishes.Load()
 	c := w.conn.Load()
 	return c != nil && int64(c.Stats().UnsettledIn) > ignoredPublishes

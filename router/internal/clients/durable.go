@@ -53,14 +53,13 @@ type durableLink struct {
 	mu       sync.Mutex
 	sub      store.Subscription // nil before subscribe, and after the link has ended
 	attached bool
-	// hasMoved is set if the link was already attached when its queue got its first binding, and the link had to move to the
-	// resulting bound queue (see joinBoundQueue).
+	// hasMoved is set if the attached link has had to move to a bound queue; see joinBoundQueue.
 	hasMoved     bool
 	ended        bool
 	blocked      bool             // the link is about to end because of an oversized message, and sends nothing more
 	name         string           // the subscription's name, once attached
 	address      string           // the subscription's address, if the store has reported it
-	stored       string           // current and earlier addresses, while messages from before an edit remain
+	stored       string           // the addresses of the backlog, which may predate an edit
 	shared       bool             // as last reported by the store
 	backlog      uint64           // as last reported by the store
 	backlogSince time.Time        // when the backlog became non-empty
@@ -68,10 +67,10 @@ type durableLink struct {
 	reported     creditReport     // the last call to sub.Credit
 	head         []byte           // scratch buffer for sendLocked
 	waiting      []store.Delivery // deliveries that cannot be sent yet, mostly for lack of credit
-	// The field second is nil unless the link has AMQP's receiver settle mode "second", in which the client sends an outcome and
-	// waits for the router to settle. The map holds the deliveries to settle once the store has committed their outcomes.
+	// In receiver settle mode "second", the client sends an outcome and waits for the router to settle. This map holds those
+	// deliveries until the store has committed their outcomes. It is nil in the other mode.
 	second map[store.Handle]endpoint.SendRef
-	// The commit timer ends the link if the outcomes in the map second are not committed in time; see watchCommitLocked.
+	// This timer ends the link if those commits take too long; see watchCommitLocked.
 	commit *time.Timer
 
 	abandoned abandoned // abandoned decides the outcomes of deliveries left unsettled. It is owned by the connection's reader goroutine.
@@ -144,7 +143,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if hasMoved {
 		d.link.SetFlowProperties(info.Properties, nil) // the move may have changed which consumer is the single active one
 	}
-	// The link has moved here from a topic or from a queue that is now bound, so the client already has its attach response.
+	// The link has moved here through joinQueue or joinBoundQueue, so the client already has its attach response.
 	if d.direct != nil || hasMoved {
 		d.mu.Lock()
 		d.attached = !d.ended
@@ -496,7 +495,7 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	case o.Lost && (!o.Sent || o.Aborted):
 		releaseUnseen(d.subscription(), h)
 	case o.Lost:
-		// The link has ended. The method detached, which is called next and knows which side ended the link, decides the outcome.
+		// The outcome depends on which side ended the link, so leave it to durableLink.detached, which is called next.
 		d.abandoned.add(h, o.Partial)
 	case wire.IsOutcome(o.State):
 		d.reportOutcome(h, o.State)
@@ -587,8 +586,7 @@ func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
 	case r.Source == nil || r.Competes():
 		return false
 	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "":
-		// Such a subscription never expires. A source without an address is excluded, because it leaves the existing lifetime
-		// unchanged.
+		// The subscription never expires. Without an address, the source's expiry policy has no effect.
 		return false
 	case !info.Closed || info.Abnormal:
 		return true

@@ -5,17 +5,15 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// countFailureEvery keeps a poison message from being retried forever. Normally, no message is blamed when a client finishes a
-// message and then ends its link in an orderly way (see abandoned.settle). But a handler that throws and closes its connection
-// looks the same, and in a busy pool it has always finished another message first. So this exemption does not apply to the 10th,
-// 20th, 30th and so on delivery of a message.
+// countFailureEvery keeps a poison message from being retried forever. If a client finishes a message and then closes in an
+// orderly way, abandoned.settle does not blame the next message. But a handler that crashes on that next message and closes its
+// connection looks the same. So every 10th delivery of a message is blamed anyway.
 const countFailureEvery = 10
 
 // abandoned decides the outcomes of the deliveries that are unsettled when the client ends or loses its link.
 type abandoned struct {
 	list []abandonedDelivery // oldest first
-	// The field returned is the sequence number of the message that the client's latest outcome put back into the backlog, or 0
-	// if that outcome removed the message.
+	// If the client's latest outcome requeued a message, this is the message's sequence number. Otherwise it is 0.
 	returned uint64
 	// hasFinished is set if the client's latest outcome removed the message (accepted or rejected).
 	hasFinished bool

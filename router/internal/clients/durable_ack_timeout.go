@@ -9,9 +9,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Overdue revokes deliveries, that is, takes them back while the link stays attached. The store calls Overdue for deliveries that
-// have exceeded the ack-timeout, or that an edge has lost in a failover. A delivery that was sent is reported as a failed attempt
-// (3.4.5), and the store decides whether to count the failure. A delivery that was never sent is released.
+// Overdue revokes deliveries, that is, takes them back while the link stays attached. Overdue runs on any router with a
+// consumer's link. On an interior router, the store calls Overdue for deliveries that have exceeded the ack-timeout. On an edge,
+// the caller is package edge, which stands in for the store: either the interior router has revoked the deliveries, or the edge
+// has lost them in a failover.
+//
+// A delivery that was sent is reported as a failed attempt (3.4.5), and the store decides whether to count the failure. A
+// delivery that was never sent is released.
 //
 // A revoked delivery no longer counts against the subscription's limits. The link retains the delivery until the client sends an
 // outcome, and is detached if too many revoked deliveries accumulate.
@@ -41,8 +45,9 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	// router has settled it, but then send no outcome. The consumer would seem hung, and a transaction would commit without the
 	// acknowledgment.
 	//
-	// A delivery from an anycast (balanced or closest) address is settled immediately. Such an address has no ack-timeout, and
-	// the client should learn that the publisher is no longer waiting.
+	// An anycast (balanced or closest) address has no ack-timeout, so its deliveries get here only when the edge has lost them in
+	// a failover, or the interior router has taken them back. Unless a transaction is involved, settle them immediately, so that
+	// the client learns that the publisher is no longer waiting.
 	awaitOutcome := transactional || !d.isAnycast()
 	revoked, deferred := d.link.Revoke(isOverdue, failed, awaitOutcome, nil)
 	stale := make(map[store.Handle]bool, len(revoked))
@@ -90,8 +95,9 @@ func (d *durableLink) noteProgress(o *endpoint.Outcome) {
 	switch {
 	case !isStored || o.Lost:
 	case isReceived && !o.Final:
-		// The router treats the delivery state received as a request for more time, because it is the only state that is not an
-		// outcome (3.4.1). More clients can send this state than can send a flow with properties.
+		// The client asks for more time, so extend the ack-timeout. AMQP defines no such request. The state "received" serves as
+		// one because it is not an outcome (3.4.1), and so leaves the delivery undecided. A custom property in a flow frame could
+		// also carry the request, but fewer clients can send flow properties.
 		if sub := d.subscription(); sub != nil {
 			sub.Extend(h)
 		}

@@ -11,8 +11,8 @@ import (
 // An operator can edit a subscription while its links stay attached. A link may therefore receive from addresses that its source
 // does not name, and may compete with other links without having asked for sharing.
 
-// followEdit records the subscription's addresses and sharing as the store reports them, and authorizes new addresses. address is
-// empty if the addresses are unchanged. stored covers the addresses of messages that remain from before an edit.
+// followEdit records the addresses and sharing that the store reports, and checks the user's permissions if the addresses have
+// changed. An empty address means no change. See also durableLink.stored.
 func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
 	d.mu.Lock()
 	d.shared = properties[wire.PropShared] == true

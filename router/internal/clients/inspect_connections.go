@@ -141,8 +141,8 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 	return (f.Subscription == "" || i.Subscription == f.Subscription) && (f.StalledFor == 0 || stalled)
 }
 
-// Connections returns up to limit client connections that match filter. The parameter from is the connection number at which to
-// start. The result next is the number at which the next page starts, or 0 after the last page.
+// Connections returns a page of up to limit matching client connections, starting at the given connection number. It also returns
+// the number at which the next page starts, or 0 after the last page.
 func (srv *Server) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range srv.connections.from(from) {
 		if (filter.User != "" && naming.UserOf(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {

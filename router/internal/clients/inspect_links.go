@@ -46,8 +46,8 @@ type Stall struct {
 // Publisher reports whether the client is the sender.
 func (i *LinkInfo) Publisher() bool { return i.Role == amqp.RoleReceiver }
 
-// Links returns up to limit client links that match filter. The parameter from is the position at which to start. If conn is not
-// 0, only the links of that connection are listed. If the result more is true, the next page starts at the result next.
+// Links returns a page of up to limit matching client links, starting at the given position. A nonzero conn selects one
+// connection. Links also returns where the next page starts, and whether there is one.
 func (srv *Server) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
 	for _, x := range srv.connections.from(max(from.Connection, conn)) {
 		if conn != 0 && x.number != conn {

@@ -67,8 +67,7 @@ func (srv *Server) Traffic(maxAddresses int) Traffic {
 	return t
 }
 
-// The method all atomically returns the open connections and the totals of the closed connections, so that each connection counts
-// exactly once.
+// The open connections and the totals of the closed ones are read under one lock, so that each connection counts exactly once.
 func (l *connectionList) all() ([]*connectionEntry, trafficTotals) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -23,9 +23,8 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	// Edges and bridges are admitted even at Config.MaxConnections, so that a flood of clients cannot lock them out.
 	if h.edge != nil {
 		h.account = srv.ledger.Unlisted(h.memoryUser(c))
-		// The ledger keeps the last tenth of each bound from a user who already holds more than half. That rule would be wrong
-		// for an edge, which serves many users, so the connection gets a system account (the name begins with $), which is
-		// exempt. The rule applies to each of the edge's users separately instead (see clientConn.payer).
+		// The ledger denies the last tenth of each bound to a user who holds more than half. An edge serves many users, so its
+		// connection gets a system account, which is exempt. clientConn.payer charges the edge's receivers to their own users.
 		if err := c.SetAccount(srv.ledger.Unlisted("$edge")); err != nil {
 			return srv.overLimit(refusedConnections, err)
 		}

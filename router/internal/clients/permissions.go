@@ -50,8 +50,8 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	h.mu.Lock()
 	before := h.permissions
 	if h.edge != nil {
-		// Clear the variable before, so that an edge's links are always checked. The roles of the edge's clients may have changed
-		// even if the edge's own permissions have not.
+		// Always recheck an edge's links, because its clients' roles may have changed even if the edge's own permissions have
+		// not.
 		h.permissions, before = guard.Router(h.edge.Name()), nil
 	} else if h.bridge != nil {
 		// A bridge has the router's own permissions, because an administrator added the broker rule.

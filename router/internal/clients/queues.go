@@ -13,8 +13,7 @@ import (
 // reverse, the existing receivers are detached, so that the clients attach again as the right kind of receiver.
 
 // attachQueue attaches a receiver to the queue at its address, as a browser if the distribution-mode is copy and otherwise as a
-// consumer. The parameter direct is nil for a new link. If the address was a topic until now, direct is the consumer that has
-// served the link so far.
+// consumer. If the link is already attached to a topic, the caller passes the link's old consumer, and otherwise nil.
 func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
 	// An edge treats an anycast (balanced or closest) address like a queue, but such an address stores nothing, so refuse
 	// browsers and selectors.

@@ -32,8 +32,7 @@ type quorumWatch struct {
 	links          syncutil.Set[*endpoint.Sender]
 }
 
-// attach accepts a receiver on quorumAddress, or returns the reason for a refusal. The parameter work is the drain state of l's
-// connection.
+// attach accepts a receiver on quorumAddress, unless its connection is draining or the router has no quorum.
 func (w *quorumWatch) attach(l *endpoint.Sender, work *connWork) *amqp.Error {
 	if work.isDraining() {
 		return w.errDraining()

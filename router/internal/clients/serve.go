@@ -72,8 +72,8 @@ func (srv *Server) EndpointConfig() endpoint.Config {
 // session may get a larger window while memory is free (see endpoint.Config.WidenWindow).
 const clientWindow = 1 << 20
 
-// maxClientWindowFrames bounds a client's session window in frames. It is just above the 4,096 frames of 64 KiB that a message of
-// 256 MiB takes. Both sizes are the default maximums.
+// maxClientWindowFrames bounds a client's session window in frames. With the default maximum sizes, the largest message fits: 256
+// MiB takes 4,096 frames of 64 KiB.
 const maxClientWindowFrames = 4200
 
 // ServeEdge serves the connection of an edge router, which is drained like a client's.

@@ -12,9 +12,8 @@ const maxOrphanedSenders = 100
 // orphanedSenders holds a client's senders whose temporary addresses no longer exist.
 //
 // In request-reply, a responder is left with such a sender whenever a caller disconnects. Proton's default handlers treat any
-// link error as fatal, so the links stay attached, and messages sent on these links are released (G16). But many responders keep
-// one sender for each caller and never close it. So that these senders do not fill the connection, the oldest sender is closed,
-// without an error, when their number exceeds the field limit.
+// link error as fatal, so the router keeps the link attached, and releases its messages (G16). But many responders never close
+// their senders. When there are too many, the router closes the oldest without an error.
 //
 // An orphanedSenders is owned by the connection's reader goroutine.
 type orphanedSenders struct {

@@ -50,8 +50,8 @@ func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	}
 	taken := h.transactions.Outcome(d, o)
 	if taken && stored != nil {
-		// The outcome is not committed yet, so treat the message as requeued. If the link is lost now, the client was processing
-		// this message, and the later messages, which were only prefetched, must not be blamed.
+		// The outcome is not committed yet, so treat the message as requeued. If the link is lost now, abandoned.settle then does
+		// not blame the next message, which was only prefetched.
 		stored.abandoned.observe(d.Handle, amqp.Released{})
 	}
 	return taken

@@ -32,9 +32,9 @@ func (m *Message) ForClient() (head, tail []byte) {
 	return m.head, m.body()
 }
 
-// Redelivered returns the message with the header of a redelivery (G4): first-acquirer is false, and failures is added to the
-// published delivery-count. The parameter first is the head to edit, from ForClient or ForWildcard. The new head is nil if
-// nothing changes, and is not counted against the memory budget (see Charge).
+// Redelivered marks the message as a redelivery (G4): it clears first-acquirer, and adds failures to the delivery-count. It edits
+// a copy of a head from ForClient or ForWildcard. The new head is nil if nothing changes, and is not charged to the memory
+// budget.
 func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -53,8 +53,8 @@ func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte)
 	return head, m.body()
 }
 
-// WithGap returns the message with a gap annotation. The parameter first is the head to edit, from ForClient, ForWildcard or
-// Redelivered. The new head is nil if the message cannot be edited, and is not counted against the memory budget (see Charge).
+// WithGap adds a gap annotation to a copy of a head from ForClient, ForWildcard or Redelivered. The new head is nil if the
+// message cannot be edited, and is not charged to the memory budget.
 func (m *Message) WithGap(first []byte, gap amqp.Map) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -122,8 +122,8 @@ func (m *Message) ForStore() []byte {
 // minStoreHead is the minimum size in bytes of the head that SplitForStore returns, unless the message is shorter.
 const minStoreHead = 64 << 10
 
-// SplitForStore splits a large message for the store. Here head is a copy of the start of the message, and includes every section
-// before the body. The result named from is the offset in Buffer at which the rest begins.
+// SplitForStore splits a large message for the store. It returns a copy of the message's start, and the offset in Buffer at which
+// the rest begins. The copy includes every section before the body.
 func (m *Message) SplitForStore() (head []byte, from int) {
 	all := m.buffer.Bytes()
 	if m.format != wire.FormatAMQP {

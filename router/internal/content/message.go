@@ -57,9 +57,8 @@ func New(buffer *endpoint.Message, format uint32) Message {
 	return Message{buffer: buffer, format: format, priority: amqp.DefaultPriority, encoded: buffer.Bytes()}
 }
 
-// RemoveLabel strips the label from a message that another router has sent, and decodes it into the parameter label. trusted says
-// whether that router is trusted to name the site that the message comes from (wire.AnnotationSite). RemoveLabel writes to m, and
-// must be called before Scan.
+// RemoveLabel strips and decodes the label of a message from another router. Only a trusted router may name the site that the
+// message comes from (wire.AnnotationSite). RemoveLabel writes to m, and must be called before Scan.
 func (m *Message) RemoveLabel(label *wire.Label, trusted bool) (err error) {
 	m.encoded, err = label.Decode(m.encoded)
 	m.format = label.Format
@@ -129,7 +128,7 @@ func (m *Message) Scan(s *amqp.Sections) error {
 // empty. MarkForwarded writes to m, and must be called before StripAnnotations.
 func (m *Message) MarkForwarded(login string) { m.site = &login }
 
-// reservedChanges returns the changes that remove every reserved annotation that a receiver could not trust.
+// reservedChanges returns the changes that remove the reserved annotations, except where the sender is allowed to set them.
 func (m *Message) reservedChanges(s *amqp.Sections) []amqp.Change {
 	changes := wire.RemoveReserved(s)
 	switch {

@@ -23,8 +23,8 @@ const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 // A message that is not in the standard AMQP format cannot be edited, and is returned entirely in tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
 	if m.Encoded && m.Stale && m.Format == wire.FormatAMQP {
-		// This is an edge, whose interior router has already made the edits listed above (Encoded). But another consumer may have
-		// received the message since then (Stale), so mark the message as a redelivery.
+		// At an edge, the interior router has already edited the message. But the store may have given the message to another
+		// consumer since, so mark it as a redelivery.
 		return StoredHead(b, &store.Delivery{Payload: m.Payload, Tail: m.Tail, Stale: true})
 	}
 	if m.Encoded {
@@ -45,8 +45,8 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	}
 	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
 	h.FirstAcquirer = !m.Redelivered
-	// Mark a stale message as a redelivery, unless it goes to a forwarding rule. The rule's target detects duplicates by the
-	// stamp, which numbers the message.
+	// Another consumer may have had a stale message, so mark it as a redelivery. A forwarding rule needs no mark, because its
+	// target detects duplicates by the stamp.
 	if m.Stale && m.Stamp == nil {
 		h.DeliveryCount += min(1, math.MaxUint32-h.DeliveryCount)
 		h.FirstAcquirer = false

@@ -28,8 +28,8 @@ type partitionState struct {
 
 	mu    sync.Mutex
 	since time.Time // when the connection was lost; zero while connected
-	// directAddresses has the addresses that were direct (not durable) when the connection was lost. They are copied from the
-	// field statuses, whose entries may be removed during the outage.
+	// directAddresses remembers which addresses were not durable when the connection was lost. It is a copy, because a status can
+	// be removed during the outage.
 	directAddresses map[string]bool
 }
 
@@ -37,7 +37,7 @@ type partitionState struct {
 type addressState struct {
 	conn    uint64 // the uplinkConn.number for which the status is valid; 0 if it must be requested again
 	durable bool
-	direct  bool // The last status said "not durable". Unlike !durable, direct is false if that status was a refusal.
+	direct  bool // The last status said "not durable", and was not a refusal.
 	refusal *amqp.Error
 	queueAt time.Time // when the status said that the address is a queue; otherwise zero
 }
@@ -253,9 +253,8 @@ func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	return u.interest[address]
 }
 
-// holdsUnsent reports whether messages to address that have store.WaitForRecovery, and were never sent, keep waiting when the
-// edge becomes disconnected. They do if no local client can have received them, and the policy does not make a disconnected edge
-// reject them.
+// holdsUnsent reports whether a disconnected edge keeps the unsent store.WaitForRecovery messages of an address waiting. It does
+// so unless local clients may have copies, or the policy says to reject the messages.
 func (u *Uplink) holdsUnsent(address string) bool {
 	return !u.hasLocalReceivers(address) && !u.rejectsIsolated(address)
 }
@@ -264,8 +263,8 @@ func (u *Uplink) holdsUnsent(address string) bool {
 type timeoutResult struct {
 	store.Result
 	appliesImmediately bool // the result applies immediately, without waiting for requestTimeout
-	// mustBeCounted says that CountPartitioned must count the message before the result is reported. The publisher may still get
-	// the outcome accepted if a local client has received the message, although durable subscriptions may have missed it.
+	// mustBeCounted means that the message may have reached only local clients, and can still be accepted. CountPartitioned must
+	// count it before the result is reported, so that durable subscriptions learn of the gap.
 	mustBeCounted bool
 }
 

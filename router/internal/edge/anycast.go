@@ -8,12 +8,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// localAnycast serves anycast (balanced and closest) addresses among the clients of a disconnected edge, by choosing the consumer
-// in place of the interior router. Messages reach a consumer through its subscription object either way, so consumers stay
-// attached when the edge loses or regains its connection.
+// localAnycast keeps balanced and closest addresses working among the clients of a disconnected edge. It picks a consumer for
+// each message, as the interior router normally does. It delivers through the consumer's existing subscription, so consumers stay
+// attached when the connection is lost or regained.
 //
-// Large messages are not served locally, and wait for the interior router. The same holds for addresses with a broker rule, whose
-// messages must not bypass the broker.
+// Large messages wait for the interior router. So do messages to an address with a broker rule, which must not bypass the broker.
 type localAnycast struct {
 	uplink *Uplink
 
@@ -69,9 +68,7 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
-			// An edge attaches the receivers of an anycast address like the receivers of a queue, so request.Queue is set.
-			// attachLocally must be the last operand of the condition, because it has a side effect: it may answer the client's
-			// attach.
+			// Anycast receivers have request.Queue set too. Call attachLocally last, because it may answer the client's attach.
 			if x.request.Queue && l.uplink.IsAnycast(source.Address) && l.uplink.Brokered(source.Address) == "" && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}

@@ -178,8 +178,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		u.local.Guard.LearnMembers(*msg.Members)
 	}
 	if msg.Auth != nil {
-		// Users and permissions from a router with a quorum replace the edge's copy, whatever its version. A router without a
-		// quorum may have outdated data.
+		// Trust the users and permissions from a router with a quorum, even if they look older than the edge's copy. A router
+		// without a quorum may be out of date.
 		if err := u.local.Guard.Update(msg.Auth, msg.PartitionedFor == 0); err != nil {
 			return err
 		}
@@ -204,8 +204,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	}
 	for address, status := range msg.Queues {
 		if status.Queue && u.partition.status(address).refusal != nil {
-			// Forget the remembered refusal of publishes to this address. It may concern an earlier, removed queue, and the
-			// update may arrive later.
+			// The queue exists, so a cached refusal may be about an earlier queue that was removed. Forget the refusal now,
+			// because the new status may arrive only later.
 			u.partition.invalidate(address)
 		}
 		u.queues.complete(address, status)
@@ -220,8 +220,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	first := false
 	u.mu.Lock()
 	for address, up := range msg.Addresses {
-		// Keep a status (how the interior router would admit a publish) only if the address has an uplinkPublisher. Without one,
-		// the status would never be updated or removed.
+		// Keep the status only if the address has a publisher, because nothing else would update or remove it.
 		if u.publishers[primaryKey(address)] != nil {
 			first = u.partition.setStatus(address, up, uc.number) || first
 			// A partitioned interior router may not know every durable address, so the edge does not persist "not durable" from
@@ -326,8 +325,7 @@ func (uc *uplinkConn) Drained(r *endpoint.Receiver) {
 // StreamEnded handles the end of a large message.
 func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*subscription); ok {
-		// If the message was aborted, tell the subscription whether the client already has the first part. subscription.deliver
-		// sets the stream's data only in that case.
+		// deliver sets the stream's data only if it passes the first part of the message to the client.
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
 		}

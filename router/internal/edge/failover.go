@@ -159,8 +159,8 @@ type candidate struct {
 	needsQuorum bool // accept the router only if it has a quorum
 }
 
-// candidates returns the uplinks that are better than the connection current, best first. If current is nil, it returns all
-// uplinks. If the current router is partitioned (has no quorum), any router with a quorum is better.
+// candidates returns the uplinks that are better than the current connection, best first, or all uplinks if current is nil. If
+// the current router has no quorum, any router with a quorum is better.
 func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 	partitioned := current != nil && current.partitionedAt.Load() > 0
 	for i := range u.cfg.Uplinks {
@@ -178,8 +178,8 @@ func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 	return all
 }
 
-// dialAny returns a connection to the first candidate that becomes ready, or nil. Canceling the context search stops the dialing,
-// and canceling ctx also ends the returned connection.
+// dialAny returns a connection to the first candidate that becomes ready, or nil. The first context bounds the connection's life,
+// and the second only the dialing.
 func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *uplinkConn {
 	search, stop := context.WithCancel(search)
 	defer stop()

@@ -20,15 +20,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// uplinkPublisher sends the messages that one user of the edge publishes to one address. The messages are numbered, and are sent
-// in order on one link. Each message stays queued until it has a result, which comes from the interior router's outcome or from a
-// timeout. If the link is lost, the message is resent. For example, if messages 7 to 9 were sent and only 7 has an outcome at a
-// failover, the next attach sets wire.PropEdgeResent to 9, and 8 and 9 are resent with the same numbers, so that duplicates can
-// be discarded.
+// uplinkPublisher sends one user's messages to one address, numbered and in order, on one link. A message stays queued until it
+// gets an outcome or times out, and is resent if the link is lost.
 //
-// The interior router throttles a link as a whole, so users must not share a link (G15). The primary publisher of an address
-// serves the first user. Its link also keeps the address's status (how the interior router would admit a publish) up to date.
-// Each further user gets a secondary publisher. Most addresses therefore need only one link.
+// For example, messages 7 to 9 are sent, and only 7 has an outcome at a failover. The edge resends 8 and 9 with the same numbers.
+// It sets wire.PropEdgeResent to 9 in the attach, to warn that messages up to 9 may be duplicates.
+//
+// The interior router throttles a link as a whole, so users must not share a link (G15). The first user of an address gets the
+// primary publisher, whose link also keeps the addressState up to date. Each further user gets a secondary publisher.
 type uplinkPublisher struct {
 	uplink *Uplink
 	publisherKey
@@ -211,8 +210,8 @@ func (u *Uplink) lockPublisher(address string) *uplinkPublisher {
 	return lockOpen(func() *uplinkPublisher { return u.publisher(address) })
 }
 
-// lockOpen calls the function find, and returns the resulting publisher, locked and with lastUsed set to now. If Uplink.Tick has
-// just closed that publisher, lockOpen retries until it gets a new publisher.
+// lockOpen looks up a publisher with the callback, and returns it locked and with lastUsed set to now. It retries if Uplink.Tick
+// has just closed that publisher.
 func lockOpen(find func() *uplinkPublisher) *uplinkPublisher {
 	for {
 		up := find()
@@ -476,15 +475,14 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	}
 	up.pinned = up.pinned && !isAddressGone(d.Err)
 	up.invalidateStatus() // without a link, status changes are not reported
-	// Attach again if the link had been accepted, or ended without an error. The exception is another router's temporary address
-	// that is gone. The interior router accepts such a link before it finds that out, so every new link would end the same way.
+	// Attach again if the link had been accepted, or ended without an error. But do not retry a deleted temporary address: the
+	// interior router would accept each new link, and only then find that the address is gone.
 	mayRetry := (wasAttached && !isAddressGone(d.Err)) || d.Err == nil
 	if mayRetry {
 		up.retryAt = now.Add(200 * time.Millisecond)
-		// The detach may report that the outcome of some message, most likely the oldest, is unknown. In that case, stop
-		// resending the messages that are older than requestTimeout, and report their result as unknown. Messages with
-		// store.WaitForRecovery (wait out any outage) are always resent, because later messages would otherwise overtake them
-		// (G3).
+		// If the interior router reports unknown outcomes, stop resending the messages that are older than requestTimeout, and
+		// report their result as unknown. Keep resending store.WaitForRecovery messages, because later messages would otherwise
+		// overtake them (G3).
 		hasExpired := func(p *pendingPublish) bool {
 			return p.sent && p.Wait != store.WaitForRecovery && now.Sub(p.since) > requestTimeout
 		}
@@ -504,8 +502,8 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.rejectLocked(up.pendingLocked(func(*pendingPublish) bool { return true }), refusal)
 }
 
-// rejectLocked fails messages with result. The exception is a message that was sent on an earlier link, and so may have been
-// delivered or stored. That message gets a result that leaves its fate open (ifSent of timeoutResults).
+// rejectLocked fails messages with result. A message that was sent on an earlier link may have been delivered or stored, so it
+// gets the ifSent result of timeoutResults instead.
 func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Result) {
 	var sent, others []*pendingPublish
 	for _, p := range all {
@@ -540,14 +538,14 @@ func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Dura
 	return usual
 }
 
-// tick applies the timeouts, and closes the publisher if it has been unused for as long as the parameter idle. blocked says that
-// publishes to the address are waiting for Uplink.Admit to let them through, for example because the status is missing.
+// tick applies the timeouts, and closes the publisher if it has been idle for the given time. blocked means that publishes to the
+// address are waiting for Uplink.Admit.
 func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
 	holdsUnsent := disconnected && up.uplink.holdsUnsent(up.address) // takes other locks, so call it before locking up.mu
 	up.mu.Lock()
 	defer up.mu.Unlock()
-	// Without a link, forget a remembered refusal, but not while publishes are blocked. Those publishes need the refusal in order
-	// to be rejected.
+	// Without a link, a cached refusal goes out of date, so forget it. Keep it while publishes wait for admission, so that Admit
+	// can reject them.
 	if up.link == nil && up.conn == nil && !blocked {
 		up.invalidateStatus() // the interior router may accept the link by now
 	}
@@ -596,9 +594,8 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent
 	late := func(p *pendingPublish) bool {
 		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
 	}
-	// If a message may have reached only local clients (mustBeCounted), CountPartitioned must count it, so that durable
-	// subscriptions later report a gap. The message stays queued until counting succeeds. CountPartitioned must be the last
-	// operand, so that only messages that have timed out are counted.
+	// Count a message that may have reached only local clients, so that durable subscriptions later report a gap. The message
+	// stays queued until counting succeeds. Call CountPartitioned last, so that only timed-out messages are counted.
 	due := func(p *pendingPublish, f timeoutResult) bool {
 		isHeld := holdsUnsent && !p.sent && p.Wait == store.WaitForRecovery
 		hasTimedOut := late(p) || (f.appliesImmediately && !isHeld)

@@ -33,8 +33,7 @@ type largePublish struct {
 
 func (u *Uplink) publishLarge(p store.Publish) {
 	x := &largePublish{Publish: p, uplink: u, since: time.Now()}
-	// Mark the address's primary uplinkPublisher as used. If it expired as idle, the edge would forget the address's status (how
-	// the interior router admits publishes).
+	// Mark the address's primary publisher as used. If it expired, the edge would forget the address's status.
 	u.lockPublisher(p.Address).mu.Unlock()
 	u.mu.Lock()
 	u.large[x] = struct{}{}

@@ -91,7 +91,7 @@ func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
 	}
 }
 
-// complete finishes the lookups that status, the interior router's response, answers.
+// complete finishes the lookups that a response from the interior router answers.
 func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 	var refusal *amqp.Error
 	if !status.Queue {

@@ -36,7 +36,7 @@ type subscription struct {
 	// Another local link wants to take over the subscription, which must wait for the first attach response; see handleTakeover.
 	takeoverPending bool
 	delivered       uint64 // deliveries passed to the client
-	allowed         uint64 // the limit on sub.delivered that the client's credit sets
+	allowed         uint64 // sub.delivered may grow to this value, given the client's credit
 	drain           bool
 	received        uint64 // deliveries processed on this link, including any still arriving
 	// The value of sub.allowed when the client last gave credit. A drain lowers sub.allowed, but not this field.
@@ -296,13 +296,12 @@ type streamTail struct{ *endpoint.Tap }
 // Written does nothing: the bytes are accounted for on the uplink connection.
 func (streamTail) Written(int) {}
 
-// aborted handles a large message that the interior router has aborted. The parameter given says that deliver has already passed
-// the first part of the message to the client.
+// aborted handles a large message that the interior router has aborted. If given is true, the client already has the first part.
 func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	if given {
-		// sub.received is compared with the link's count of deliveries, which excludes aborted deliveries, so undo the increment.
+		// The link does not count aborted deliveries, so keep sub.received in step.
 		sub.received--
 	}
 	if h, ok := sub.refs[ref]; ok {

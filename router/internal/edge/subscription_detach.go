@@ -25,11 +25,10 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	u.mu.Unlock()
 	// Decide whether x becomes the holder:
 	//   - A link on a queue or shared subscription never does.
-	//   - Any other link does if there is no holder, or if the holder has ended.
-	//   - x steals from a live holder only if x has the same address, still has a client, and is not a lookup (an attach that
-	//     only finds an existing subscription by name).
+	//   - Any other link does if there is no live holder.
+	//   - x replaces a live holder only if x has the same address, still has a client, and is not a lookup.
 	//
-	// u.mu is not held here, because isEnding locks subscription.mu, which must be locked before Uplink.mu.
+	// u.mu is not held here, because isEnding locks subscription.mu, which comes first in the lock order.
 	steals := before != nil && !x.request.Lookup && !x.hasOtherAddressThan(before) && !x.request.ClientHasLeft()
 	takesOver := !x.request.Competes() && (before == nil || steals || before.isEnding())
 	u.mu.Lock()
@@ -154,9 +153,9 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.done = done
 	sub.endedAt = time.Now()
 	link := sub.link
-	// If the attach is still unanswered, detach that link anyway, because the attach could otherwise take over the subscription
-	// after the client has left. But wait for the attach response if the client's close may delete a subscription that is shared
-	// or that the client has been using. Only a fully attached link can delete such a subscription.
+	// Normally, detach without waiting for the attach response, so that the attach cannot take over the subscription after the
+	// client has left. Wait only if the close may delete a subscription that is shared or that the client has used, because that
+	// takes a fully attached link.
 	needsAttachedLink := (sub.request.Shared || sub.attached) && !sub.nothingToReportLocked()
 	if link == nil && !needsAttachedLink {
 		link = sub.unanswered
@@ -214,9 +213,9 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 	u.flush(nil)
 }
 
-// confirmTakeover handles the refusal of an attach that would displace another link. The interior router asks for confirmation
-// because the attach may be outdated: it can wait for a quorum, or in a frozen edge, while the client attaches elsewhere (G16).
-// If the client is still here, confirmTakeover returns true, and lets the next attach displace the link that err names.
+// confirmTakeover reports whether to retry an attach that was refused because it would displace another link. The interior router
+// refuses at first, because a delayed attach could evict a client that has since attached elsewhere (G16). If the client is still
+// here, the retry names the link to displace.
 func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 	if err == nil {
 		return false

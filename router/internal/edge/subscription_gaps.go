@@ -5,10 +5,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// clientGaps remembers which gaps have been reported to the client, so that the next interior router does not repeat the reports
-// after a failover. A gap counts as reported only once the delivery that carries the report has an outcome. Until then, the
-// delivery may turn out not to have reached the client (see Unseen). No report stays undecided after the uplink is lost, because
-// every delivery then gets an outcome. subscription.mu guards clientGaps.
+// clientGaps remembers which gaps the client has been told about, so that the next interior router does not repeat them after a
+// failover. A report travels on a delivery that may never reach the client (see Unseen). So the report counts only once that
+// delivery has an outcome. When the uplink is lost, every delivery gets an outcome. subscription.mu guards clientGaps.
 type clientGaps struct {
 	reported         store.ReportedGaps
 	unsettledReports map[store.Handle]store.GapMark // the deliveries that carry a gap report and have no outcome yet

@@ -78,7 +78,7 @@ func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
 	w.budget.Hold(m)
 	w.add(len(m.Bytes()))
 	if !w.paused.Load() && w.userIsLowOnMemory() {
-		// Pause the user's other links now, because each could otherwise receive a message too.
+		// Pause the user's other links now, before more messages arrive on them.
 		_, all, _ := sub.uplink.snapshot()
 		for _, other := range all {
 			other.updatePause()

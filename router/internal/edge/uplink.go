@@ -136,9 +136,9 @@ func (u *Uplink) view() *wire.NetworkView {
 	return &wire.NetworkView{}
 }
 
-// setPolicies applies a policy document, which is empty in a network without a store. The parameter current is false if the
-// interior router is partitioned (has no quorum). Such a router may have old policies, or only the policies from its
-// configuration file. The edge never persists such a document, and uses it only in the absence of the cluster's policies.
+// setPolicies applies a policy document, which is empty in a network without a store. A document is not current if it comes from
+// a router without a quorum, which may have old policies or only its configured ones. The edge never persists such a document,
+// and uses it only if it lacks the cluster's policies.
 func (u *Uplink) setPolicies(document []byte, current bool) error {
 	if len(document) == 0 {
 		u.received.Store(true)
@@ -262,7 +262,7 @@ func (u *Uplink) Tick(now time.Time) {
 		idle = idleTimeoutMany
 	}
 	blocked := u.fwd.Publishers.BlockedAddresses()
-	shared := map[string]bool{} // The addresses with a secondary publisher, which is the link for a user other than the first.
+	shared := map[string]bool{} // addresses with a secondary publisher
 	for _, up := range publishers {
 		if up.secondary {
 			shared[up.address] = true
@@ -273,8 +273,7 @@ func (u *Uplink) Tick(now time.Time) {
 			u.mu.Lock()
 			delete(u.publishers, up.publisherKey)
 			if !up.secondary {
-				// Forget how the interior router admits publishes to the address, because only the primary publisher's link kept
-				// that status up to date.
+				// Only the primary publisher's link kept the address's status up to date.
 				u.partition.statuses.Delete(up.address)
 			}
 			u.mu.Unlock()
@@ -299,7 +298,6 @@ func (u *Uplink) Drain() {
 	for end := time.Now().Add(5 * time.Second); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
 		publishers, subs, large := u.snapshot()
 		u.mu.Lock()
-		// endedUpdates holds the unsent reports that a subscriber's session or connection has ended.
 		busy := len(subs) > 0 || len(large) > 0 || len(u.endedUpdates) > 0
 		u.mu.Unlock()
 		// Publishes may still wait for admission, because a presettled message is kept after its client has left.

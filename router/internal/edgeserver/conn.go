@@ -361,8 +361,8 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt,
 			InterestAllowance: ec.server.allowance.Load()}
 		if ec.partitioned {
-			// Send at least 1, even if the quorum has just returned, because zero tells the edge that the partition is over. Only
-			// Server.pollStore may announce that, because the policies must be resent at the same time.
+			// Zero would tell the edge that the partition is over, so send at least 1. Only Server.pollStore may announce the
+			// end, because it also resends the policies.
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
 		if ec.policiesDirty {

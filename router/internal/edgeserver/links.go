@@ -25,9 +25,9 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
-	// A request may displace another link of the subscription only if the client is still connected, which only the edge can
-	// tell. So always report that the client has left, which makes the store refuse such a takeover. If the client is in fact
-	// connected, the edge confirms the takeover by attaching again.
+	// Only a client that is still connected may take over a subscription from another link, and only the edge knows whether the
+	// client is. So make the store refuse the takeover. If the client is connected, the edge attaches again and names the link to
+	// displace in EarlierLink.
 	r.HasLeft = func() bool { return true }
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
@@ -175,8 +175,8 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	} else if request.AutoCreate {
 		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.Publishers.CheckNewQueue(address))
 	}
-	// While this router is partitioned, its list of queues may be incomplete, so a missing entry proves nothing. Check for a
-	// partition first, so that the result covers the list that is read below.
+	// A partitioned router may not know all queues. Check for a partition before the lookup, because the partition could end just
+	// after the lookup has missed a queue.
 	mayNotKnow := st.PartitionedFor() > 0
 	switch {
 	case refusal != nil:

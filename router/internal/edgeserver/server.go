@@ -96,9 +96,8 @@ func (srv *Server) Tick(now time.Time) {
 	srv.shareAllowance(true)
 }
 
-// shareAllowance copies the address table's current allowance to srv.allowance, and sends the value to the edges if it has
-// changed. Unless the caller is Tick, only a change from unlimited to a limit is sent. Otherwise, once the network's interest is
-// near its bound, a client could cause a broadcast with each attach.
+// shareAllowance sends the edges the current allowance, if it has changed. While a limit is in force, only Tick updates the
+// value. Otherwise a client could cause a broadcast with each attach.
 func (srv *Server) shareAllowance(isTick bool) {
 	if !isTick && srv.allowance.Load() > 0 {
 		return

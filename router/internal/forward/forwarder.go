@@ -42,8 +42,8 @@ type Config struct {
 	Memory, AddressMemory int64
 	// SubscriberWindow bounds the copies that wait for one client. NodeWindow bounds the copies that wait for one other router.
 	SubscriberWindow, NodeWindow buffer.Window
-	// ActiveTicks is the number of ticks for which a subscriber counts as active after being sent or settling a message. Only
-	// active subscribers can slow a publisher down. The value is normally subscriber.ActiveTicks.
+	// ActiveTicks is how long a subscriber counts as active after it receives or settles a message. Only active subscribers can
+	// slow a publisher down. The value is normally subscriber.ActiveTicks.
 	ActiveTicks int64
 	// FlushTimeout is how long a switch to a new multicast path waits for an old path that makes no progress. It is normally
 	// multicast.FlushTimeout.

@@ -29,8 +29,8 @@ type Inbound struct {
 	denials publisher.DenialLog
 }
 
-// NewInbound returns the state of a link on which another router sends copies. The parameter from names that router, and is empty
-// if this router is an edge and the sender is its interior router. The parameter bulk is set if the link carries large messages.
+// NewInbound returns the state of a link on which the named router sends copies. At an edge, the sender is the interior router
+// and the name is empty. A bulk link carries large messages.
 func (f *Forwarder) NewInbound(link *endpoint.Receiver, from string, bulk bool) *Inbound {
 	if bulk {
 		link.SetStreamThreshold(delivery.MaxInline)
@@ -59,11 +59,10 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d.Unpin()
 }
 
-// distribute authorizes a copy and passes it to the address table. If the copy is a bundle (several small messages in one
-// delivery) from an untrusted router (a router that is limited by a grant), the bundle is first split into its messages.
+// distribute authorizes a copy and passes it to the address table.
 func (in *Inbound) distribute(d *delivery.Delivery, b *endpoint.Batch) {
 	if d.IsBundle() && !in.isTrusted() {
-		// Each message from an untrusted router must be authorized, and no later router checks the messages, so split the bundle
+		// A bundle holds several messages, each of which must be authorized. No later router checks them, so split the bundle
 		// here.
 		if !d.IsSettled() {
 			d.Pace(nil)
@@ -98,9 +97,8 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 	d.Priority = label.Priority
 	d.ToQueue = label.ToQueue
 	if label.OnEnqueue {
-		// The message is accepted as soon as a copy is queued, without waiting for a subscriber's outcome. Routers use the
-		// settled flag of such a copy for pacing: an unsettled copy holds its publisher's credit until a subscriber takes the
-		// message. So only the label tells whether the publisher presettled the message.
+		// The message is accepted as soon as a copy is queued. Between routers, the settled flag of such a copy controls pacing,
+		// so it does not show whether the publisher presettled the message. The label carries that fact instead.
 		d.OnEnqueue = true
 		d.Presettled = label.Presettled
 	}
@@ -145,8 +143,8 @@ func (in *Inbound) Settle(result delivery.Result, b *endpoint.Batch) {
 	case result.Interim:
 		state = amqp.Received{}
 	case result.Buffered:
-		// The copy is only buffered here, and no subscriber has taken it. The outcome accepted would claim that one has, and so
-		// would end the pacing for the subscribers at other routers too.
+		// No subscriber here has taken the buffered copy yet. Do not answer accepted, because that would end the message's pacing
+		// at the other routers too.
 		state = wire.StateBuffered
 	case result.Kind == delivery.NoReceiver && result.Unselected:
 		state = wire.StateNotSelected

@@ -32,10 +32,9 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 	}
 }
 
-// MustDeclare reports whether the client must declare a queue before using it, because attaching a link will not create the
-// queue. This applies to RabbitMQ's clients, which expect that behavior, and whose later declaration would conflict with an
-// auto-created queue that lacks the declared arguments. The result is false on a node that is not a member, because clients
-// cannot declare queues there.
+// MustDeclare reports whether the client must declare a queue, instead of creating it by attaching a link. RabbitMQ's clients
+// expect this. An auto-created queue would also lack their arguments, and so conflict with a later declaration. The result is
+// false on a node that is not a member, where clients cannot declare queues.
 func (s *Service) MustDeclare(c *endpoint.Conn) bool {
 	return IsRabbitMQClient(c.Remote()) && s.cfg.isMember()
 }

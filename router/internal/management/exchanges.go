@@ -84,8 +84,7 @@ func (r *request) declareExchange(ctx context.Context, name string, denial *amqp
 	return err
 }
 
-// exchangeType returns the type of a predeclared or stored exchange. If the exchange is missing and the parameter create is not
-// empty, the exchange is created with that type.
+// exchangeType returns the type of an exchange. If the caller passes a type, a missing exchange is created with that type.
 func (r *request) exchangeType(ctx context.Context, name string, create model.ExchangeType) (model.ExchangeType, *amqp.Error) {
 	if t := predeclared[name]; t != "" {
 		return t, nil

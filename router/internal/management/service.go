@@ -225,8 +225,8 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	r.queue.AutoCreate = denial == nil
 	var newClaim *Claim
 	if wanted.exclusive {
-		// Require both create-queue and receive, because an exclusive queue locks all other consumers out of the address, and its
-		// messages are deleted when the connection's claim (its ownership of the queue) ends.
+		// An exclusive queue locks out all other consumers, and is deleted with its messages when the claim ends. So require both
+		// create-queue and receive.
 		if err := cmp.Or(denial, r.check(auth.Receive)); err != nil {
 			return nil, err
 		}

@@ -20,9 +20,7 @@ type interestSet struct {
 	withdrawn int               // total length of the addresses withdrawn since the last compaction
 }
 
-// minTombstones sets how many tombstones accumulate before a compaction: 2*minTombstones, plus one for each live address. Long
-// addresses cause an earlier compaction (see tombstoneBytes). A neighbor that has missed a compacted tombstone gets the whole
-// set.
+// minTombstones sets the threshold for a compaction: 2*minTombstones tombstones, plus one for each live address.
 const minTombstones = 1024
 
 // tombstoneBytes is the memory budget per tombstone. If the withdrawn addresses are longer on average, the set is compacted

@@ -51,9 +51,8 @@ type link struct {
 	helloReceived time.Time // when the last Hello arrived
 	helloSent     time.Time // when the last Hello was sent
 
-	// withheld lists the routers whose updates this router has not sent in response to the neighbor's last Hello, because those
-	// routers were unreachable. Each entry is the version that the neighbor has. When such a router becomes reachable,
-	// sendWithheld sends the missing updates.
+	// withheld holds the unreachable routers that were left out of the response to the neighbor's last Hello. Each entry is the
+	// version that the neighbor has, so that sendWithheld can send the rest once the router is reachable.
 	withheld map[string]Digest
 }
 
@@ -315,10 +314,9 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 	m.flood(from, &Message{States: []State{*s}})
 }
 
-// maxBumps limits the bumps of a router. In a bump, the router raises its own incarnation above a higher one that the network
-// remembers for its name, as is needed after the router's clock was set back. If higher incarnations keep appearing, another live
-// router has the same name, and bumping cannot help. That other router may later stop, so the count resets after interestGrace
-// without a bump.
+// maxBumps limits how often a router raises its own incarnation to exceed the one that the network remembers. One bump is needed
+// after the clock was set back. Repeated bumps mean that another live router has the same name. That router may stop, so the
+// count resets after interestGrace without a bump.
 const maxBumps = 3
 
 // handleOwnState handles a received state that carries this router's name. If the received version is newer than the current
@@ -396,8 +394,8 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 	m.flood(from, &Message{Interest: []InterestUpdate{*w}})
 }
 
-// flood sends msg on every link except the link from, on which msg arrived (0 for none). If there are several links to one
-// neighbor, flood uses all of the links, because a link may be a dead connection to the neighbor's previous process.
+// flood sends msg on every link except the one on which it arrived (0 for none). Parallel links to a neighbor are all used,
+// because one may be a dead connection to the neighbor's previous process.
 func (m *Mesh) flood(from Link, msg *Message) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		if l != from && m.links[l].peer != "" {

@@ -11,8 +11,8 @@ import (
 // ParseSource is like ParseAddress, but for a source address. isSubscription is true if the link asks for a durable or shared
 // subscription on a topic. Only such a subscription can have a comma-separated list of addresses.
 //
-// A queue's name may also contain a comma, but whether "a,b" is a list must not depend on whether such a queue exists. Otherwise,
-// creating the queue would change the meaning of another user's subscription.
+// "a,b" is then a list even if a queue has that name. Otherwise, creating the queue would change the meaning of another user's
+// subscription.
 func ParseSource(spelling string, isSubscription bool) (ClientAddress, *amqp.Error) {
 	whole, _ := parseSpelling(spelling) // the parsers below report any error
 	mayBeList := (isSubscription || whole.Subscription != "") && whole.Type != store.QueueType

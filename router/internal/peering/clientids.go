@@ -127,8 +127,7 @@ func (c *ClientIDs) probe(id ClientID) {
 	}
 }
 
-// dropClientIDs is called when an inbound connection has lost its control link. If the peer's claims arrived on that connection
-// (p.source), they are forgotten.
+// dropClientIDs forgets the peer's claims when the connection that supplied them has lost its control link.
 func (p *peer) dropClientIDs(in *inbound) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

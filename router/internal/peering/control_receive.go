@@ -19,9 +19,8 @@ import (
 //   - The links of a connection are accepted only after the earlier connections have drained or fallen silent, which keeps
 //     messages in order (G3).
 
-// handleControl applies a control message. The parameter from is the connection on which the message arrived. handleControl
-// ignores the message and returns false unless that connection is the source, or becomes the source with this message. If the
-// peer has been removed, a full message also aborts the connection.
+// handleControl applies a control message, and returns true. It returns false if the message is ignored because its connection is
+// not the source. If the peer has been removed, a full message also aborts the connection.
 func (p *peer) handleControl(from *inbound, c *control) bool {
 	p.mu.Lock()
 	// A connection becomes the source with its first, full message, unless a newer connection is the source already.
@@ -47,9 +46,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.clientAddresses = nil
 		clear(p.clientIDs)
 	}
-	// Accept Serve and ClientAddresses only from trusted routers, which are those that need no grant. Only members lead Raft
-	// groups, and an untrusted router must not be able to attract clients, and their passwords, by advertising a failover
-	// address.
+	// Ignore these two fields from an untrusted router. Such a router leads no Raft group, and could use a failover address to
+	// attract clients and collect their passwords.
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if c.Serve != nil && trusted {
 		p.services = maps.Clone(c.Serve)
@@ -117,7 +115,6 @@ func (p *peer) handleAnycast(c *control) {
 	}
 }
 
-// addInbound registers a connection from the router.
 func (p *peer) addInbound(in *inbound) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -199,9 +196,8 @@ func (p *peer) unblock(in *inbound) {
 	}
 }
 
-// removeInbound removes a connection from p.inbounds, so that later connections no longer wait for it. After a handover the
-// removed connection stays open, and the peer may still attach a link for a large message there. So the removed connection is
-// marked as unblocked, which lets such a link be accepted at once.
+// removeInbound stops later connections from waiting for this one. After a handover, the connection stays open, and the peer may
+// still attach a link for a large message. Such a link is accepted at once.
 func (p *peer) removeInbound(in *inbound) {
 	p.mu.Lock()
 	in.unblocked = true

@@ -6,16 +6,19 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Control state is sent as deltas. Each change is recorded in one of the peer's update maps, and flushLocked sends the maps as
-// credit allows. A value that changes twice between flushes is therefore sent only once. A new control link starts with the full
-// state.
+// This file keeps a peer up to date with this router's state, such as its Raft leaderships and client IDs. The type control lists
+// all the parts. A new control link first carries the full state, and then only changes.
+//
+// A change waits in a map or a dirty flag of the peer until the link has credit. A newer value overwrites a waiting value: if a
+// client ID is claimed and then released before the next flush, only the release is sent.
 
-// resetControl switches to a new control link, and queues the full state.
+// resetControl switches to a new control link. The peer may know nothing about this router, so the full state is queued. That
+// includes this router's client IDs, and which temporary addresses of the peer and its edges have links here.
 func (p *peer) resetControl(control *endpoint.Sender) {
 	p.mu.Lock()
 	if !p.removed {
-		// Drop the updates that were queued for the previous link. Nothing is lost: ClientIDs.resend, below, queues the client
-		// IDs again, and credit requests are repeated anyway.
+		// Discard the previous link's unsent updates. The client IDs are queued again below, and anycast addresses repeat their
+		// credit requests.
 		p.control = control
 		p.sentFull = false
 		clear(p.clientIDUpdates)
@@ -35,8 +38,9 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 	})
 }
 
-// update calls change with mu held, and then sends the pending updates. It returns false without calling change if p is nil or
-// has no control link. In the second case, resetControl queues the full state when the next link is ready.
+// update runs a callback that queues a change for the peer, and then flushes. The callback runs with mu held.
+//
+// If p is nil or has no control link, update does nothing and returns false. The next link starts with the full state anyway.
 func (p *peer) update(change func()) bool {
 	if p == nil {
 		return false
@@ -51,15 +55,14 @@ func (p *peer) update(change func()) bool {
 	return true
 }
 
-// broadcast calls update for each peer.
 func (ps *Peers) broadcast(change func(*peer)) {
 	for _, p := range ps.all() {
 		p.update(func() { change(p) })
 	}
 }
 
-// sendDeleted tells the peer that a temporary address to which the peer has links was deleted. Losing the notification in a
-// disconnect is harmless, because the peer reports its links again after reconnecting.
+// sendDeleted tells the peer that a temporary address is gone, so that the peer detaches its links to the address. The notice may
+// be lost in a disconnect. The peer then reports those links again after reconnecting, and gets a new notice.
 func (p *peer) sendDeleted(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -67,12 +70,12 @@ func (p *peer) sendDeleted(name string) {
 	p.flushLocked(nil)
 }
 
-// maxMeshMessages limits the queued routing messages. Further messages are dropped. That is safe, because the neighbor's next
-// mesh.Hello shows which updates the neighbor lacks, and those are sent again.
+// maxMeshMessages limits the routing messages that wait for one neighbor. Dropping the excess is safe, because the neighbor's
+// next mesh.Hello shows which updates must be resent.
 const maxMeshMessages = 1 << 10
 
-// meshBatch returns the prefix of messages to put in one control message. The batch is small, so that the receiver has time to
-// process direct messages between batches.
+// meshBatch returns the oldest routing messages that fit in one control message. Batches are small, so that the peer can process
+// direct messages in between.
 func meshBatch(messages []*mesh.Message) []*mesh.Message {
 	const maxMessages = 30
 	size := 0
@@ -116,7 +119,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		if members.Version > 0 && (!p.sentFull || members != p.sentMembers) {
 			c.Members = members
 		}
-		// A message takes only a bounded part of each map, and the loop sends the rest.
+		// Limit the message's size by taking only a chunk of each map. Later iterations send the rest.
 		c.ClientIDs = wire.Chunk(p.clientIDUpdates)
 		c.Probes = wire.Chunk(p.probeUpdates)
 		c.Linked = wire.Chunk(p.linkedUpdates)
@@ -125,9 +128,9 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		c.CreditGrants = wire.Chunk(p.creditGrants)
 		c.Mesh = meshBatch(p.meshMessages)
 		_, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b)
-		// A message that exceeds the other router's size limit is logged and counts as sent.
+		// A message that is too large for the peer can never be sent, so it is dropped instead of retried.
 		if !p.peers.local.SentOrDropped(p.control, err) {
-			// The send failed. The updates are still in their maps, so the next flush retries.
+			// The updates are still queued, so the next flush retries.
 			break
 		}
 		wire.DeleteChunk(p.clientIDUpdates, c.ClientIDs)
@@ -146,8 +149,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 	p.packets.Flush(p.peers.local, b)
 }
 
-// hasUpdatesLocked reports whether a control message must be sent. Member lists are immutable, so comparing pointers detects a
-// change.
+// hasUpdatesLocked reports whether a control message must be sent. A changed member list is always a new pointer.
 func (p *peer) hasUpdatesLocked() bool {
 	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.linkedUpdates) > 0 ||
 		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0 ||
@@ -155,7 +157,7 @@ func (p *peer) hasUpdatesLocked() bool {
 		p.sentMembers != p.peers.local.Guard.Members()
 }
 
-// sendPacket queues a waypoint packet. header is nil or a wire.PacketHeader.
+// sendPacket queues a waypoint packet. It returns false if there is no link or the queue is full.
 func (p *peer) sendPacket(group uint32, header, packet []byte) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

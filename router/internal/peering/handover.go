@@ -110,8 +110,7 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 	return nil, 0
 }
 
-// handOver drains the old connection x, and switches to the new connection, next. It returns false, and keeps using x, if the new
-// connection ends first.
+// handOver drains x and switches to the new connection. If the new connection ends first, x stays in use and the result is false.
 func (p *peer) handOver(x, next *outbound) bool {
 	p.mu.Lock()
 	control := x.control
@@ -128,7 +127,7 @@ func (p *peer) handOver(x, next *outbound) bool {
 		progressing = progressing && x.wait(next, written(lane))
 	}
 	p.mu.Lock()
-	// Pause the packets only if x is still in use. Otherwise the switch that ends the pause may already have happened.
+	// Switching connections ends the pause. If x is no longer in use, the switch may already have happened, so do not pause.
 	p.packets.SetPaused(p.out == x && !x.detached)
 	p.mu.Unlock()
 	progressing = progressing && x.wait(next, func() bool {
@@ -165,8 +164,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 // handoverPoll is how often a draining connection is checked.
 const handoverPoll = 5 * time.Millisecond
 
-// wait polls until done returns true, or until the old connection (out) or the new connection (next) ends. It returns false if
-// the old connection makes no progress for Config.DrainTimeout.
+// wait polls a condition while out is being drained. It returns false if out makes no progress for Config.DrainTimeout. It
+// returns true once the condition holds, or either connection ends.
 func (out *outbound) wait(next *outbound, done func() bool) bool {
 	acked := uint64(0)
 	since := time.Now()

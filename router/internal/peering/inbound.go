@@ -37,8 +37,7 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	case in.expected == nil && !in.peers.local.Guard.Trusts(n.name):
 		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.name)
 	case in.expected == nil:
-		// A trusted router, which needs no grant, has dialed the listener without a tunnel. (All routers are trusted in a network
-		// where routers do not prove their names.) Admit checks the certificate and the limit on file descriptors.
+		// A trusted router has dialed without a tunnel. Admit checks the certificate and the limit on file descriptors.
 		err = in.peers.Admit(c.NetConn(), n.name)
 	case in.expected != n:
 		// The open frame must name the router that the tunnel has reported as the dialer.
@@ -129,8 +128,8 @@ func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	switch {
 	case l.Data() != wire.LinkControl:
 	case d.Lost:
-		// Free the peer's client IDs at once. Closed would free them too, but after an idle timeout, Closed is called only after
-		// a further wait for the peer's close frame.
+		// Free the peer's client IDs without waiting for Closed. After an idle timeout, Closed is delayed by the wait for the
+		// peer's close frame.
 		in.from.dropClientIDs(in)
 	default:
 		// The peer is handing over, and all frames before the detach have been processed, so the peer's next connection may be

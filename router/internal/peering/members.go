@@ -45,9 +45,9 @@ func (p *peer) disconnect() {
 	}
 }
 
-// applyTrust disconnects the peer if it has become trusted (needs no grant) or has stopped being trusted. Only a trusted peer may
-// advertise its Raft leaderships and its client addresses. Disconnecting drops that state for a former member, and makes a new
-// member resend that state, which was ignored before.
+// applyTrust disconnects the peer if it has gained or lost trust. Only a trusted peer may advertise Raft leaderships and client
+// addresses. The disconnect makes this router forget a former member's advertisements, and makes a new member repeat those that
+// were ignored.
 func (p *peer) applyTrust() {
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if p.trusted.Swap(trusted) != trusted {

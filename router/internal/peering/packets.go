@@ -57,9 +57,9 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 	return nil
 }
 
-// mayRelay reports whether the router named sender may relay packets that claim to originate at another node (the parameter
-// from). A router that is restricted by a grant could forge such packets, so it may relay only for edges. Posing as an edge gains
-// that router nothing, because members trust an edge's packets less than the router's own.
+// mayRelay reports whether a router may send packets in another node's name. A trusted router always may. Any other router could
+// forge packets, so it may relay only for edges. Posing as an edge gains nothing, because members trust an edge less than the
+// router itself.
 func (ps *Peers) mayRelay(sender, from string) bool {
 	grant := ps.local.Guard.Grant(from)
 	return ps.local.Guard.Trusts(sender) || (grant != nil && !grant.Interior)

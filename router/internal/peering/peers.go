@@ -24,7 +24,7 @@ type control struct {
 	Full bool `json:"full,omitempty"` // replaces the sender's earlier state
 	// Serve maps every address that the sender serves as a Raft leader to the leader's term, or is nil if unchanged.
 	Serve map[string]uint64 `json:"serve"`
-	// Linked reports, for temporary addresses of the receiver, whether the sender has links to the address.
+	// Linked says which of the receiving router's temporary addresses have links at the sending router.
 	Linked         map[string]bool                  `json:"linked,omitempty"`
 	Deleted        map[string]bool                  `json:"deleted,omitempty"`         // the sender's temporary addresses that are gone
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
@@ -196,8 +196,7 @@ func (ps *Peers) forgetLocked(name string) {
 		n.stop()
 	}
 	ps.mu.Unlock()
-	// A tunnel to the router came up during the removal, and its notification went to the removed peer. Add the router again, so
-	// that it is dialed.
+	// If a tunnel came up during the removal, only the removed peer was told to dial. Add the router again, so that it is dialed.
 	if ps.tunnels.Cost(name) > 0 {
 		ps.findOrAdd(name)
 	}

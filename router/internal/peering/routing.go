@@ -64,9 +64,9 @@ func (r *routing) next(node string) (neighbor string, ok bool) {
 
 // Sync processes all posted events. The caller must hold no lock.
 //
-// Sync is called on both sides, so that a client that subscribes and then sends a request gets the reply, at any router:
-//   - At the subscriber's router, so that the new interest is sent to the neighbors before the client gets the attach response.
-//   - At a router that receives the update, so that the update is applied before the messages that follow it.
+// A client that subscribes and then sends a request must get the reply, so the subscription must spread ahead of the request. The
+// client's router calls Sync before it answers the attach. A router that receives the update calls Sync before it handles later
+// messages.
 func (ps *Peers) Sync() { ps.routing.step(time.Now(), false) }
 
 // post queues an event.
@@ -180,9 +180,8 @@ func (r *routing) applyOutput() {
 	}
 	for _, x := range changes.Interest {
 		if edge, ok := strings.CutPrefix(x.Address, edgePrefix); ok {
-			// x.Router has announced or withdrawn an edge. Either can change the edge's parent (its interior router). A new
-			// parent does not know of this router's links to the edge's temporary addresses, so EdgeAttached reports those links
-			// again.
+			// The edge may have moved to another interior router, its parent. Report this router's links to the edge's temporary
+			// addresses again, because a new parent does not know of them.
 			r.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
 			r.peers.fwd.Temporaries.EdgeAttached(edge)
 			continue

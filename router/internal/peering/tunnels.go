@@ -69,8 +69,7 @@ func (ps *Peers) GrantsChanged() {
 		for _, p := range ps.all() {
 			p.applyTrust()
 			ps.ClientIDs.resend(p)
-			// The function is empty because only the flush is needed: it sends the client IDs queued above, and any new member
-			// list.
+			// Flush the client IDs queued above, and any new member list.
 			p.update(func() {})
 		}
 	}

@@ -38,8 +38,7 @@ func NewRouter(cfg router.Config) (*Router, error) {
 // Ledger returns the ledger that records the resources, such as memory, that the router's clients hold.
 func (r *Router) Ledger() *account.Ledger { return r.Clients.Testing().Ledger() }
 
-// Start runs a fully connected network with one router for each function in change. Each function adjusts the configuration of
-// the corresponding router. The routers are named a, b, c and so on.
+// Start runs a fully connected network, with one router for each configuration callback. The routers are named a, b, c and so on.
 func Start(t testing.TB, change ...func(*router.Config)) []*Router {
 	t.Helper()
 	routers := Build(t, change...)

@@ -31,8 +31,8 @@ func (s *Set[T]) Add(x T) {
 // Remove removes x, if present.
 func (s *Set[T]) Remove(x T) { s.RemoveIf(x, func(T) bool { return true }) }
 
-// RemoveIf removes x if the function idle returns true. That function runs under the set's lock. So if another goroutine first
-// changes x to be no longer idle, and then calls Add, x is certain to end up in the set.
+// RemoveIf removes x if the callback reports that x is idle. The callback runs under the set's lock, so a goroutine that makes x
+// busy and then calls Add always leaves x in the set.
 func (s *Set[T]) RemoveIf(x T, idle func(T) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

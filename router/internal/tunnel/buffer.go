@@ -60,8 +60,8 @@ type stream struct {
 	*yamux.Stream
 	tunnel *tunnel
 
-	// mu guards buffered and untracked. The total in the bufferAccount is also updated while mu is held. So even if Close is
-	// called concurrently, no call returns before the stream's bytes have been subtracted from the total.
+	// mu guards buffered and untracked. It is held while the bufferAccount is updated, so that a second, concurrent Close cannot
+	// return while the stream's bytes are still counted.
 	mu        sync.Mutex
 	buffered  int64
 	untracked bool
@@ -92,7 +92,6 @@ func (s *stream) onReceived(bytes int64) {
 	}
 }
 
-// onRead subtracts bytes that were read from the count of unread bytes.
 func (s *stream) onRead(bytes int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -151,7 +150,7 @@ func (c *meteredConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b)
 	c.written.Add(uint64(n))
 	if b[1] == frameData {
-		// Tell the write queue that the payload has left. The queue never counted headers or other kinds of frame.
+		// Only the payloads of data frames count in the write queue.
 		c.tunnel.queue.wrote(len(b) - len(c.head))
 	}
 	return n, err

@@ -4,12 +4,13 @@ import (
 	"time"
 )
 
-// watch closes the tunnel when nothing has arrived from the neighbor for the duration timeout.
+// watch closes the tunnel if the neighbor stays silent for longer than the timeout.
 //
-// watch replaces yamux's own keepalive, which puts a time limit on ping responses and on writes. On a slow link, both queue
-// behind data for longer than the timeout, so yamux would close a healthy tunnel. Instead, each end sends pings (every 750 ms
-// with the default timeout of 3 s), and any incoming byte shows that the neighbor is alive. TCP acknowledgments do not count,
-// because the neighbor's kernel sends them even while the router hangs.
+// Each end sends pings (every 750 ms with the default timeout of 3 s), and any incoming byte shows that the neighbor is alive.
+// TCP acknowledgments do not count, because the neighbor's kernel sends them even while the router hangs.
+//
+// yamux's own keepalive would close a healthy tunnel on a slow link. It puts a time limit on ping responses and on writes, and
+// both can queue behind data for longer than that.
 func (k *tunnel) watch(timeout time.Duration) {
 	ticker := time.NewTicker(timeout / checksPerTimeout)
 	defer ticker.Stop()

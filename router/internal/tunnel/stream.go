@@ -23,8 +23,8 @@ func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
 	return c.open(ctx, request{From: c.cfg.Router, To: router}, "")
 }
 
-// open opens a stream to the next hop toward q.To, sends q and waits for the reply. The parameter from names the neighbor that
-// sent q, and is empty if q starts at this router. open returns ErrNoRoute if the route leads back to that neighbor.
+// open opens a stream to the next hop toward q.To, sends q and waits for the reply. A transit router also passes the neighbor
+// that q came from, and gets ErrNoRoute if the route leads back there.
 func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
 	// If the destination is a neighbor with an open tunnel, no route is needed.
 	next := q.To
@@ -45,7 +45,7 @@ func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, e
 		return nil, fmt.Errorf("router %s: %w", next, err)
 	}
 	s := k.track(raw)
-	// The functions write and read take no context, so close the stream to interrupt them when ctx ends.
+	// The I/O below takes no context, so close the stream to interrupt it when ctx ends.
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	var r reply
 	if err = write(s, &q); err == nil {
@@ -135,9 +135,8 @@ func (c *Manager) connect(ctx context.Context, neighbor string) (*tunnel, error)
 	if err != nil {
 		return nil, err
 	}
-	// The tunnel outlives this dial, so it runs under Run's context instead of ctx. Run must wait for the tunnel to close, so
-	// count the tunnel in c.dialed. Doing that under c.mu is safe from a race with Run, which clears c.running under c.mu before
-	// it starts to wait.
+	// The tunnel outlives this dial, so it uses Run's context, and Run waits for it through c.dialed. Holding c.mu ensures that
+	// Run has not yet begun to wait when the tunnel is added.
 	c.mu.Lock()
 	running := c.running
 	if running != nil && running.Err() == nil {
@@ -221,7 +220,6 @@ func join(ctx context.Context, a, b net.Conn) {
 	<-back
 }
 
-// relayBuffers holds the copy buffers of relay.
 var relayBuffers = sync.Pool{New: func() any { return new([32 << 10]byte) }}
 
 // relay copies from one stream to another. Most streams are idle, so relay holds a buffer only while there is data to copy.

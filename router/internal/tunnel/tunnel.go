@@ -35,11 +35,9 @@ type Config struct {
 	BytesAcked func(nc net.Conn) (bytes uint64, ok bool)
 	// Next returns the next hop to a router.
 	Next func(router string) (neighbor string, ok bool)
-	// Connect dials a neighbor to which there is no tunnel. The result can is false if this router has no address for the
-	// neighbor.
+	// Connect dials a neighbor to which there is no tunnel. It returns false if this router has no address for the neighbor.
 	Connect func(ctx context.Context, neighbor string) (nc net.Conn, can bool, err error)
-	// Accept serves a stream that ends at this router, until ctx is done. The parameter from is the unverified name of the router
-	// that dialed.
+	// Accept serves a stream that ends at this router, until ctx is done. It gets the unverified name of the router that dialed.
 	Accept func(ctx context.Context, nc net.Conn, from string)
 	// OnChange is called when the first tunnel to a neighbor opens and when the last tunnel closes. It must not block.
 	OnChange func(neighbor string, up bool)
@@ -123,7 +121,7 @@ func (c *Manager) Run(ctx context.Context) {
 }
 
 // Serve runs a tunnel on nc until the tunnel breaks or ctx is done, and then closes nc. dialed must be true at exactly one end.
-// The tunnel's routing cost is the higher of the costs that the two ends pass, and at least 1.
+// Each end proposes a routing cost, and the higher one applies. The minimum is 1.
 func (c *Manager) Serve(ctx context.Context, nc net.Conn, dialed bool, cost uint32) error {
 	k, err := c.begin(ctx, nc, dialed, cost)
 	if err != nil {

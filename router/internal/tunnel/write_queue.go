@@ -36,7 +36,6 @@ type writeQueue struct {
 	since   time.Time // start of the current interval
 }
 
-// wakeLocked wakes all waiting writers.
 func (l *writeQueue) wakeLocked() {
 	close(l.wake)
 	l.wake = make(chan struct{})
@@ -154,12 +153,11 @@ func (s *stream) addWindow(bytes int64) {
 	}
 }
 
-// closedByPeer handles the neighbor's FIN. From then on, a write fails if it would have to wait for the send window. yamux treats
-// a FIN as a half-close and would let the write wait, but a router that sends a FIN reads no more, so the window would never
-// grow.
+// closedByPeer handles the neighbor's FIN. A router that sends a FIN reads no more, so the send window will never grow. yamux
+// would let a write wait for the window anyway, so such a write must fail here.
 //
-// Writes that fit the window still succeed. A failed write makes a transit router close both directions, which would discard the
-// last data that the neighbor sent before the FIN.
+// Writes that fit the window still succeed. If they failed, a transit router would close both directions, and discard the last
+// data that the neighbor sent before the FIN.
 func (s *stream) closedByPeer() {
 	l := &s.tunnel.queue
 	l.mu.Lock()

@@ -53,9 +53,9 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	}()
 }
 
-// commit asks the store to admit the messages of t. It then commits, in one store transaction, the messages that must be stored
-// and the given outcomes. If there are neither, store.Commit is not called, so that direct messages do not depend on storage
-// (G9).
+// commit waits until the store has admitted the messages of t. It then commits the given outcomes and the messages that must be
+// stored, in one store transaction. If there are neither, store.Commit is skipped, so that direct messages do not depend on
+// storage (G9).
 func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome, deadline time.Time) store.Result {
 	publishes, err := t.posting.Admit(deadline, k.ended)
 	switch {
@@ -88,9 +88,11 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 		k.failLocked(t, ref, result.Err)
 	default:
 		// The store may or may not have committed, so the router can report neither success nor a rollback. It closes the
-		// connection, and reports no outcome for the stored messages that the transaction would remove. The store then redelivers
-		// those messages unless the commit succeeded. Ending only the consumer links would have the same effect, but ordinary
-		// clients reconnect and do not reattach a single link (G16).
+		// connection instead. Ending only the consumer links is not enough, because ordinary clients reconnect but do not
+		// reattach a single link (G16).
+		//
+		// The outcomes that were part of store.Commit are simply forgotten. If the commit failed, the store redelivers those
+		// messages.
 		err := errOutcomeUnknown(cmp.Or(result.Err, &amqp.Error{Description: "a shard cannot be reached"}).Description)
 		c.manager.publishers.CloseForOutage(k.link.Conn(), err)
 		for _, r := range t.retirements {

@@ -123,8 +123,8 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 		// The transaction failed earlier, and has stayed open so that this discharge can report why.
 		k.failLocked(t, ref, err)
 	case t.pending > 0:
-		// The client has begun to send a message or an outcome that never became part of the transaction, such as an aborted
-		// transfer. A commit would silently omit that work, so roll back.
+		// The client has sent work that never reached the transaction, such as an aborted transfer. A commit would silently omit
+		// that work, so roll back.
 		c.rollBackLocked(t, failNone)
 		c.manager.metrics.end(resultFailed)
 		k.endLocked(errIncomplete) // 4.4.1 requires the link to end

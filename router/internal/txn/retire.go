@@ -23,9 +23,9 @@ type Delivery struct {
 	Browsed      bool         // the link only browses, so no outcome removes the message from Subscription
 }
 
-// key returns the value that identifies the delivery on its link. That is normally the cookie, the value that the router passed
-// to the link with the message. A stored delivery's cookie is its store.Handle. Direct deliveries may share a cookie, so their
-// delivery-id is used once they have been sent.
+// key identifies the delivery on its link. The key is normally the cookie that the router attached when it sent the message,
+// which for a stored message is the store.Handle. Direct deliveries may share a cookie, so they use their delivery-id once they
+// have been sent.
 func (d Delivery) key(o *endpoint.Outcome) any {
 	if d.Subscriber != nil && o.Sent {
 		return o.ID
@@ -215,8 +215,8 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 			continue
 		}
 		if r.undo(f) {
-			// The client keeps the delivery. Setting settled makes forgetLocked remove r at once, so that the client's next
-			// disposition is not ignored.
+			// The client keeps the delivery, so its next disposition must not be ignored. Pretend that the delivery is settled,
+			// which makes forgetLocked remove r at once.
 			r.settled = true
 		}
 		c.forgetLocked(r)
@@ -226,24 +226,24 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 	}
 }
 
-// undo rolls back the outcome (4.4.4.2). The first case that matches applies:
-//   - If the client has sent a fallback, the delivery gets the fallback.
-//   - If the delivery is neither settled nor overdue, the client keeps it. Only then does undo return true.
+// undo rolls back the outcome (4.4.4.2), and reports whether the client keeps the delivery. The first matching case applies:
+//   - If the client has also sent an outcome outside of the transaction (r.fallback), the delivery gets that outcome.
+//   - If the delivery is neither settled nor overdue, the client keeps it.
 //   - Otherwise the delivery gets the link's default outcome, or is requeued as a failed attempt, depending on f.
 func (r *retirement) undo(f failures) (acquired bool) {
 	outcome := r.fallback
 	isAbandoned := f == failOldest && r.Subscription != nil && !r.overdue
 	switch byDefault := r.defaultOutcome(); {
 	case outcome != nil:
-		// The client has sent an outcome outside of the transaction, which replaces the default outcome.
+		// Keep the fallback.
 	case !r.settled && !r.overdue:
 		return true
 	case isAbandoned && !removes(byDefault):
 		outcome = store.Abandoned(byDefault)
 	case r.overdue || (!removes(byDefault) && (f != failNone || r.Subscriber != nil)):
-		// Requeue the message as a failed attempt. An overdue delivery always counts as failed. Unless the default outcome
-		// removes the message, a delivery also counts as failed if f says so, or if it is direct, because the client may have
-		// seen the message and a redelivery must be marked (G4).
+		// Requeue the message as a failed attempt. An overdue delivery always fails. Any other delivery fails only if the default
+		// outcome would not remove it, and either f counts failures or the message is direct. The client may have seen a direct
+		// message, so its redelivery must be marked (G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified
@@ -288,9 +288,9 @@ func (c *Conn) forgetLocked(r *retirement) {
 	if r.settled {
 		delete(s.byKey, r.index)
 	} else {
-		// The delivery has ended, but its final endpoint.Outcome is still waiting for the connection's reader goroutine. If r
-		// were gone by then, the reader would report a second outcome to the subscription. So delete r on that goroutine,
-		// afterwards. If the whole link has ended, Post does not call the function, and SourceDetached cleans up instead.
+		// The connection's reader goroutine has yet to handle the delivery's final endpoint.Outcome. It must still find r, or it
+		// would report a second outcome to the subscription. So queue the deletion behind that event. If the link has ended, the
+		// callback never runs, and SourceDetached cleans up instead.
 		r.Link.Post(func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -308,9 +308,8 @@ func (c *Conn) forgetLocked(r *retirement) {
 	}
 }
 
-// Overdue handles the stored deliveries of l that have exceeded the ack-timeout. If a delivery has an outcome in a transaction,
-// that transaction times out. The other deliveries are returned in rest. inUse is the result of InUse. Overdue may be called on
-// any goroutine.
+// Overdue times out each transaction that holds an outcome for one of the given deliveries, which have exceeded the ack-timeout.
+// It returns the deliveries that no transaction holds, and the result of InUse. It may be called on any goroutine.
 func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) (rest []store.Handle, inUse bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -371,9 +370,9 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	}
 }
 
-// AfterTransactions wraps sub, the subscription of the detached link l. The wrapper postpones the detach in the store until no
-// transaction has outcomes for the link, because the store would otherwise requeue messages that the client may still commit. The
-// wrapper confirms the detach to the client at once, because the client may wait for that response before committing.
+// AfterTransactions lets a client commit outcomes after it has detached their link l. It wraps the link's subscription, so that
+// the store learns of the detach only when those transactions have ended. Otherwise the store would requeue the messages. The
+// client gets its detach response at once, because it may wait for the response before committing.
 func (c *Conn) AfterTransactions(l *endpoint.Sender, sub store.Subscription) store.Subscription {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -69,7 +69,7 @@ type transaction struct {
 	retirements []*retirement // oldest first
 	work        int           // the number of messages and outcomes
 	stateBytes  int64         // memory of the outcomes, in bytes
-	pending     int           // pending counts the work that the client has begun to send and that has not arrived.
+	pending     int           // pending counts the work that PendingWork has announced and that has not arrived.
 	timer       *time.Timer   // the timeout; runs while the transaction holds work
 }
 
@@ -170,8 +170,8 @@ type failures uint8
 
 const (
 	failNone failures = iota // the router or the store has ended the transaction
-	// The client has ended or lost a link. Only the oldest delivery may count, because the client was presumably processing it
-	// (store.Abandoned).
+	// failOldest applies when the client has ended or lost a link. Only the oldest delivery may count, because the client was
+	// presumably processing it (store.Abandoned).
 	failOldest
 	failAll // the client has rolled back, or has taken too long
 )
@@ -192,8 +192,8 @@ func (c *Conn) rollBackLocked(t *transaction, f failures) {
 	t.retirements = nil
 }
 
-// rollbackError returns the error that reports a rollback (4.5.8). If cause is already a transaction timeout or rollback error,
-// it is returned as is. Otherwise the result has a copy of cause.Info, with the original condition added under the key "cause".
+// rollbackError converts cause into an error that reports a rollback (4.5.8), unless it already reports a rollback or a
+// transaction timeout. A converted error keeps the original condition in its info map, under "cause".
 func rollbackError(cause *amqp.Error) *amqp.Error {
 	if cause.Condition == amqp.ErrCondTransactionTimeout || cause.Condition == amqp.ErrCondTransactionRollback {
 		return cause

@@ -59,15 +59,15 @@ const (
 	PropEdgeOwner     amqp.Symbol = "posthouse:edge-owner"
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
-	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // the client's own link has stayed attached
+	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // the edge attaches again, unnoticed by its client
 	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // the client's network address
-	// PropEdgeEarlierLink is the store's name for a subscription link. The edge gets the name in an attach response, and sends it
-	// back when it attaches again, so that the new link may displace the old link (store.SubscribeRequest.EarlierLink).
+	// PropEdgeEarlierLink lets an edge take over a subscription from another link. The value is the store's name for that link,
+	// which the edge got in an attach response or a refusal (store.SubscribeRequest.EarlierLink).
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
 	// PropEdgeGaps lists the gaps that the client has already been sent. See EncodeReportedGaps.
 	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
-	// PropEdgeLateOutcome, in a flow frame, reports that the client is making progress on a delivery that was revoked. The
-	// value is true, and the outcome itself is not sent. See store.Subscription.LateOutcome.
+	// PropEdgeLateOutcome, in a flow frame, shows that a slow client is still making progress: it has finished a delivery that
+	// was already taken back. The value is true, and the outcome itself is not sent. See store.Subscription.LateOutcome.
 	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"
 	// PropEdgeProducer is the 16-byte ID of the producer whose sequence numbers are in the link's delivery tags.
 	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
@@ -103,9 +103,8 @@ type FromEdge struct {
 	Resolve map[string]string `json:"resolve,omitempty"`
 }
 
-// Bounds of an encoded FromEdge. Each of the four maps holds at most one result of Chunk: 500 entries, whose names JSON escaping
-// can grow to six times MaxNameBytes (1.5 MiB). A valid message thus has up to about 2,000 entries and 6 MiB, and the bounds
-// leave a margin above that.
+// Bounds of an encoded FromEdge, with a margin. Each of its four maps holds at most one chunk, which is 500 entries and about 1.5
+// MiB after JSON escaping. A valid message thus has up to about 2,000 entries and 6 MiB.
 const (
 	maxFromEdgeBytes = 8 << 20
 	maxFromEdgeItems = 4096
@@ -144,8 +143,8 @@ type ToEdge struct {
 	DuplicateAt    string        `json:"duplicate_at,omitempty"`
 	PartitionedFor time.Duration `json:"partitioned_for,omitempty"` // how long the interior router has had no quorum
 
-	// InterestAllowance is how many bytes of interest (the addresses that clients receive from) one user may hold at a router, or
-	// 0 for no limit.
+	// InterestAllowance limits the memory for the addresses that one user receives from at a router. It is in bytes, and 0 means
+	// no limit.
 	InterestAllowance int64 `json:"interest_allowance,omitempty"`
 
 	Queues map[string]QueueStatus `json:"queues,omitempty"` // responses to FromEdge.Resolve, and new queues
@@ -224,9 +223,9 @@ func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
 		Wait: min(store.OutageWait(b[25]), store.WaitForRecovery), Taken: b[26] != 0}, true
 }
 
-// StateBuffered is the outcome between nodes for a message that is accepted, but so far only waits in subscribers' buffers. The
-// distinction from accepted matters for pacing, in which a message holds one unit of its publisher's credit until a subscriber
-// has received it. StateBuffered does not free that credit. See forward/delivery/pacing.go.
+// StateBuffered tells another node that a message is accepted, but that no subscriber has received it yet. Despite its type, it
+// is not a rejection. Unlike accepted, it lets the other node keep withholding the publisher's credit while that node's own
+// subscribers wait for the message. See forward/delivery/pacing.go.
 var StateBuffered amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionBuffered}}
 
 const conditionBuffered amqp.Symbol = "posthouse:buffered"

@@ -31,9 +31,9 @@ func AppendWrapper(b []byte, format uint32, size int) []byte {
 	return binary.BigEndian.AppendUint32(b, uint32(size))
 }
 
-// Unwrap returns the format and content of a wrapped message. s must hold the scanned head of the message (the sections before
-// the body). The result wrapped is false if the message has no wrapper. In a streamed message, the data section states a size of
-// 0, and extends to the end of the message.
+// Unwrap returns the format and content of a wrapped message, or false if the message has no wrapper. The sections before the
+// body must already be scanned into s. In a streamed message, the data section states a size of 0, and extends to the end of the
+// message.
 func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wrapped bool, err error) {
 	v, err := s.DeliveryAnnotation(AnnotationFormat)
 	if v == nil || err != nil {

@@ -37,8 +37,8 @@ const (
 	// AnnotationBacklog is the annotation that a forwarding sender puts on a notice, instead of AnnotationAddress. The value is a
 	// string that names the subscription.
 	AnnotationBacklog amqp.Symbol = "x-opt-posthouse-backlog"
-	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. Of the message
-	// annotations that are reserved for the server (amqp.ReservedPrefix), a forwarding sender may set only AnnotationVia.
+	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. It is the only reserved
+	// message annotation that a forwarding sender may set.
 	AnnotationVia amqp.Symbol = "x-opt-posthouse-via"
 	// AnnotationSite is the message annotation that holds the login of the forwarding sender, a string. The receiving router sets
 	// it.
@@ -52,8 +52,8 @@ func ReadStamp(s *amqp.Sections) (model.Stamp, error) {
 	return model.ParseStamp(encoded)
 }
 
-// StateDiscarded is the outcome that a forwarding rule gets for a message that reached no subscriber, in the cases where an
-// ordinary client would get accepted.
+// StateDiscarded tells a forwarding rule that a message was accepted but had no receiver. An ordinary client would just get
+// accepted.
 var StateDiscarded amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionDiscarded}}
 
 const conditionDiscarded amqp.Symbol = "posthouse:discarded"

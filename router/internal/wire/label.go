@@ -52,7 +52,7 @@ type Label struct {
 	Priority  endpoint.Priority
 
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get the copy
-	OnEnqueue  bool // OnEnqueue means that the copy is accepted once it waits for the subscribers, regardless of their outcomes.
+	OnEnqueue  bool // OnEnqueue accepts the copy as soon as it is queued for a subscriber, whatever the subscriber answers.
 	Presettled bool // the publisher sent the message settled
 	Bundle     bool // Bundle means that several messages follow instead of one (bundle.go). It requires BundlesVersion.
 }

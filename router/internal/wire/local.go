@@ -71,8 +71,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		// A message that the first router has collected completely should be collected completely here too. The message has grown
-		// by its Label, so add a margin.
+		// Do not stream a message that the first router has collected whole. The margin allows for the Label that was added
+		// there.
 		StreamReadAhead: l.StreamReadAhead + maxFrameSize,
 		Properties:      WithVersions(map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropStart: l.Start}),
 	}
@@ -81,8 +81,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 // EdgeConfig returns the configuration of either end of a connection between an edge and an interior router.
 func (l *Local) EdgeConfig() endpoint.Config {
 	cfg := l.PeerConfig()
-	// An edge's connection carries clients' publishes, so unlike a connection between interior routers, it may stop reading when
-	// memory is short. Trunk makes it stop only when the budget is exhausted, because the pause affects all the edge's clients.
+	// An edge's connection carries clients' publishes, so it must stop reading when memory is short. That pauses all the edge's
+	// clients, so Trunk delays the pause until the budget is exhausted.
 	cfg.Trunk = true
 	cfg.Internal = false
 	cfg.StreamThreshold = l.StreamThreshold
@@ -143,8 +143,8 @@ func VerifyName(nc net.Conn, node string) error {
 	}
 }
 
-// CheckGrant returns an error unless the named router may join the network: as an interior router if interior is set, and
-// otherwise as an edge. The router must have proved its name on nc. A refusal is counted and logged.
+// CheckGrant returns an error unless the named router may join the network in the role that it asks for, interior router or edge.
+// The router must have proved its name on nc. A refusal is counted and logged.
 func (l *Local) CheckGrant(nc net.Conn, name string, interior bool) *amqp.Error {
 	err := l.Guard.Admit(name, interior)
 	if err == nil {

@@ -73,8 +73,8 @@ func PacketHeader(from, to string) []byte {
 	return b
 }
 
-// DecodePacket returns a copy of a packet's content. The results from and to, which name the source and the destination, are
-// empty unless the packet has a PacketHeader.
+// DecodePacket returns a copy of a packet's content. If the packet has a PacketHeader, it also returns the source and the
+// destination.
 func DecodePacket(payload []byte) (content []byte, from, to string, err error) {
 	var s amqp.Sections
 	if err := s.Scan(payload); err != nil {
@@ -143,7 +143,7 @@ func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *en
 	return true
 }
 
-// attach sets g.link, and fails only if the connection is ending. A new link gets its own name as its application data.
+// attach gives the group a link, and fails only if the connection is ending. The Data of a new link is its name.
 func (q *PacketQueue) attach(local *Local, g *groupQueue) bool {
 	if g.group == NoGroup {
 		g.link = q.main

@@ -16,8 +16,7 @@ type FS struct {
 	point func(name string)
 }
 
-// New wraps a file system. If point is not nil, it is called at each crash point, and may block. A crash point is a named step in
-// package storage at which a test can simulate a crash.
+// New wraps a file system. The callback, if not nil, runs at each crash point and may block.
 func New(fs vfs.FS, point func(name string)) FS { return FS{vfs: fs, point: point} }
 
 // IsZero reports whether fs is the zero value.

@@ -28,7 +28,7 @@ import (
 // "error: ...".
 type Controller struct {
 	fs *FS
-	// Schedules a crash at the named step of package storage, after the step has been passed skip times.
+	// Schedules a crash at a crash point, ignoring the first skip times that the point is reached.
 	Crash func(point string, skip int)
 	Clock func(off time.Duration)
 	hangs []func()

@@ -33,12 +33,11 @@ type Origin struct {
 // ErrNotDeadLetter is returned for a message that does not have the annotation.
 var ErrNotDeadLetter = errors.New("the message is not a dead letter")
 
-// Wrap turns an encoded message into a dead letter. For a large message, the first part is enough, if it has all sections before
-// the AMQP body.
+// Wrap turns an encoded message into a dead letter. It applies the given changes to the message annotations, and then adds
+// Annotation. A prefix of the message is enough, if it has all sections before the AMQP body.
 //
-// To avoid a copy, the dead letter is returned in two parts. The result head is b with the rewritten sections appended. The
-// result body is the unchanged remainder, and aliases message. The edits in the parameter changes are applied to the message
-// annotations before Annotation is added.
+// To avoid a copy, Wrap returns the dead letter in two parts. The first is b with the rewritten sections appended. The second is
+// the unchanged remainder, which aliases the input.
 //
 // A dead letter must not expire or be delayed, either in the cluster or in a client. So Wrap moves the ttl and the
 // absolute-expiry-time into the annotation, and removes any delivery delay.
@@ -70,15 +69,15 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	return withExpiryTime(head, s, nil)
 }
 
-// withExpiryTime appends the properties section of s to b, with the absolute-expiry-time set to the parameter at, which is nil to
-// remove the time. The result body is the part of the message that follows the properties.
+// withExpiryTime appends the properties section of s to b, with a new absolute-expiry-time. A nil time removes the field. The
+// second result is the rest of the message.
 func withExpiryTime(b []byte, s *amqp.Sections, at amqp.Raw) (head, body []byte, err error) {
 	head, err = s.AppendPropertiesWith(b, amqp.PropertyAbsoluteExpiryTime, at)
 	return head, s.Tail()[len(s.Bytes(amqp.SectionProperties)):], err
 }
 
 // Unwrap reverses Wrap: it removes the annotation and restores the ttl. The absolute-expiry-time is restored only if it is still
-// in the future, because the message would otherwise expire again at once. The results head and body are as for Wrap.
+// in the future, because the message would otherwise expire again at once. Like Wrap, Unwrap returns the message in two parts.
 func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {

@@ -16,13 +16,12 @@ func bucketOf(group uint64) uint16 { return uint16(group%Buckets) + 1 }
 // Ownership is not replicated. After a leader change, routers report which buckets each consumer had (see Cursor.Claim).
 type bucketTable struct {
 	all  *[Buckets + 1]bucket // nil until a bucket has an owner
-	used int                  // how often bucketTable.sent has given an unowned bucket an owner; only grows
+	used int                  // counts the times that a delivery gave a bucket an owner
 }
 
 type bucket struct {
 	owner *Consumer // owner is nil, or an active consumer that has not left and is not demoted (for exceeding the ack-timeout).
-	// claimed is the highest seq that a Cursor.Claim has named for this bucket. Of several claims, the one with the highest seq
-	// wins.
+	// claimed is the seq of the winning claim to this bucket; see Cursor.Claim.
 	claimed uint64
 }
 
@@ -82,8 +81,7 @@ func (t *bucketTable) needsRebalance(x *Consumer) bool {
 	case t.all == nil, x.share == shareSettled, !x.mayOwn():
 		return false
 	case x.share == shareEmpty:
-		// x got no bucket last time. Try again if more buckets have come into use since, because other consumers may have taken
-		// all of them while x had no credit.
+		// x got no bucket last time. Try again if other consumers have acquired more buckets since.
 		return x.bucketsSeen != t.used
 	}
 	return true

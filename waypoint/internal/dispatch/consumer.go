@@ -16,8 +16,7 @@ type Consumer struct {
 	hasSelector bool
 	left        bool
 
-	// The consumer's role: whether it is a standby, whether it is demoted for exceeding the ack-timeout (see roles.go), and
-	// whether it is still owed a share of the message groups (see bucket.go).
+	// The consumer's role (roles.go) and its share of the message groups (bucket.go).
 	standby      bool
 	demotedUntil int64 // the earliest end of the demotion; 0 if the consumer is not demoted
 	share        share
@@ -35,14 +34,13 @@ type Consumer struct {
 	oldestSince int64 // when deliveries.first became the oldest delivery
 	unsettled   int   // the number of Sent entries
 	returning   int   // the number of Settling entries whose outcome requeues the message
-	// justFailed means that, since the last message was sent to the consumer, the consumer has reported a failure that counts
-	// toward max-deliveries.
+	// justFailed means that the consumer has reported a counted failure since it was last sent a message.
 	justFailed bool
 
 	draining   bool
 	drainBegan int64
-	// expectedAt is when a message that the consumer has given back becomes due for redelivery. It is set only for delays of at
-	// most drainGrace, which a drain (AMQP 2.6.7) waits out.
+	// expectedAt is when a message that this consumer gave back is due again. A drain stays open until then. Only delays up to
+	// drainGrace are recorded.
 	expectedAt int64
 
 	search    search
@@ -110,15 +108,12 @@ func (l *deliveryList) remove(e *Entry) {
 	l.len--
 }
 
-// consumerSet holds the consumers of a cursor, and picks the consumer to serve next. These invariants hold between calls to the
-// cursor:
+// consumerSet holds the consumers of a cursor, and picks the consumer to serve next. Between calls to the cursor:
 //
-//   - The field ready is a subset of the field active, which is a subset of the field all. The last two are sorted by
-//     Consumer.id, and no id is used twice.
+//   - Every ready consumer is active. consumerSet.all and consumerSet.active are sorted by Consumer.id, and ids are never reused.
 //   - A consumer is in consumerSet.draining if and only if Consumer.draining is set.
-//   - An entry is in the deliveries of consumer x if and only if Entry.consumer is x. The field unacked counts these entries,
-//     even if x has left.
-//   - The field notices has no action for a consumer that has left.
+//   - An entry is in x.deliveries if and only if Entry.consumer is x. Such an entry counts as unacked even after x has left.
+//   - No notice is queued for a consumer that has left.
 type consumerSet struct {
 	all    []*Consumer // the consumers that have not left, in the order of joining
 	active []*Consumer // consumerSet.all without the standbys

@@ -16,16 +16,13 @@ type Backlog interface {
 	// valid until the next call. m is nil if there is no such message (atEnd), or if the message has to be read first.
 	After(seq uint64) (m *Message, atEnd bool)
 	// NextAt is like After, but returns only ungrouped messages with priority p. It needs no payload, and does not invalidate the
-	// message that After last returned. If the answer is not in memory, NextAt starts a background search, and returns nil. The
-	// parameter scanned is the position of the cursor's scan, so no search, for any priority, has to cover the messages up to
-	// that seq.
+	// result of After. If the answer is not in memory, NextAt starts a background search, and returns nil. Searches of all
+	// priorities may skip the messages that the cursor has already scanned.
 	//
-	// If the cursor should go on sending instead of waiting for the search, NextAt reports atEnd. A later call may then still
-	// return a message.
+	// NextAt may also report atEnd to let the cursor send during the search. A later call may then still return a message.
 	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
-	// HasPriorityMark reports whether m is covered by the high-water mark of its own priority. A high-water mark is a committed
-	// seq up to which messages may be sent. If m is covered, m may be sent even if it lies beyond the general mark,
-	// Conditions.Mark.
+	// HasPriorityMark reports whether m may be sent even beyond Conditions.Mark, because the high-water mark of m's own priority
+	// covers m.
 	HasPriorityMark(m *Message) bool
 	// History returns the delivery history of a message. The scan skips this call for messages that cannot have a history.
 	History(m *Message) History
@@ -36,9 +33,9 @@ type Backlog interface {
 	// IsExpired reports whether a message is too old to be sent, for example because the TTL or the absolute expiry time has
 	// passed, or because a later message has superseded this message.
 	IsExpired(m *Message) bool
-	// InDoubtUntil returns 0 unless a message's expiry is in doubt, which means that the message has expired by a clock that may
-	// be wrong. The result is then the time from which IsExpired is true whichever clock is right, and the cursor holds the
-	// message back until that time. If the doubt is resolved earlier, the caller must call Cursor.Rescan.
+	// InDoubtUntil handles a message that has expired by a clock that may be wrong. It returns the time at which the message has
+	// expired by either clock, or 0 if there is no doubt. The cursor holds the message back until then. If the doubt is resolved
+	// earlier, the caller must call Cursor.Rescan.
 	InDoubtUntil(m *Message) int64
 	// IsLocked reports whether a transaction may still settle a message. If so, the cursor sends the message to no consumer until
 	// the caller calls Cursor.Release or Cursor.Remove.
@@ -140,8 +137,7 @@ func New(cfg Config) *Cursor {
 	return c
 }
 
-// Reset forgets all entries and starts the scan again, as after a seek. Unless the callback removed is nil, it is called for each
-// entry before the entry is forgotten.
+// Reset forgets all entries and restarts the scan, as after a seek. The optional callback gets each entry before it is forgotten.
 func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
 	c.table = table{next: start.Floor}
@@ -213,7 +209,7 @@ func (c *Cursor) regroup() {
 		if g == nil {
 			continue
 		}
-		// Count e in the new group, as deliverTo, Settle and Cursor.lock had counted e in the old group.
+		// Rebuild the group's counts of holders, blockers and undecided members.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
@@ -315,9 +311,8 @@ func (c *Cursor) Withhold(e *Entry) {
 // Release makes a Withheld or Locked message Waiting again.
 func (c *Cursor) Release(e *Entry) { c.putBack(e) }
 
-// Remove forgets the messages in ranges. Call it when messages have left the backlog by any route other than [Cursor.Propose],
-// such as a drop. Remove sorts ranges in place. Unless the callback removed is nil, it is called for each entry in the ranges,
-// while the entry still has its last state.
+// Remove forgets messages that have left the backlog other than through [Cursor.Propose], for example by a drop. It sorts ranges
+// in place. The optional callback gets each entry before it is forgotten.
 func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
 	c.discardWithin(ranges, removed)

@@ -9,8 +9,7 @@ import (
 // Message is the metadata of a stored message. Time and Due are elapsed milliseconds on the Raft group's clock.
 type Message struct {
 	Seq uint64
-	// Before holds the running totals (messages and bytes) of the subscription's feed, its sequence of stored messages, up to but
-	// excluding this message.
+	// Before holds the subscription's running totals of messages and bytes, up to but excluding this message.
 	Before shard.Totals
 	After  shard.Totals // the same totals including this message
 	Time   int64        // when the message was stored
@@ -120,14 +119,12 @@ func (e *Entry) Consumer() *Consumer { return e.consumer }
 // awaitsScan reports whether the entry is Waiting but in no list, so that the scan still has to file the entry.
 func (e *Entry) awaitsScan() bool { return e.State == Waiting && e.list == listNone }
 
-// freeReturns is how often in a row consumers may give a message back, without a counted failure, before that is treated as a
-// failure (a strike) and delays the redelivery. So the third release in a row is the first strike. The limit exists because Qpid
-// JMS releases the message when a listener throws, which would otherwise loop at full speed.
+// freeReturns is how often in a row a message may be given back without a counted failure. Each further return is a strike, and
+// delays the redelivery. Qpid JMS releases the message when a listener throws, and would otherwise loop at full speed.
 const freeReturns = 2
 
-// strikes returns the number of the message's counted failures (those that count toward max-deliveries), plus the amount by which
-// Entry.returns exceeds freeReturns. Strikes lengthen the redelivery delay, and can make the message hold up its group (see the
-// type group).
+// strikes returns the message's counted failures, plus its returns beyond freeReturns. Strikes lengthen the redelivery delay, and
+// can make the message hold up its group.
 func (e *Entry) strikes() uint32 { return e.Failures + e.excessReturns() }
 
 func (e *Entry) excessReturns() uint32 { return uint32(max(int(e.returns)-freeReturns, 0)) }

@@ -61,9 +61,8 @@ func (c *Cursor) Explain() Explanation {
 	for _, l := range [...]list{listReady, listRetry, listParked} {
 		ruledOut := c.consumers.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
-			// isRuledOut means that no active consumer wants e. For an ungrouped message, that is so if every consumer's search
-			// has skipped e. A search also skips a grouped message just because the group belongs to another consumer, so a
-			// grouped message counts only if it is parked.
+			// Does no active consumer want e? A parked entry is known to be unwanted, and so is an ungrouped entry that every
+			// search has skipped. Skipping proves nothing for a grouped entry, whose group may just belong to another consumer.
 			isRuledOut := l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0)
 			c.classify(&x, e, isRuledOut)
 			return true

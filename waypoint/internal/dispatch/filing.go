@@ -19,8 +19,7 @@ func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
 	e.sentTo |= x.bit()
-	// End any redelivery delay, but keep a nonzero RetryAt nonzero, so that the message is still a retry if x releases it
-	// unprocessed.
+	// End any redelivery delay. Do not clear RetryAt, because the message must remain a retry if x releases it unprocessed.
 	e.RetryAt = min(e.RetryAt, c.now)
 	c.consumers.assign(x, e)
 	if x.deliveries.first == e {
@@ -71,7 +70,7 @@ func (c *Cursor) park(e *Entry) {
 func (c *Cursor) delay(e *Entry, until int64) {
 	g := c.detach(e)
 	c.groups.leave(e)
-	c.table.setState(e, Waiting) // The entry is already Waiting, but this call also adds a new entry to the table.
+	c.table.setState(e, Waiting) // This adds e to the table if e is new.
 	c.index.file(e, listDelayed, until)
 	c.refresh(g)
 }

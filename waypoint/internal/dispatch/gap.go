@@ -33,9 +33,8 @@ type GapReports struct {
 	// spans holds the reported versions above GapReports.committed. The spans are sorted, and adjacent accepted spans are merged.
 	spans []gapSpan
 
-	// frontier is the last version of the latest report that reached the end of the gap. frontierTotalByCause holds the running
-	// totals of dropped messages by cause (shard.Cursor.GapTotalByCause) at the time of that report. correctCauses subtracts
-	// these totals to count the drops since then.
+	// frontier is the gap's version when a report last covered the newest drop. frontierTotalByCause is
+	// shard.Cursor.GapTotalByCause at that moment. correctCauses uses both to count the drops since then.
 	frontier             uint64
 	frontierTotalByCause [model.NumCauses]uint64
 }
@@ -72,7 +71,7 @@ func (g *GapReports) firstFree() (index int, free gapSpan) {
 }
 
 // Send returns the report and the ticket for a delivery that is about to be sent, or nil and 0 if no report is due. The callback
-// cursor fetches the subscription's replicated state, and is called only if a report is due.
+// fetches the subscription's replicated state, and runs only if a report is due.
 func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap, ticket uint64) {
 	if _, free := g.firstFree(); free.through <= free.after {
 		return nil, 0

@@ -59,9 +59,8 @@ type suspicion struct {
 // noteLoss records that the message was on a lost link with several unsettled deliveries. ahead is the number of these deliveries
 // that were sent before the message.
 func (s *suspicion) noteLoss(now int64, ahead int32) {
-	// A message with fewer deliveries ahead than at the previous loss has moved up, so this loss is ignored. That does not apply
-	// once the message is a suspect: an isolation that ends too early settles some earlier messages, and so moves the poison
-	// message up too.
+	// Fewer deliveries ahead than last time means that the consumer is making progress, so the loss is ignored. A suspect gets no
+	// such excuse, because an isolation that ends too early moves even the poison message up.
 	hasMovedUp := ahead < s.ahead && s.losses < suspectLosses
 	if ahead <= maxDeliveriesAhead && !hasMovedUp {
 		s.losses = min(s.losses+1, maxLosses)
@@ -86,8 +85,7 @@ func (e *Entry) clearSuspicion() {
 	}
 }
 
-// isolationLength returns for how many milliseconds a consumer is isolated before this suspect may be sent along with other
-// messages. The message must be a suspect.
+// isolationLength returns the time limit, in milliseconds, of an isolation for this message, which must be a suspect.
 func (s *suspicion) isolationLength() int64 {
 	return firstIsolationMillis << (2 * (s.losses - suspectLosses))
 }
@@ -170,8 +168,8 @@ func (c *Cursor) updateIsolation(x *Consumer, e *Entry) {
 	}
 	s := &e.returned.suspicion
 	if dueAt := max(s.lostAt, e.RetryAt); t.began == 0 || dueAt > t.began {
-		// Only the suspects that were already due when an isolation began share that isolation's time limit. e became due later,
-		// or x was never isolated, so start a new isolation.
+		// Start a new isolation, unless e was already due when the last one began. Suspects that were due then share one time
+		// limit.
 		*t = isolation{began: c.now}
 	}
 	t.length = s.isolationLength()

@@ -1,22 +1,22 @@
 package dispatch
 
-// A consumer may accept a message after the ack-timeout has revoked the delivery. Such a late acceptance counts (G16), because
-// otherwise a job that always takes slightly too long would be retried forever. The acceptance becomes the outcome of the
-// message's current delivery, and so is committed like any other outcome.
+// This file handles late outcomes. When a consumer exceeds the ack-timeout, its delivery is revoked and the message is requeued.
+// But the consumer may still finish the job, and then accept or reject the message.
+//
+// A late acceptance counts (G16), or else a job that always takes slightly too long would be retried forever. A late rejection
+// counts only while the message is waiting for redelivery. Both are committed through Settle, like any other outcome.
 //
 // For example, the ack-timeout is 30 s and a job takes 35 s. At 30 s the message is taken from consumer A, and soon goes to B. At
-// 35 s A accepts. The message leaves the backlog, and B's outcome is ignored. If the message is in a group, the acceptance takes
-// effect only when B settles the message; see AcceptLate.
+// 35 s A accepts, so the message leaves the backlog, and B's outcome is ignored. A grouped message stays until B has settled it.
 
-// PastDelivery returns the entry of a message if x may still accept or reject an earlier delivery of it, which seq and attempts
-// identify. Otherwise the result is nil.
+// PastDelivery checks a late outcome from x. It returns the message's entry if seq and attempts identify a delivery to x that has
+// ended, and nil if the outcome must be ignored.
 //
-// An outcome for a delivery from before a seek must have no effect. A seek replaces all entries, so PastDelivery allows only the
-// attempts made since the entry was created. That also excludes the attempts under an earlier leader, as it must, because a new
-// leader cannot tell whether there was a seek.
+// A late outcome must not settle a message that a seek has brought back. A seek replaces all entries, so the delivery must belong
+// to the current entry. The attempt number cannot prove that alone, because numbers can repeat after a seek. So x must also have
+// held this entry.
 //
-// The attempt number alone is not proof, because a seek that brings back an acknowledged message can reuse its attempt numbers.
-// So x must also have held this very entry, and the attempt must have ended.
+// Attempts that ended under an earlier leader are ignored too, because this leader cannot tell whether a seek followed them.
 func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	e := c.table.find(seq)
 	if e == nil || e.sentTo&x.bit() == 0 || attempts < e.firstAttempt {
@@ -29,12 +29,12 @@ func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	return e
 }
 
-// bit returns the bit that represents x in the bit set Entry.sentTo. Consumers can share a bit, as ids 1 and 33 do. The only harm
-// is that PastDelivery may believe that x has held an entry that the other consumer held.
+// bit returns the bit for x in Entry.sentTo. Ids that are equal modulo 32 share a bit, so PastDelivery may mistake one such
+// consumer for another.
 func (x *Consumer) bit() uint32 { return 1 << (x.id % 32) }
 
-// Reclaim makes e a delivery of x again, so that x can reject the message after its delivery was revoked. Reclaim returns false
-// if e is not Waiting or a transaction has locked e, because a late rejection must not override an attempt that may yet succeed.
+// Reclaim prepares a late rejection: it assigns e to x again, so that the caller can call Settle. It returns false unless e is
+// Waiting and unlocked, because a redelivery or a transaction may yet succeed.
 func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
 	if e.State != Waiting || c.backlog.IsLocked(e.Seq) {
 		return false
@@ -43,31 +43,28 @@ func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
 	return true
 }
 
-// AcceptLate records that x has accepted a past delivery of e. The caller must commit any outcomes that [Cursor.Queued] then
-// reports.
+// AcceptLate accepts e on behalf of x, whose delivery was revoked. If the acceptance cannot take effect yet, the entry remembers
+// it. The caller must then commit any outcomes that [Cursor.Queued] reports.
 func (c *Cursor) AcceptLate(x *Consumer, e *Entry) {
 	e.acceptedLate = true
 	switch {
 	case !c.canApplyLateAccept(e), e.State == Locked, e.State == Withheld:
-		// Do nothing now: the message is locked by a transaction, or is about to be dropped or moved, and that takes precedence.
+		// A transaction, or a pending drop or move, takes precedence.
 	case e.State == Settling:
-		// Another outcome is being committed. If that outcome requeues the message, Committed applies the late acceptance
-		// afterward.
+		// Another outcome is being committed. If it requeues the message, Committed calls AcceptLate again.
 	case e.State == Waiting:
 		c.Adopt(x, e)
 		c.Settle(e, Outcome{Result: Accepted})
 	case e.group != nil && e.consumer != x:
-		// Another consumer is processing a redelivery of this grouped message. Accepting now would let the group's next message
-		// go to a different consumer meanwhile. So wait for the other consumer's outcome, which Settle replaces with an
-		// acceptance.
+		// Another consumer is processing this grouped message. Accepting now could let two consumers work on the group at once.
+		// So wait for that consumer's outcome, which Settle turns into an acceptance.
 	default:
-		// The message is in flight again. Accept it now. The outcome of the redelivery will be ignored, as if the message had
-		// been dropped.
+		// The message is in flight again. Settle that delivery as accepted. Its own outcome will be ignored.
 		c.Settle(e, Outcome{Result: Accepted})
 	}
 }
 
-// canApplyLateAccept reports whether a late acceptance of e may take effect.
+// canApplyLateAccept reports whether e was accepted late, and no transaction has locked it.
 func (c *Cursor) canApplyLateAccept(e *Entry) bool {
 	return e.acceptedLate && !c.backlog.IsLocked(e.Seq)
 }

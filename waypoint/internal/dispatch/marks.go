@@ -1,7 +1,7 @@
 package dispatch
 
-// scanMarks holds two seqs that tell the scan (the cursor's pass through the backlog) up to where it may meet messages that are
-// already settled or were sent before. Both seqs only rise until the cursor is reset. They are unrelated to the high-water mark.
+// scanMarks tells the scan how far ahead it may meet messages that are already settled or were sent before. Both seqs only rise
+// until the cursor is reset. They are unrelated to the high-water mark.
 //
 // Usually the scan is beyond both seqs, so every message is new, and the scan need not call Backlog.History. But if Rescan moves
 // the scan back from seq 500 to 99, both seqs rise to at least 500. The scan then checks the History of messages 100 to 500, to

@@ -56,9 +56,8 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		e.Redelivered = true
 		x.justFailed = x.justFailed || o.Counted
 		if o.Counted && e.RetryAt != 0 {
-			// A retry (a message sent again after a redelivery delay) has failed, so make x prefer a message that is not a retry
-			// next. A rollback gives back the whole prefetch, of which the application may have seen only the first message. If
-			// every prefetch began with a retry, the application would never reach the other messages.
+			// A retry has failed again, so prefer a fresh message for x next. A rollback gives back the whole prefetch, although
+			// the application may have seen only the first message. If that were always a retry, the other messages would starve.
 			x.search.tookRetry = true
 		}
 		if o.Refused {
@@ -171,8 +170,8 @@ func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
 // Queued returns how many outcomes wait for [Cursor.Propose].
 func (c *Cursor) Queued() int { return len(c.outcomes.queued) }
 
-// Propose offers the entries whose outcomes have to be committed to the callback add, in order of seq. When add returns false,
-// that entry and the later entries stay queued for the next call. add must not change the cursor.
+// Propose passes the entries with queued outcomes to the callback, in order of seq. If the callback returns false, that entry and
+// all later ones stay queued. The callback must not change the cursor.
 func (c *Cursor) Propose(add func(*Entry) bool) {
 	c.outcomes.propose(func(e *Entry) bool {
 		c.checkMaxDeliveries(e)
@@ -197,8 +196,8 @@ func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	}
 }
 
-// Committed records that the proposed outcomes are applied, and calls the callback done for each entry while the entry is still
-// Settling. Committed may queue further outcomes, because it applies any late acceptance of a message that it requeues.
+// Committed records that the proposed outcomes are applied. The callback gets each entry while it is still Settling. Committed
+// may queue further outcomes, if a requeued message was accepted late.
 func (c *Cursor) Committed(done func(*Entry)) {
 	c.outcomes.commit(func(e *Entry) {
 		done(e)

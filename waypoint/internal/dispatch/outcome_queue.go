@@ -5,15 +5,14 @@ import (
 	"slices"
 )
 
-// outcomeQueue holds the Settling entries, whose outcomes have arrived but are not committed yet. Each entry passes through the
-// methods add, propose and commit. For example, outcomes arrive for messages 7, 5 and 6, and the next Raft command has room for
-// two. propose moves 5 and 6 to the field proposed, and 7 stays queued for a later command.
+// outcomeQueue holds the Settling entries, whose outcomes are not committed yet. An entry is first queued, then proposed, and
+// then committed. For example, outcomes arrive for messages 7, 5 and 6, and the next Raft command has room for two. So 5 and 6
+// are proposed, and 7 stays queued.
 //
-//   - Each Settling entry appears exactly once, in either the field queued or the field proposed.
-//   - If a message leaves the backlog meanwhile, its entry gets the State "removed" but stays in the queue, so that a drop need
-//     not search the queue. Such an entry must never be put in the Pool, or the queue would mistake the reused entry for the
-//     dropped message.
-//   - If an entry leaves the state Settling for any reason other than a commit or such a removal, withdraw must be called.
+//   - Each Settling entry appears exactly once, as either queued or proposed.
+//   - If a message is dropped meanwhile, its entry is marked as removed but stays here, which saves a search. Such an entry must
+//     never return to the Pool, or the queue would mistake the reused entry for the dropped message.
+//   - If an entry stops being Settling other than by a commit or a removal, call withdraw.
 type outcomeQueue struct {
 	queued   []*Entry // not yet proposed
 	proposed []*Entry
@@ -46,8 +45,7 @@ func (q *outcomeQueue) withdraw(e *Entry) {
 	q.proposed = slices.DeleteFunc(q.proposed, isEntry)
 }
 
-// propose moves the queued entries to q.proposed, in order of seq, for as long as the callback accept returns true. The entry for
-// which accept returns false, and all later entries, stay queued.
+// propose marks the queued entries as proposed, in order of seq. It stops at the first entry that the callback declines.
 func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	slices.SortFunc(q.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
 	done := 0
@@ -64,8 +62,7 @@ func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	q.queued = slices.Delete(q.queued, 0, done)
 }
 
-// commit passes each proposed entry to the callback apply, and then empties q.proposed. The callback must take the entry out of
-// the state Settling.
+// commit passes each proposed entry to the callback, which must take the entry out of the state Settling.
 func (q *outcomeQueue) commit(apply func(*Entry)) {
 	for _, e := range q.proposed {
 		// Skip an entry that is no longer Settling, because its message has left the backlog since the outcome was proposed.

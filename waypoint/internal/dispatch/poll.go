@@ -42,9 +42,8 @@ func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 	return p
 }
 
-// anyWants returns verdictTake if any consumer in the audience wants e, and verdictSkip if none does. After verdictUnknown, call
-// anyWants again with the payload loaded. The consumer asker is not asked, because the caller needs to know only about the other
-// consumers.
+// anyWants returns verdictTake if any consumer in the audience, other than the asker, wants e, and verdictSkip if none does.
+// After verdictUnknown, call anyWants again with the payload loaded.
 func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded bool) verdict {
 	p := c.pollOf(e, target)
 	mayAskSelector := loaded

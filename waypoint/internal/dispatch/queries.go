@@ -69,9 +69,8 @@ func (c *Cursor) OldestUnacked() (oldest *Entry) {
 	return oldest
 }
 
-// SlowestDelivery returns the Sent entry that has been a consumer's oldest delivery for the longest time, or nil. The result
-// since is when the entry became the oldest. That is a better measure of processing time than Entry.SentAt, because it excludes
-// the time that the message spent in the consumer's prefetch, behind earlier messages.
+// SlowestDelivery returns the Sent entry that has been a consumer's oldest delivery for the longest time, or nil, and when it
+// became the oldest. Unlike Entry.SentAt, that time excludes the wait behind earlier messages in the consumer's prefetch.
 func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	for _, x := range c.consumers.all {
 		e := x.deliveries.first
@@ -98,8 +97,8 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	return n
 }
 
-// UsableCredit returns how many more messages the active consumers could take, given their credit (including deferred credit) and
-// a max-in-flight equal to the parameter window. The result is 0 while the cursor is paused.
+// UsableCredit returns how many more messages the active consumers could take, if window were their max-in-flight. Deferred
+// credit counts too. The result is 0 while the cursor is paused.
 func (c *Cursor) UsableCredit(window int) (n uint64) {
 	if c.paused {
 		return 0

@@ -87,8 +87,7 @@ func (p *readPlan) add(e *Entry) bool {
 	return true
 }
 
-// planRead returns the sorted seqs to read for x: the entry first, which x is waiting for, and the messages that x may take after
-// it.
+// planRead returns the sorted seqs to read for x: the message that x is waiting for, and those that x may take next.
 func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
 	plan := readPlan{backlog: c.backlog}
 	plan.add(first)

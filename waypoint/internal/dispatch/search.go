@@ -102,8 +102,8 @@ type searchSet struct {
 	// postponed holds the consumers that have skipped listRetry, because they took a retry last and should get a new message
 	// next. They count as caught up, so that Step scans the backlog for them.
 	postponed []*Consumer
-	// leftAfterRetry is search.tookRetry of the last consumer that left, and is inherited by the next consumer to join. Otherwise
-	// every new consumer would begin with a retry, and a client that reattaches for each message would get nothing but retries.
+	// leftAfterRetry passes search.tookRetry from the last consumer that left to the next that joins. Otherwise a client that
+	// reattaches for each message would get nothing but retries.
 	leftAfterRetry bool
 }
 
@@ -255,9 +255,8 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 		return Action{}, true
 	}
 	if !c.isCoveredByMark(e) {
-		// e cannot be sent until the high-water mark (the committed seq up to which messages may be sent) covers e. Wait for the
-		// mark before reading. The caller may free the payload during that wait, so reading first could make the cursor read the
-		// same payload again and again.
+		// Wait for the high-water mark before reading. The caller may free the payload during that wait, so reading first could
+		// load the same payload again and again.
 		return c.waitForMark(e), false
 	}
 	// Queue a read of the payload. Only x waits for the read, and the other consumers are served meanwhile.

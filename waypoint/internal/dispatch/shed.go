@@ -13,8 +13,8 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // has held, because their entries have state, such as refusals, that the scan could not restore. Every kept message can still be
 // sent without further memory.
 func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
-	// Evict nothing during a rescan (see Rescan), when waiting entries cannot be sent until the scan has passed them again. The
-	// scan would need memory to get past an evicted message, and without memory would never reach the entries after that message.
+	// Evict nothing during a rescan. The waiting entries cannot be sent until the scan has passed them again, and without memory
+	// the scan could not get past an evicted message.
 	if c.marks.isRescanning(c.table.next.Seq) {
 		return 0
 	}
@@ -26,9 +26,8 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	// The loop below goes from newest to oldest, so stopping one entry short spares the oldest.
 	limit = min(limit, c.table.waiting.Len()-1)
 
-	// A grouped message ahead of the scan cannot be sent until the scan reaches it. So the scan must not move back past any
-	// grouped message that keeps its entry. Find the newest grouped message that is out (not Waiting). The loop below stops
-	// there, or at a waiting grouped message that must be kept.
+	// The scan must not move back past a grouped message that keeps its entry, because such a message cannot be sent while it is
+	// ahead of the scan. So stop evicting at the newest grouped message that is out, or that a consumer has held or refused.
 	var lastGrouped uint64
 	for seq, e := range c.table.out {
 		if c.groups.isGrouped(&e.Message) {

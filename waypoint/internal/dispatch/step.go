@@ -1,8 +1,7 @@
 package dispatch
 
-// TakeVisits returns and resets a count of the work that grows with the number of consumers or deliveries: the consumers that
-// were checked when a waiting message became ready to send, and the deliveries that were examined after a lost link. The caller
-// adds this count to its estimate of the time that the cursor has used.
+// TakeVisits returns and resets the number of consumers and deliveries that the cursor has examined, when announcing a message or
+// handling a lost link. The caller uses the number to estimate the time that the cursor has used.
 func (c *Cursor) TakeVisits() int {
 	visits := c.visits
 	c.visits = 0
@@ -45,9 +44,8 @@ func (c *Cursor) Step() Action {
 	}
 
 	x := c.consumers.next()
-	// Give x its share of the buckets (sets of message groups). Do so only when the cursor is reconciled, which means that all
-	// routers have reported to this leader, and so have claimed their consumers' old buckets. Moving a bucket changes which
-	// consumer may take which message, so the searches restart.
+	// Give x its share of the buckets, but only after all routers have reported and claimed their consumers' old buckets. Moving
+	// a bucket changes which consumer may take which message, so the searches restart.
 	if c.reconciled && !c.groups.ordered && c.buckets.needsRebalance(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
@@ -151,9 +149,9 @@ func (c *Cursor) hasMemory() bool {
 	case !c.reconciled:
 		return c.table.len() == 0
 	}
-	// The cursor is over its share of memory, but may still add an entry for the backlog's oldest message, which is the next
-	// message if the scanned part has no entries. Otherwise the cursor could stop forever: the shard's record of messages that
-	// were settled out of order counts toward the cursor's memory, and is freed only when the oldest message is settled too.
+	// Even over its share of memory, the cursor may add an entry for the backlog's oldest message. Otherwise it could be stuck
+	// forever: the shard's record of out-of-order settlements counts toward that share, and is freed only when the oldest message
+	// is settled. The oldest message is next if the scanned part has no entries.
 	return c.table.scanned() == 0
 }
 
@@ -195,8 +193,8 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	// The message cannot be sent now, so file it. If the only obstacle is the high-water mark (the committed seq up to which
 	// messages may be sent), the next search finds the message, and waits for the mark.
 	c.putBack(e)
-	// If the message is ungrouped, taker is x, and verdictSkip means that the selector of x does not match. That does not hold
-	// for a grouped message, where verdictSkip may only mean that another consumer has precedence.
+	// For an ungrouped message, verdictSkip means that the selector of x does not match. For a grouped message, it may only mean
+	// that another consumer has precedence.
 	if v == verdictSkip && e.group == nil {
 		return c.passUnselected(x, e)
 	}
@@ -227,8 +225,8 @@ func (c *Cursor) filed(e *Entry) Action {
 
 // intercept locks, withholds or delays a Waiting entry if no consumer may get the message now.
 func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
-	// Call InDoubtUntil (has the message expired by a clock that may be wrong?) before IsExpired. In the opposite order, the
-	// doubt could be resolved between the two calls, and an expired message would be reported as neither expired nor in doubt.
+	// Call InDoubtUntil before IsExpired. Otherwise the doubt could be resolved between the two calls, and an expired message
+	// would appear neither expired nor in doubt.
 	inDoubtUntil := c.backlog.InDoubtUntil(&e.Message)
 	switch {
 	case c.backlog.IsLocked(e.Seq):

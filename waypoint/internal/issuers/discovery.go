@@ -59,8 +59,8 @@ func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
 	if token == "" {
 		return Published{}, anonymousErr
 	}
-	// When sending the token, trust only the service account's CA. The configured from.CA comes from the cluster's replicated
-	// state, so anyone who can edit the issuer could otherwise use their own CA to obtain the node's token.
+	// When sending the token, trust only the service account's CA. Otherwise anyone who can edit the issuer could configure their
+	// own CA, and so obtain the node's token.
 	from.CA = ca
 	if published, err = discover(ctx, from, token); err != nil {
 		return Published{}, fmt.Errorf("with the token and the CA of auth.service-account-dir: %w; without them: %w", err, anonymousErr)

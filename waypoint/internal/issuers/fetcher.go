@@ -38,8 +38,8 @@ const (
 type Config struct {
 	Guard *auth.Guard // provides the list of issuers
 	Fetch func(context.Context, Source) (Published, error)
-	// Commit stores p for the named issuer. It does nothing if p is already stored, or if the issuer's Source has changed during
-	// the fetch, and so differs from the parameter from.
+	// Commit stores p for the named issuer. It does nothing if p is already stored, or if the issuer no longer has the Source
+	// that p was fetched from.
 	Commit func(ctx context.Context, name string, from Source, p Published) error
 	Logger *slog.Logger
 }
@@ -127,8 +127,8 @@ func (f *Fetcher) run(ctx context.Context, w *worker) {
 		case <-ctx.Done():
 		case <-time.After(refreshInterval):
 		case <-w.unknownKey:
-			// If the previous request for an early fetch was less than retryInterval ago, wait instead of dropping this request.
-			// Otherwise forged tokens could use up the rate limit, and suppress the request for a real key rotation.
+			// Enforce the rate limit by delaying the fetch, not by dropping the request. Otherwise forged tokens could use up the
+			// limit and hide a real key rotation.
 			tick.Sleep(ctx, time.Until(nextRequest))
 			nextRequest = time.Now().Add(retryInterval)
 		}

@@ -20,8 +20,8 @@ var (
 )
 
 // newDedupGauge returns the gauge that shows how much of Config.DedupBytes is in use. The gauge counts only each producer's most
-// recent message IDs, which are evicted last. A single busy producer's older IDs are meant to fill the bound, so counting them
-// would show a healthy shard as full.
+// recent message IDs. Older IDs are evicted first and normally fill all spare room, so counting them would show a healthy shard
+// as full.
 func newDedupGauge(cfg *Config) prometheus.Collector {
 	return boundgauge.New(resourceDedup, strconv.Itoa(int(cfg.Shard)), uint64(cfg.DedupBytes), cfg.Machine.Dedup.RecentBytes)
 }

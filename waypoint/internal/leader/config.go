@@ -35,8 +35,8 @@ type Config struct {
 	Machine *shard.Machine
 	Raft    Proposer
 
-	// Serve starts accepting the routers' sessions with this shard, and passes each session to the parameter s; see
-	// rpc.Hub.Serve. Calling stop closes the sessions. Neither Serve nor stop may call a method of s synchronously.
+	// Serve starts accepting the routers' sessions with this shard; see rpc.Hub.Serve. Calling stop closes the sessions. Neither
+	// Serve nor stop may call the rpc.Server synchronously.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
 	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
@@ -68,7 +68,8 @@ type Config struct {
 	// ShortOfLog reports whether publishes should wait, because a snapshot transfer pins the Raft log and the log is running out
 	// of disk space. It is called for each batch, and must not block.
 	ShortOfLog func() bool
-	// Volume returns the disk size in bytes that a majority of the shard's voters reach, or 0 if it is unknown. It must not block.
+	// Volume returns the disk size in bytes that a majority of the shard's voters have or exceed, or 0 if unknown. It must not
+	// block.
 	Volume func() uint64
 	// Clock times the passes over many subscriptions, which have a time limit (batch.ScanBudget). The default is time.Now.
 	// Message ages and expiry use the Raft group's clock instead.

@@ -18,9 +18,8 @@ import (
 
 // control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses.
 //
-// A request first waits in the field updates or operations. When the next batch is built, a collect method adds the change to the
-// batch, and moves the request to the matching "proposed" field. control.applied answers the request when the batch has been
-// applied.
+// A request is queued until the next batch is built. A collect method then adds the change to the batch, and moves the request to
+// a "proposed" list. Once the batch has been applied, control.applied answers the request.
 type control struct {
 	*env
 	links        *linkManager
@@ -104,9 +103,9 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	})
 }
 
-// skipToDeadLetters starts moving a message that an operator skips to its dead-letter address. If the result is true,
-// skipToDeadLetters is responsible for the reply, which it sends when the move has ended or failed. The result is false if the
-// message is not in the backlog, has no dead-letter address, or is already being moved.
+// skipToDeadLetters starts dead-lettering a message that an operator skips. It returns false if the message is not in the
+// backlog, has no dead-letter address, or is already being moved. Otherwise it takes over the reply, and sends it when the move
+// has ended or failed.
 func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
 	if !movesDrops(c.cfg, cur, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
@@ -180,7 +179,6 @@ func (c *control) collectOperations(b *batch.Batch) {
 		case op.collect(b, &cur):
 			c.proposedOperations = append(c.proposedOperations, op)
 		default:
-			// The operation added nothing to the batch, so the response need not wait for the command.
 			op.respond(&cur)
 		}
 	}
@@ -327,8 +325,8 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 		refuse(sub, "amqp:resource-locked", "subscription %d is in use")
 	}
 	if len(u.request.Limits) > 0 {
-		// Meta must get the response only after the next batch has dropped the messages that exceed the new limits. So queue u
-		// again with an empty request, which keeps the response and changes nothing.
+		// New limits may require drops, which the next batch makes. To delay meta's response until then, queue u again with an
+		// empty request.
 		u.request = &pb.UpdateCursorsRequest{}
 		u.busy = nil
 		c.updates = append(c.updates, u)
@@ -337,8 +335,8 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	u.reply(u.response, nil)
 }
 
-// failAll fails all requests when this replica stops leading. The queued requests get a not-leader error. The requests in the
-// command in flight get the parameter unknown as their error, because that command may still be applied.
+// failAll fails all requests when this replica stops leading. Queued requests get a not-leader error. Proposed requests may still
+// take effect, so they get the given "outcome unknown" error.
 func (c *control) failAll(unknown error) {
 	fail := func(updates []*cursorUpdate, operations []*operation, err error) {
 		for _, u := range updates {

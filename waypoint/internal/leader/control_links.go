@@ -13,9 +13,9 @@ import (
 
 // checkLinks handles pb.CheckLinksRequest, with which meta asks whether subscriptions are in use.
 //
-// Before a removal, meta sets LinkCheck.Fence, so that no link can attach between the check and the removal. If the subscription
-// is unused, it then refuses all links whose generation (the number that meta gave the attach) is at most the fence. The checks
-// run after the batch's attaches, so a concurrent attach is either seen by the check or refused by the fence.
+// No link may attach between this check and meta's removal of an unused subscription. Meta numbers each attach with a generation,
+// so it sends such a number as LinkCheck.Fence. If the subscription is unused, the leader then refuses all generations up to the
+// fence. The checks run after the batch's attaches, so a concurrent attach is either seen or refused.
 func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	var failure error
 	response := new(pb.CheckLinksResponse)

@@ -43,15 +43,15 @@ type cursor struct {
 	links   int                       // the number of members that have a link
 	holders map[peer.RouterID]*holder // the routers that may have unsettled deliveries; nil unless shared
 
-	// maybeSeen is the seq up to which messages may have been sent before the core started, by an earlier leader or before a
-	// seek. The next two fields narrow that down.
+	// These three fields say which messages an earlier leader may have sent, or this leader before a seek. No message above
+	// maybeSeen was sent.
 	maybeSeen   uint64
 	maybeSeenAt int64      // a delayed message that is due after this time was not sent
 	startMarks  startMarks // a message above these high-water marks was not sent
 	maxSent     uint64     // the highest seq that this leader has sent
 
 	// Dispatch stops while any of these three fields is set.
-	interruptThrough uint64 // the next batch counts a delivery attempt (an interruption) for the messages up to this seq
+	interruptThrough uint64 // the next batch raises the delivery-count of the messages up to this seq
 	awaitsCommit     bool   // The command in flight seeks, or takes deliveries away from a link; see markWriter.stopUntilApplied.
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
@@ -160,8 +160,8 @@ func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 // because callers put it into a command as the new high-water mark, where 0 means "unchanged".
 func (c *cursor) maxDispatchedSeq() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
-// payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. The ID lets the leader and the router cache a
-// payload that several subscriptions receive. It is 0, for no caching, if no other subscription can receive the payload.
+// payloadID returns the rpc.Deliver.PayloadID for a part of m. The ID lets the leader and the router cache a payload that several
+// subscriptions receive. It is 0, for no caching, if no other subscription can receive the payload.
 func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
 	mayBeShared := m.Shared || c.feed.dispatch.links > c.links
 	if len(payload) == 0 || !mayBeShared {

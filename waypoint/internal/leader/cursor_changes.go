@@ -9,9 +9,8 @@ import (
 )
 
 // This file keeps the leader's in-memory cursors consistent with the replicated state machine. It creates and removes cursors,
-// and tells a cursor's core (the dispatch.Cursor that assigns messages to consumers) when a command has changed the backlog, the
-// position or the limits, and when a consumer joins or leaves. The core scans the backlog in order, and keeps an entry for each
-// unsettled message that it has passed. Throughout, c is the in-memory cursor and cur is the replicated shard.Cursor.
+// and notifies each cursor's core (dispatch.Cursor) of changes to the backlog, position, limits and consumers. Throughout, c is
+// the in-memory cursor and cur is the replicated shard.Cursor.
 
 // add creates a cursor from the applied state.
 func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
@@ -20,9 +19,8 @@ func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
-	// The limiter may have checked the oldest message's TTL before this cursor existed, so assume that it has. With expiryChecked
-	// set, the first delivery schedules a check of the next message. Without that check, the next message could expire and stay
-	// in the backlog.
+	// Make the first delivery schedule an expiry check. The limiter may have checked the oldest message before this cursor
+	// existed, and the next message could then expire unnoticed.
 	c.expiryChecked = true
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
@@ -49,8 +47,7 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	return dispatch.Start{Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastHistory: lastHistory}
 }
 
-// copyHolder copies from cur the generation of the newest link, that link's router (the holder), and the high-water marks, which
-// are the seqs up to which the cursor may send.
+// copyHolder copies the newest link's generation and router, and the high-water marks, from the replicated state.
 func (c *cursor) copyHolder(cur *shard.Cursor) {
 	c.gen = cur.Gen
 	c.highWaterMark = cur.HighWaterMark
@@ -118,15 +115,13 @@ func ackUncommitted(e *dispatch.Entry) {
 }
 
 // releaseIdle frees the memory that cursors no longer need, and removes the idle cursors from dispatcher.active. While memory is
-// low (the DispatchBudget limits each cursor to its share), releaseIdle also restarts the cursors without consumers, to discard
-// the entries of their waiting messages. The next link scans those messages again.
+// low, it also restarts the cursors that have no consumers, which frees their entries. The next link scans those messages again.
 func (d *dispatcher) releaseIdle() {
 	isLowOnMemory := d.cfg.DispatchBudget.EnforcesShares()
 	// Build a new map, because iterating over a Go map costs as much as when the map was largest.
 	active := map[*cursor]struct{}{}
 	for c := range d.active {
-		// A restart discards all entries, and a scan can rebuild only those of waiting messages. So skip a cursor that has a
-		// message in flight, locked or withheld (hasOut).
+		// Skip a cursor that has a message in flight, locked or withheld, because a new scan could not rebuild that entry.
 		if isLowOnMemory && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
 			// A restart also needs c to be consistent with the state machine, so no command may be in flight.
 			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
@@ -177,9 +172,9 @@ func (d *dispatcher) timelineChanged() {
 	}
 }
 
-// collectClock adds a no-op to an empty batch if a cursor waits for the state machine's time to advance, which only a command can
-// cause. collectClock must be the last step in building the batch. The no-op is a RaiseHighWaterMark, and markWriter expects its
-// own operations to come first in that list.
+// collectClock adds a no-op to an empty batch if a cursor waits for the state machine's time, which only commands advance.
+//
+// Call collectClock last. The no-op goes into Cmd.RaiseHighWaterMark, where markWriter expects its own operations to come first.
 func (d *dispatcher) collectClock(b *batch.Batch) {
 	waitsForClock := len(d.needClock) > 0 || b.NeedsClock
 	if waitsForClock && b.Cmd.Empty() {
@@ -217,8 +212,8 @@ func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDroppe
 	if c == nil {
 		return
 	}
-	// The eviction has stopped this cursor, and the next batch may evict again. d.evicted makes leaderState.Step serve the
-	// cursors first, so that this one is not starved.
+	// A cursor sends nothing during an eviction, so repeated evictions could starve it. Make leaderState.Step serve the cursors
+	// before the next batch.
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
 	c.dropping = false
@@ -273,8 +268,7 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 
 // inheritedMark returns the highest seq that an earlier leader may have sent.
 func (d *dispatcher) inheritedMark(cur *shard.Cursor) uint64 {
-	// A high-water mark is set ahead of the messages that are sent, so it may lie above inheritedSeq, the last message that an
-	// earlier leader had.
+	// Marks are set ahead of dispatch, so a mark may lie beyond the last message that an earlier leader had.
 	return min(max(cur.HighWaterMark, cur.PriorityMarks.Max()), d.inheritedSeq)
 }
 

@@ -46,8 +46,8 @@ func (p *cursorPort) Suspended(sub, end uint64) {
 	}
 }
 
-// Resumed implements limiter.Cursors. It only lets the cursor send new messages again. The cursor learns of the messages that
-// were dropped during the suspension separately, through BacklogChanged.
+// Resumed implements limiter.Cursors. Messages that were dropped during the suspension are reported separately, through
+// BacklogChanged.
 func (p *cursorPort) Resumed(sub uint64) {
 	if c := p.dispatcher.find(sub); c != nil {
 		c.end = noEnd

@@ -204,8 +204,8 @@ func (d *deadLetters) dropMoved(b *batch.Batch, s *moveState) {
 	}
 }
 
-// drop makes the batch drop messages. The messages must be ones that dispatch would not send, such as withheld messages, because
-// drop does not stop the cursor while the command is in flight.
+// drop makes the batch drop messages. It does not stop dispatch while the command is in flight, so pass only messages that
+// dispatch would not send, such as withheld ones.
 func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messages ...shard.Range) {
 	change := b.Change(sub)
 	for _, x := range messages {
@@ -247,8 +247,8 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 		case c.movesDrops(d.cfg, cause):
 			d.begin(c, e, cause)
 		default:
-			// Drop the message, because it has no dead-letter address or the subscription never dead-letters (see movesDrops).
-			// The slice order records the keys, so that the command does not depend on the map's iteration order.
+			// Drop the message, because it has no dead-letter address or the subscription never dead-letters. Remember the order
+			// of the keys, to keep the command deterministic.
 			if drops[key] == nil {
 				order = append(order, key)
 			}
@@ -265,9 +265,9 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	}
 }
 
-// scan disposes of a subscription's messages that the state machine has flagged as dead letters, for example under an earlier
-// leader. If the subscription has no link, scan also disposes of the messages that exceed max-deliveries; with a link, dispatch
-// finds those messages. scan returns false if it has used up its time for this batch, and must be called again.
+// scan moves or drops a subscription's messages that the state machine has flagged as dead letters. Normally dispatch finds the
+// messages that exceed max-deliveries, but if the subscription has no link, scan handles those too. A result of false means that
+// scan ran out of time, and must continue in the next batch.
 func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget) bool {
 	cur, ok := d.machine.Cursor(sub)
 	if !ok {
@@ -315,15 +315,14 @@ func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 	return d.moving(cur.Sub) >= maxExpiring && d.MovesExpired(cur)
 }
 
-// movesDrops reports whether a subscription moves messages to a dead-letter address when they are to be dropped for the given
-// cause. A non-durable subscriber that replays a history never does, because it only looks at messages that other subscriptions
-// process.
+// movesDrops reports whether a subscription dead-letters messages for the given cause, instead of just dropping them. A
+// non-durable subscriber that replays a history never does, because it only looks at messages that other subscriptions process.
 func movesDrops(cfg *Config, cur *shard.Cursor, cause model.Cause) bool {
 	_, source := cur.RuleKey(cur.CoveredAddresses())
 	return cause.IsLoss() && !model.IsReaderName(cur.Name) && cfg.Mover.DeadLetterAddress(source, cause) != ""
 }
 
-// movesDrops calls the function movesDrops with the leader's copy of the cursor's state.
+// movesDrops is like the package-level movesDrops, for an in-memory cursor.
 func (c *cursor) movesDrops(cfg *Config, cause model.Cause) bool {
 	return movesDrops(cfg, &shard.Cursor{Name: c.name, BoundQueue: c.boundQueue, View: c.feed.view}, cause)
 }

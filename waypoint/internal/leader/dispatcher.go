@@ -92,9 +92,8 @@ func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	return c.core
 }
 
-// sendLimit returns the highest seq that may be sent now. Normally that is the parameter mark, a committed high-water mark. But
-// while drops are about to be committed, the newest message of the backlog is held back. A gap report needs a delivery to carry
-// it (G6), and if everything were sent before the drops, no delivery would be left.
+// sendLimit returns the highest seq that may be sent now, which is normally the given high-water mark. While drops are pending,
+// the backlog's newest message is held back, so that a delivery is left to carry their gap report (G6).
 func (c *cursor) sendLimit(mark uint64) uint64 {
 	if c.pendingDisposals > 0 || c.dropping {
 		return min(mark, max(min(c.feed.head, c.end), 1)-1)
@@ -155,8 +154,8 @@ func (d *dispatcher) tick() {
 func (d *dispatcher) charge(c *cursor) {
 	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
 	if finder := c.backlog.finder; !c.charge.MayOvertake && finder.Bytes() > 0 {
-		// Memory is short, so give up the search for urgent messages (the finder). Also pause it, or the same search would take
-		// the freed memory again before the core's in-order scan could use that memory (G14).
+		// Memory is short, so free the search for urgent messages. Pause the search too, or it would take the memory back before
+		// the core's scan could use it (G14).
 		finder.Release()
 		finder.Pause(d.epoch.Now())
 		d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
@@ -262,9 +261,9 @@ func (d *dispatcher) waitAtHead(c *cursor) {
 }
 
 // The dispatcher time-slices the cursors, so that a long replay or search delays neither other consumers nor publishers. A
-// quantum is one cursor's turn. A step is one call of dispatcher.run, after which the leader's loop handles incoming events; it
-// is not the core's Step, which yields a single action. A quantum or step ends when it reaches any of its three bounds. For
-// example, with messages of 4 KiB, a quantum ends after 32 messages (128 KiB), and a step after 16 quanta (2 MiB).
+// quantum is one cursor's turn. A step is one call of dispatcher.run (not of the core's Step), after which the loop handles
+// incoming events. Each ends at the first of its three bounds. For example, with messages of 4 KiB, a quantum ends after 32
+// messages (128 KiB), and a step after 16 quanta (2 MiB).
 const (
 	maxQuantumMessages = 64
 	maxQuantumBytes    = 128 << 10
@@ -302,7 +301,7 @@ func (d *dispatcher) run() bool {
 	return !d.ready.IsEmpty()
 }
 
-// serve runs a cursor for one quantum. The result more is true if the cursor used up the quantum and may have more to send.
+// serve runs a cursor for one quantum. It returns what was sent, and whether the cursor may have more to send.
 func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	if !d.isLive(c) {
 		return sent, false
@@ -428,7 +427,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	if c.forwards {
 		out.Stamp = new(d.machine.Stamp(c.sub))
 		out.Stamp.Number = m.After.Messages
-		out.Stamp.Link = l.gen // Use this link's generation, because the state machine's may already be that of a newer link.
+		out.Stamp.Link = l.gen // The state machine may already have a newer link's generation.
 		out.Stamp.Size = uint64(len(m.Payload)) + m.TailSize
 		out.Stamp.Checksum = m.Checksum()
 		out.Stamp.Unsettled = uint64(c.core.Unsettled())

@@ -25,9 +25,8 @@ type env struct {
 	refusing *atomic.Value // the subscriptions that refuse publishes; points to Leader.refusing
 	epoch    *loop.Epoch
 
-	// searcher runs the disk searches for urgent (high-priority) messages, so that they do not queue with the ordinary reads in
-	// the field reader. A search takes far longer than a read, and a queued read holds some of the shard's read memory. So reads
-	// that were queued behind searches would stall the backlogs of all users, in spite of fair queuing (G15).
+	// searcher runs the slow disk searches for urgent (high-priority) messages, apart from the ordinary reads. A queued read
+	// holds some of the shard's read memory, so reads that waited behind searches would stall all users' backlogs (G15).
 	searcher *message.Reader
 
 	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message with a higher seq.
@@ -40,8 +39,8 @@ type env struct {
 // verifyTimeout bounds how long a read waits for a quorum.
 const verifyTimeout = 3 * time.Second
 
-// readVerified calls the function read on a new goroutine, after a quorum has confirmed the leadership, so that a deposed leader
-// returns no stale data. That function must either call reply or return an error.
+// readVerified runs a read on a new goroutine, after a quorum has confirmed the leadership, so that a deposed leader returns no
+// stale data. The callback must either reply or return an error.
 func (e *env) readVerified(reply replyFunc, read func() error) {
 	e.epoch.Go(func() {
 		ctx, cancel := context.WithTimeout(e.epoch.Context(), verifyTimeout)

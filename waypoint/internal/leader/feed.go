@@ -59,9 +59,8 @@ func (tt *feedTable) open(id uint64) *feed {
 	return t
 }
 
-// applied invalidates the cached messages in each range that cmd has prepended to a feed, which extends the feed backward with
-// older messages. The cache may date from before that range was trimmed off the feed. It could then have messages that cmd did
-// not put back, or put back with different running totals.
+// applied invalidates the cache wherever cmd has prepended older messages to a feed. The cache may still have what was in that
+// range before it was trimmed, and the prepended messages or their running totals may differ.
 func (tt *feedTable) applied(cmd *shard.Command) {
 	for _, op := range cmd.Prepend {
 		if recent := tt.recent(op.Feed); recent != nil {

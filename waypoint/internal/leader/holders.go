@@ -95,8 +95,8 @@ func (t *holderTracker) isAwaiting(c *cursor) bool {
 	return ok
 }
 
-// beginLoading counts l as attaching at its router's holder, which it creates if necessary. It reports whether the router is
-// already a committed holder. If not, the batch adds the router.
+// beginLoading records that a link is attaching, and creates a holder for the link's router if necessary. It reports whether that
+// holder is already committed. If not, the batch commits it.
 func (t *holderTracker) beginLoading(b *batch.Batch, c *cursor, l *link) (joined bool) {
 	id := l.session.RouterID
 	h := c.holders[id]
@@ -166,8 +166,8 @@ func (t *holderTracker) checkUnused(c *cursor, h *holder) {
 	}
 }
 
-// reattachDone handles pb.ReattachDone, by which a router reports that it has sent an attach for each of its links. Those
-// attaches are queued until the next batch is built, so the report is queued too, and processReattached handles it after them.
+// reattachDone handles pb.ReattachDone, which means that a router has sent an attach for each of its links. Those attaches may
+// still be queued, so the report is queued too, for processReattached.
 func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reattached, s) }
 
 func (t *holderTracker) processReattached() {
@@ -186,8 +186,7 @@ func (t *holderTracker) processReattached() {
 // redelivered.
 func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	s := t.sessions.Find(h.Router)
-	// The leader knows all deliveries of a router only when the same incarnation has sent ReattachDone, and each of the router's
-	// links has finished attaching.
+	// The router must not have restarted, must have sent ReattachDone, and must have no link that is still attaching.
 	if h.reconciled || h.loading > 0 || s == nil || s.Incarnation != h.Incarnation || !s.Reattached {
 		return
 	}

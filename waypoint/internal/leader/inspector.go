@@ -162,8 +162,7 @@ func (in *inspector) find(req *pb.FindRequest, reply replyFunc) {
 	})
 }
 
-// addMessageStates fills in the dispatch state of each peeked message. If this leader has not loaded the subscription's cursor, c
-// is nil, and c.find returns nil for every message.
+// addMessageStates fills in the dispatch state of each peeked message. The cursor need not be open.
 func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
@@ -293,8 +292,8 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 // publishStalls gives the metrics the stalls that depend on the leader's in-memory state. A metrics scrape derives the remaining
 // stalls from the state machine.
 func (in *inspector) publishStalls() {
-	// Only active cursors are diagnosed below, and a cursor normally becomes active by being woken. A new message does not wake a
-	// cursor that is paused or has no credit, although that cursor is now stalled. So mark such cursors as active here.
+	// Only active cursors are diagnosed below. A new message does not activate a cursor that is paused or has no credit, although
+	// that cursor is now stalled. So activate such cursors here.
 	for _, sub := range in.machine.Changed(&in.diagnosisChanges) {
 		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)

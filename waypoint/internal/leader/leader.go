@@ -71,9 +71,9 @@ type NamedSubscription struct {
 	Name string
 }
 
-// Dropping returns the subscriptions that lose messages at a limit. The result suspended has those that are full and count every
-// new message as dropped. The result recent has the others that have dropped messages within inspect.DropPeriod. Both come from
-// the state machine, and so include the drops under earlier leaders.
+// Dropping returns the subscriptions that lose messages at a limit, including under earlier leaders. Suspended subscriptions,
+// which are full and drop every new message, are listed separately. The others are listed if they have dropped a message within
+// inspect.DropPeriod.
 func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	for _, drop := range l.cfg.Machine.LimitDropTimes() {
 		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
@@ -95,8 +95,8 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 // Rejecting returns the subscriptions that reject publishes at a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
-	// Skip the empty backlogs, except those in the set refusing. An empty backlog rejects only a publish that alone exceeds the
-	// limits, such as a large transaction, and a backlog that has done so is in that set.
+	// An empty backlog rejects only a publish that alone exceeds the limits, such as a large transaction. So skip empty backlogs,
+	// unless Leader.refusing shows that this has happened.
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {

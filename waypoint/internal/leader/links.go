@@ -46,7 +46,7 @@ type sessionLinks struct {
 	byKey    map[linkKey]*link
 	prefixes map[linkKey]*pb.AttachPrefix // the first parts of large Attach messages
 
-	window  shard.Totals // window is the total of messages and bytes, since the session began, that the router accepts.
+	window  shard.Totals // window is how many messages and bytes the router accepts, counted from the start of the session.
 	sent    shard.Totals
 	stalled []*link // links that wait for the window to open
 }
@@ -239,8 +239,7 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		}
 		s := l.session
 		c := lm.openCursor(l.sub)
-		// Before meta removes an unused subscription, it sets a fence: the highest link generation to refuse. That keeps a link
-		// from attaching between meta's check and the removal; see control.checkLinks.
+		// Meta may have fenced off old generations, because it is about to remove the subscription; see control.checkLinks.
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
@@ -463,9 +462,9 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 		if c := lm.dispatcher.find(op.Sub); c != nil {
 			isRestored := c.status.Removed && !op.Status.Removed
 			if m := c.soleMember(); isRestored && !c.shared && m != nil && m.link == nil {
-				// The removed subscription has been restored. The removal ended the link, but the member kept the deliveries so
-				// that outcomes that were still to come would count. Put the deliveries back into the backlog, or they would stay
-				// in flight, and exempt from the limits, until the next attach.
+				// The subscription was removed and is now restored. The removal ended the link, but the member kept its
+				// deliveries so that queued outcomes would count. Return them to the backlog, or they would stay in flight,
+				// exempt from the limits, until the next attach.
 				lm.dispatcher.leave(c, m)
 			}
 			c.status = op.Status
@@ -477,8 +476,7 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 	}
 }
 
-// attachApplied hands an exclusive cursor to a new generation. The parameter accepted says whether the state machine accepted the
-// link's Attach.
+// attachApplied hands an exclusive cursor to a new generation, once the state machine has accepted or refused the link's Attach.
 func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	c := lm.dispatcher.find(l.sub)
 	cur, ok := lm.machine.Cursor(l.sub)
@@ -509,8 +507,7 @@ func (lm *linkManager) detachApplied(l *link) {
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	}
-	// End the generation only if the cursor has no link. If it has one, the same batch has attached a newer generation, whose
-	// member must stay.
+	// If the cursor has a link, the same batch has attached a newer generation, which must not be ended.
 	if cur, ok := lm.machine.Cursor(l.sub); ok && l.cursor.links == 0 {
 		lm.endGeneration(l.cursor, &cur)
 	}

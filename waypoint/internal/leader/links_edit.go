@@ -26,9 +26,8 @@ func (lm *linkManager) editsApplied(b *batch.Batch) {
 	}
 }
 
-// recheckGrants resets the session of each router that has a link to c but whose grant does not cover the new address of c (G13).
-// The router then reconnects and reattaches all its links, as it does when its grant changes, and the leader refuses the link to
-// c.
+// recheckGrants ends the links whose router has no grant for the subscription's new address (G13). It does so by resetting the
+// router's session. The router then reattaches all its links, and the leader refuses this one.
 func (lm *linkManager) recheckGrants(c *cursor) {
 	for _, m := range c.members {
 		if l := m.link; l != nil && l.session.CheckAttach(c.sub) != nil {

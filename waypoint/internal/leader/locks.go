@@ -10,9 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// lockTable holds, by subscription and seq, the messages for which an unfinished transaction has an outcome. A transaction's part
-// (its publishes and outcomes in this shard) locks those messages from when it is added to a batch until it commits or aborts. A
-// locked message is not dispatched, dropped, dead-lettered, or settled by another transaction.
+// lockTable holds, by subscription and seq, the messages for which an unfinished transaction has an outcome. The lock begins when
+// the transaction is added to a batch, and ends with the commit or abort. A locked message is not dispatched, dropped,
+// dead-lettered, or settled by another transaction.
 //
 // A lock does not affect the message's current delivery, which stays with the link, and goes back to the backlog if the link
 // ends. A locked message blocks its message group, because after an abort the message would otherwise be delivered behind later
@@ -44,8 +44,8 @@ type sessionDeliveries struct {
 	from *session
 }
 
-// Ready reports whether Check may be called for the outcomes. That requires that each outcome's link has finished attaching, so
-// that the leader knows the link's deliveries, or that the router will not attach the link any more.
+// Ready reports whether Check may be called. Check needs to know each link's deliveries, so Ready is false while any outcome's
+// link is attaching or may still reattach.
 func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
 		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
@@ -61,9 +61,8 @@ func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 // Check converts outcomes into settlements, which are the operations that take effect when the transaction commits. It returns a
 // refusal unless each delivery is unsettled and still belongs to the outcome's link.
 //
-// That includes a message that a retention limit has dropped, for two reasons. The shard cannot distinguish a dropped message
-// from a message that another consumer has settled. And a gap reports the message as dropped, so the message must not also count
-// as processed.
+// Check refuses even if a retention limit has dropped the message. The shard cannot tell that case from a message that another
+// consumer has settled. Also, a message that a gap reports as dropped must not count as processed too.
 func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {

@@ -137,8 +137,8 @@ func (w *markWriter) collect(b *batch.Batch) {
 	w.wanted = queue.Emptied(w.wanted)
 }
 
-// collectAtHead raises the high-water marks of the cursors that wait at the head of t. The batch appends messages to t, and the
-// parameter last is the seq of the last one. The messages can then be dispatched as soon as they are stored.
+// collectAtHead lets the cursors that wait at a feed's head send new messages as soon as they are stored. It raises the cursors'
+// high-water marks to cover the last seq that the batch appends.
 func (w *markWriter) collectAtHead(b *batch.Batch, t *feed, last uint64) {
 	td := &t.dispatch
 	// Usually even the lowest mark of the waiting cursors covers the new messages, and the loop can be skipped.
@@ -209,8 +209,8 @@ func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	return through
 }
 
-// stopUntilApplied stops dispatch from c until the batch is applied. If the parameter through is not 0, it also adds an
-// interruption of the messages up to that seq.
+// stopUntilApplied stops dispatch from c until the batch is applied. Unless the given seq is 0, it also interrupts the messages
+// up to that seq.
 func (w *markWriter) stopUntilApplied(b *batch.Batch, c *cursor, through uint64) {
 	c.awaitsCommit = true
 	w.proposedStops = append(w.proposedStops, c)

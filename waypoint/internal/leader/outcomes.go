@@ -104,7 +104,7 @@ func (q *outcomeQueue) settleLate(c *cursor, x *dispatch.Consumer, o *rpc.Outcom
 	switch e := c.core.PastDelivery(x, o.Seq, o.Attempts); {
 	case e == nil:
 	case o.State == rpc.Accepted:
-		// x has not seen the gap report of the message's current delivery, so free that report to be sent again.
+		// The message may have been redelivered with a gap report. x has not seen that report, so it must be sent again.
 		c.gaps.Returned(&e.GapTicket)
 		c.core.AcceptLate(x, e)
 	case c.core.Reclaim(x, e):
@@ -200,8 +200,7 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if c.outcomes.annotations == nil {
 		c.outcomes.annotations = map[uint64][]byte{}
 	}
-	// Subtract the size of any annotations that this replaces. Those of an earlier delivery may still be queued if a seek has
-	// voided that delivery's outcome.
+	// This may replace the annotations of an earlier delivery, which stay queued if a seek has voided that delivery's outcome.
 	q.annotationBytes += int64(len(encoded) - len(c.outcomes.annotations[o.Seq]))
 	c.outcomes.annotations[o.Seq] = encoded
 	return true
@@ -265,8 +264,8 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 		case result == dispatch.Returned:
 			q.collectReturn(b, c, e)
 		case q.hasDeadLetterAddress(c, causeOf(result)):
-			// The result is Rejected or Exhausted (max-deliveries is reached), here and in the two cases below. Those cases have
-			// no dead-letter address, and drop the message.
+			// From here on, the result is Rejected or Exhausted (max-deliveries is reached). Without a dead-letter address, the
+			// cases below drop the message.
 			q.collectDeadLetter(b, c, e)
 		case result == dispatch.Rejected:
 			settle(&rejected, e)
@@ -347,7 +346,7 @@ func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64)
 	b.Size += len(encoded) + batch.OpBytes
 }
 
-// applied acknowledges the batch's outcomes, and calls the parameter move for each new dead letter.
+// applied acknowledges the batch's outcomes, and passes each new dead letter to the callback.
 func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
 	for _, c := range q.proposed {
 		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
@@ -398,8 +397,8 @@ func (e *env) hasDiskForAnnotations(sub uint64) bool {
 	return cur.Status.DiskLimit == 0 && !exceedsShare
 }
 
-// withStoredAnnotations merges the parameter encoded into a message's stored annotations, and returns the result. Reading them
-// blocks the leader's loop, but is probably served from cache, because the message was recently read for its delivery.
+// withStoredAnnotations returns a message's stored annotations merged with new ones. The read blocks the leader's loop, but
+// probably hits the cache, because the message was recently read for its delivery.
 func (e *env) withStoredAnnotations(sub, seq uint64, encoded []byte) []byte {
 	if e.machine.AnnotationVersion(sub, seq) == 0 {
 		return encoded

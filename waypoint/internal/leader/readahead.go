@@ -51,7 +51,7 @@ type cursorReads struct {
 	// The state of the reads for the core's sequential scan.
 	ahead   readBuffer
 	after   uint64 // the scan has passed this seq
-	scanned uint64 // cursorReads.ahead has every unsettled message above cursorReads.after, up to this seq
+	scanned uint64 // the buffer has every unsettled message from the scan's position up to this seq
 	running bool
 	id      uint64 // identifies the latest read; the results of earlier reads are ignored
 	turn    replay.Turn
@@ -68,8 +68,7 @@ type cursorReads struct {
 	postponed *waitingRead // a read that the core has requested and that waits for memory, or nil
 }
 
-// waitingRead is a request to read waiting messages. The read must include the seq in the field wanted, and includes as many
-// others of seqs as fit.
+// waitingRead is a request to read as many of seqs as fit in one read, always including waitingRead.wanted.
 type waitingRead struct {
 	seqs   []uint64
 	wanted uint64
@@ -91,8 +90,8 @@ func (b readBuffer) len() (n int) {
 	return n
 }
 
-// next returns the first message whose seq is above the parameter after, if that message is in memory. If m is nil, either the
-// backlog has no further message (atEnd), or a read is needed.
+// next returns the first message above the given seq, if that message is in memory. If m is nil, either the backlog has no
+// further message (atEnd), or a read is needed.
 func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd bool) {
 	cr := &c.reads
 	if after < cr.after {
@@ -431,9 +430,8 @@ func (r *readAhead) readNew(c *cursor) {
 	wanted := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
-		// Memory is short, so read only what the cursor can send: readAhead.yield would discard the rest. But a scan that skips
-		// messages needs more than the consumers' credit, so read at least as many as it has skipped. That doubles the size of
-		// successive reads.
+		// Memory is short, so read only what the cursor can send, because readAhead.yield would discard the rest. A scan that
+		// skips messages needs more than that. Reading as many as it has skipped doubles the size of each read.
 		n = min(max(1, wanted, cr.skipped), maxQuantumMessages)
 	}
 	if r.isPaced(c) {
@@ -503,8 +501,7 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	})
 }
 
-// bufferWaiting adds the result of a read to the waiting cache. The parameter deleted lists the messages that the read did not
-// find, which the core is told not to send.
+// bufferWaiting adds the result of a read to the waiting cache, and tells the core not to send the messages that were not found.
 func (r *readAhead) bufferWaiting(c *cursor, messages []message.Message, deleted []uint64) {
 	if !r.waitingCacheHasRoom(c, 0) {
 		r.clearWaitingCache(c) // Make room by evicting the cached messages, which no consumer has wanted so far.
@@ -595,8 +592,8 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
-	// cursor.payloadID needs only the message's seq, and whether other feeds store the message too. The latter is known only for
-	// a cached message, so otherwise pass a stub with the seq.
+	// cursor.payloadID needs only the seq, and whether other feeds store the message too. If the message is not cached, use a
+	// stub, which assumes that they do not.
 	m := cmp.Or(l.cursor.feed.recent.At(f.seq), &message.Message{Seq: f.seq})
 	l.session.Send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,

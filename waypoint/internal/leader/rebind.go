@@ -98,8 +98,7 @@ func (r *rebinder) applied() {
 	}
 }
 
-// failAll fails all requests when this replica stops leading. The parameter unknown is the error, which leaves open whether a
-// request has taken effect.
+// failAll fails all requests when this replica stops leading. The error must leave open whether a request has taken effect.
 func (r *rebinder) failAll(unknown error) {
 	for _, job := range r.pending {
 		job.reply(nil, unknown)

@@ -146,8 +146,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	return nil
 }
 
-// awaitBackfill starts extending the cursor's feed backward toward the target position, which is the parameter after. When the
-// backfill has ended, the request is queued to be decided again, unless the backfill has failed.
+// awaitBackfill starts extending the cursor's feed backward toward the seek's position. If the backfill succeeds, the request is
+// queued to be decided again.
 func (s *seeker) awaitBackfill(job *seekJob, target *replay.Target, after uint64) error {
 	if err := target.CheckBackfill(); err != nil {
 		return err
@@ -202,8 +202,8 @@ func (s *seeker) applied() {
 	s.proposed = queue.Emptied(s.proposed)
 }
 
-// failAll fails all requests when this replica stops leading. The waiting requests get a not-leader error. The proposed requests
-// get the parameter unknown as their error, because their command may still be applied.
+// failAll fails all requests when this replica stops leading. Waiting requests get a not-leader error. Proposed requests may
+// still take effect, so they get the given "outcome unknown" error.
 func (s *seeker) failAll(unknown error) {
 	for _, job := range s.proposed {
 		job.reply(nil, unknown)

@@ -129,8 +129,8 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		// A consumer has credit and room in its window, but the router has no memory for more deliveries.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
-		// The router that has not reported may hold messages from an earlier leader, or own the message groups that the attached
-		// consumers wait for.
+		// The missing router may hold messages from an earlier leader, or own the message groups that the attached consumers wait
+		// for.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
 		s := x.unacked(rpc.StallConsumerBusy)
@@ -289,8 +289,8 @@ func (x *diagnosis) held() *pb.Stall {
 	return s
 }
 
-// hold describes the messages that wait behind failing messages. An ordered cursor does not read beyond a failing message, so the
-// core does not know the rest of the backlog, and hold adds those messages to the core's count.
+// hold describes the messages that wait behind failing messages. An ordered cursor stops reading at a failing message, so the
+// unread rest of the backlog is added to the core's count.
 func (c *cursor) hold(backlog uint64) dispatch.Hold {
 	h := c.core.Hold()
 	if h.Groups > 0 && c.core.IsOrdered() {

@@ -243,8 +243,8 @@ func (s *leaderState) Step() time.Duration {
 		// by the next batch.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case linger > 0:
-		// The next batch is delayed for publishers, and all other work for that batch waits too. If that work got a command of
-		// its own now, the publishers would have to wait for that command before theirs.
+		// The next batch is waiting for publishers. Other work waits too, because a separate command for that work would delay
+		// them.
 		return min(linger, s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
 		return 0 // These components need a batch, and no incoming event would wake the loop for them, so do not sleep.
@@ -260,9 +260,10 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
 
-	// The order of the next three calls matters. Attaches precede outcomes, because an attach queues the outcomes that arrived
-	// while the link was attaching. Departures (links and routers that go away) follow outcomes, because a link detaches only
-	// once all its outcomes are collected, and because a delivery that has an outcome must not also be counted as interrupted.
+	// The order of these three calls matters:
+	//   - An attach queues the outcomes that arrived while the link was attaching, so attaches come first.
+	//   - A link detaches only once its outcomes are collected, and a delivery with an outcome must not also count as
+	//     interrupted. So departures come last.
 	s.links.collectAttaches(b)
 	s.outcomes.collect(b)
 	s.links.collectDepartures(b)
@@ -289,9 +290,9 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.pruner.Collect(b)
 	s.trimmer.Collect(b)
 
-	// The cleanup precedes publishes, which must see which uploads of large messages and which deduplication state the command
-	// deletes. A command that changes subscriptions or limits takes no publishes, because they would be checked against the old
-	// subscriptions and limits.
+	// The cleanup deletes uploads and deduplication state. It precedes publishes, which must see those deletions.
+	//
+	// A command that changes subscriptions or limits takes no publishes, because they would be checked against the old state.
 	s.ingest.CollectCleanup(b)
 	if !s.ingest.WaitsForLogSpace() {
 		if mayDrop && !b.ChangesSubscriptions() {
@@ -350,8 +351,8 @@ func (s *leaderState) propose() {
 	s.epoch.Propose(data, func(result any) {
 		took := s.epoch.Now().Sub(start)
 		s.metrics.BatchApplied(took)
-		// Delay the next batch for the publishers that were just acknowledged only if that batch has room for them. Their next
-		// messages are assumed to be as large as this command, and come on top of the queued publishes.
+		// Linger only if the next batch has room for more than the queued publishes. Assume that the publishers that were just
+		// acknowledged will send as much again.
 		if hasRoom := int64(size)+s.ingest.QueuedBytes() < int64(s.cfg.CommandBytes); hasRoom {
 			s.linger.Applied(s.epoch.Now(), took, s.ingest.ProposedItems())
 		}

@@ -65,8 +65,8 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 	}
 }
 
-// significant reports whether the status differs enough from the parameter last, the status that was last sent: the backlog has
-// changed by more than a tenth, or the gap, the limits or the pause have changed at all.
+// significant reports whether the status has changed enough since it was last sent: the backlog by more than a tenth, or the gap,
+// the limits or the pause at all.
 func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) bool {
 	differs := func(a, b uint64) bool { return max(a, b)-min(a, b) > min(a, b)/10 }
 	backlog, _ := n.machine.Backlog(c.sub)
@@ -109,7 +109,7 @@ func (n *statusNotifier) update(c *cursor) {
 		// There is no oldest message, or the cache has it.
 		var old message.Oldest
 		if m := recent.After(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
-			// All messages up to the floor are settled, and the next one never is, so m is the oldest of the backlog.
+			// The first message above the floor is always unsettled, so m is the oldest of the backlog.
 			old = message.Oldest{Time: m.Time, OK: true}
 		}
 		n.send(c, old)

@@ -56,8 +56,8 @@ func (e *Epoch) Post(f func()) {
 	})
 }
 
-// PostOr is like Post, but calls the function ended instead of f if the epoch is over by then. If the loop is already closed,
-// that function runs on the caller's goroutine.
+// PostOr is like Post, but runs the second callback instead of f if the epoch is over by then. If the loop is already closed,
+// that callback runs on the caller's goroutine.
 func (e *Epoch) PostOr(f, ended func()) {
 	queued := e.loop.inbox.put(func() {
 		if e.ended {
@@ -86,8 +86,8 @@ func (e *Epoch) End(reason string) {
 func (e *Epoch) Restart(reason string) {
 	if !e.ended {
 		e.loop.endEpoch(reason)
-		// followLeadership begins an epoch only if Raft's epoch number exceeds lastID. That number has not changed, so lower
-		// lastID.
+		// followLeadership begins an epoch only for a Raft epoch number above lastID. Lower lastID, so that the unchanged number
+		// qualifies again.
 		e.loop.lastID--
 		e.loop.inbox.put(e.loop.followLeadership)
 	}
@@ -96,9 +96,9 @@ func (e *Epoch) Restart(reason string) {
 // Proposing reports whether a proposal is in flight.
 func (e *Epoch) Proposing() bool { return e.applied != nil }
 
-// Propose replicates the command in data. Once the state machine has applied the command, Propose passes the result of Apply to
-// the callback applied, on the loop's goroutine. Propose retries while Raft is overloaded. Any other error ends the epoch, and
-// the callback is never called. Propose takes ownership of data, and panics if a proposal is already in flight.
+// Propose replicates a command. Once the command is applied, the callback gets the state machine's result, on the loop's
+// goroutine. Propose retries while Raft is overloaded. Any other error ends the epoch, and the callback is never called. Propose
+// takes ownership of data, and panics if a proposal is already in flight.
 func (e *Epoch) Propose(data []byte, applied func(result any)) {
 	if e.Proposing() {
 		panic("loop: a proposal is already in flight")

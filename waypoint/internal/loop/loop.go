@@ -195,8 +195,8 @@ func (l *Loop) followLeadership() {
 		// still queued.
 		return
 	}
-	// End the epoch if the replica no longer leads, or if Raft's epoch number has changed. Only the latest report is kept, so if
-	// the leadership was lost and regained since the previous call, the changed number is the only sign.
+	// End the epoch if the replica no longer leads. A changed epoch number also ends it, because the leadership may have been
+	// lost and regained since the previous call.
 	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
 		l.endEpoch(reasonNotLeader)
 	}

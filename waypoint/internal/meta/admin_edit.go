@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CheckEdit returns an *rpc.Error unless the policy and the kind of subscription allow an edit of the address, selector or
-// sharing of s. The parameter requested holds the limits that the operator and the client have set on s.
+// CheckEdit returns an *rpc.Error if the address, selector or sharing of s may not be edited as asked. The caller passes the
+// limits that the operator and the client have requested for s.
 func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Limits, in *pb.EditSubscriptionRequest) error {
 	refuse := func(format string, args ...any) error {
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, format, args...)
@@ -53,13 +53,13 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
 			return limits.Overflow == model.OverflowReject
 		}
-		// A new binding must not make a queue drop messages if its users expect it to reject publishes when full. They expect
-		// that if any of these has the overflow mode reject:
+		// Refuse a binding that would make a full queue drop messages when its users expect it to reject publishes. They expect
+		// that in three cases:
 		//
-		//   - The queue with its current address, even if that has no binding left, because the queue may still hold messages.
-		//   - The new bindings, so that the result does not depend on the order in which a client binds.
-		//   - The requested limits. If the policy allows reject only for one binding's key, the queue loses the mode when that
-		//     binding is removed, and only the request still shows the intent.
+		//   - The queue rejects today. This counts even if no binding is left, because the queue may still hold messages.
+		//   - The new bindings alone would reject. This makes the result independent of the order of binding.
+		//   - A client or operator has requested reject. The policy may have allowed that mode only for a binding that has since
+		//     been removed.
 		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
 		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)
@@ -76,9 +76,8 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	return nil
 }
 
-// loweredByMove describes the limits that the policy would lower if a subscription's address changed. The parameter from is the
-// old address. The result is empty if no limit would be lowered. Callers refuse a move that lowers limits, because an edit must
-// not drop messages.
+// loweredByMove describes the limits that the policy would lower if a subscription moved between two addresses, or returns "" if
+// there are none. Callers refuse such a move, because an edit must not drop messages.
 func loweredByMove(policy *model.Policy, from, to string, requested model.Limits) string {
 	before, _ := policy.Resolve(from, requested)
 	after, _ := policy.Resolve(to, requested)

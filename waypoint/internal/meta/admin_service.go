@@ -462,8 +462,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		q.fail(err)
 		return
 	}
-	// Check only the user's caps, which do not count a deleted subscription. The cluster's bounds have counted it all along. The
-	// old max-bytes must fit in full.
+	// Check the user's caps, in which the old max-bytes must fit in full. The cluster's bounds need no check, because they also
+	// count deleted subscriptions.
 	restored := &Subscription{Identity: s.Identity, Limits: s.Limits}
 	if _, ok := as.admission.admitToCaps(q, restored, true, func() { as.undelete(q, in) }); !ok {
 		return

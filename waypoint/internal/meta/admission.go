@@ -79,11 +79,10 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 // admitToCaps is the part of admit that applies the policy's caps. It returns the max-bytes that s may have.
 func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry func()) (granted uint64, ok bool) {
 	policy, _ := ad.machine.Policy()
-	// The payer is the owner or, for a queue, the user whose client caused the creation, if that user is recorded.
 	user := s.payer()
 	caps := policy.CapsFor(user)
 	if s.Identity.Queue && policy.IsDeadLetterAddress(s.Address) {
-		// Double the caps for a dead-letter queue, because a user who has reached the caps still needs one for each queue.
+		// A user who has reached the caps still needs a dead-letter queue for each queue, so double the caps.
 		for _, limit := range []*uint64{&caps.MaxQueues, &caps.MaxSubscriptions, &caps.MaxBytes} {
 			*limit += min(*limit, model.Unlimited-*limit) // saturates at model.Unlimited
 		}
@@ -115,8 +114,7 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	return 0, false
 }
 
-// isTooSmall reports whether a new subscription must be refused, because the user's caps grant too little of the wanted
-// max-bytes.
+// isTooSmall reports whether the granted max-bytes is so low that the new subscription must be refused.
 func isTooSmall(granted, wanted uint64, strict bool) bool {
 	return granted < wanted && (strict || granted < minGrantBytes)
 }

@@ -24,8 +24,7 @@ type applyResult struct {
 type outcome struct {
 	code outcomeCode
 	id   uint64 // For MetaCreate, id is the new subscription or, with codeNameTaken, the subscription that has the name.
-	// gen is the subscription's generation, which numbers its attaches: the new one after MetaAttach, the current one after
-	// MetaRemove.
+	// gen is the subscription's generation after a MetaAttach or MetaRemove.
 	gen      uint64
 	previous routerID // for MetaAttach and MetaRemove: the router that had the link, if any
 	moved    []string // For MetaSetPolicy with codeInUse, moved lists the addresses that would move to another shard.
@@ -160,7 +159,7 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
 	if old.Identity.Bound && s.State != old.State {
-		// Routers track which names are bound queues, and with its new state this queue may have taken or released its name.
+		// A change of state may take or release the bound queue's name, and routers track those names.
 		a.logInterestChange(old.queueAddress())
 	}
 	for _, address := range addresses {
@@ -170,7 +169,6 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	}
 }
 
-// startEpoch makes this entry's index the current epoch.
 func (a *applyContext) startEpoch() {
 	a.header.Epoch = a.index
 	a.headerChanged = true
@@ -267,7 +265,7 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 		// The edit has already been applied. This operation is a retry that was proposed while the first attempt was in flight.
 		return outcome{}
 	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
-		// The compare-and-set has failed. (An empty BaseVersion skips the comparison, and overwrites any policy.)
+		// The compare-and-set has failed. An empty BaseVersion overwrites any policy.
 		return outcome{code: codeStale}
 	}
 	if moved := a.movedByLocked(policy, nil); len(moved) > 0 {

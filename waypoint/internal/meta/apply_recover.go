@@ -8,10 +8,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file applies the operations of a recovery or restore, which Recover proposes and meta.proto documents.
+// A recovery or restore restarts the cluster from a surviving replica or a backup, so meta's latest log entries may be lost.
+// Shards and routers may still remember the effects of those entries. This file applies the two operations with which
+// Machine.Recover resolves that: adopt rebuilds a lost subscription, and recover resets routers and links.
 
-// adopt handles a cursor that a shard has but meta has no record of, by creating an active subscription under the cursor's ID.
-// The outcome's id is the subscription that previously had the name, or 0.
+// adopt saves the backlog of a subscription that meta has lost, but whose cursor still exists in a shard. It recreates the
+// subscription with the original ID. If another subscription has the same name, the newer of the two wins and the older is
+// deleted. On success, outcome.id is the subscription that lost the name, or 0.
 func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	name := nameKeyOf(o.Create.Identity)
 	holders := []uint64{a.names[name], a.replacements[name]}
@@ -19,7 +22,7 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	case o.Id == 0 || a.subs[o.Id] != nil || o.Create.Replaces != 0:
 		return outcome{code: codeStale}
 	case slices.Max(holders) > o.Id:
-		// IDs grow with the log index, so the name's current holder is the newer subscription, and keeps the name.
+		// A higher ID means a newer subscription, so the lost subscription is the older one. The caller removes its cursor.
 		return outcome{code: codeNameTaken, id: slices.Max(holders)}
 	}
 	for _, id := range holders {
@@ -27,8 +30,7 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 			a.softDelete(id, "replaced: a recovery found a newer subscription of the same name", o.UndeleteMs)
 		}
 	}
-	// The cursor already exists, and no leader is running to take the subscription through its creation, so do all steps in this
-	// entry.
+	// Meta's leader normally proposes these three steps one by one, but no leader runs during a recovery.
 	a.insert(o.Id, o.Create)
 	a.addInterest(&pb.MetaAddInterest{Id: o.Id, ShardLimitsVersion: a.index})
 	a.activate(&pb.MetaActivate{Id: o.Id})
@@ -36,20 +38,22 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 }
 
 func (a *applyContext) recover(o *pb.MetaRecover) outcome {
-	// Forget all routers. A router that outlives the recovery registers again, and reports the publishes that it accepted in the
-	// meantime.
+	// Forget all routers. A router that is still running registers again, and reports the publishes that it accepted without a
+	// lease.
 	for id := range a.routers {
 		delete(a.routers, id)
 		a.changedRouters.add(id)
 	}
-	// Restart the expiry of all subscriptions, so that the age of a backup does not expire them. The next leader records the time
-	// since this entry as a clock jump, which ages every timestamp up to this entry. Links therefore count as detached slightly
-	// after this entry.
+	// Treat every subscription as just detached, so that its expiry starts over. Otherwise, restoring a week-old backup would
+	// expire every subscription with a shorter timeout.
+	//
+	// The next leader will notice the missing week, and add it to the age of every timestamp at or before a.time (see
+	// clustertime.Jump). A slightly later timestamp is not affected.
 	restart := a.time + clustertime.Tolerance
 	for _, id := range slices.Sorted(maps.Keys(a.subs)) {
 		a.update(id, func(s *Subscription) {
-			// Raise the generation (the fencing token of an attach) to the recovery's ID, so that new links outrank any link that
-			// attached in the log entries that were lost.
+			// New links must outrank the links whose attaches meta has lost. The higher generation wins, and the recovery's ID
+			// exceeds every lost generation.
 			s.Gen = max(s.Gen, o.Id)
 			s.LinkRouter = routerID{}
 			s.DetachedAt = restart
@@ -57,8 +61,8 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 			s.FirstDetachedAt = 0
 		})
 	}
-	// A router's table of stored addresses may reflect log entries that were lost, so incremental updates cannot correct it.
-	// Clear the log of changes, so that every router gets the full table.
+	// Make every router reload its whole table of stored addresses. The table may contain changes that meta has lost, which
+	// incremental updates from interestLog would never undo.
 	a.startEpoch()
 	a.interestLog = nil
 	a.trimmedEpoch = a.index

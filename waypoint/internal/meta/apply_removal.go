@@ -48,8 +48,8 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 		// Removing.
 		return outcome{}
 	}
-	// A removal that a link has requested, or that requires an unused subscription, is valid only if no link has attached since
-	// generation o.Gen. An o.Gen of 0 disables this check, unless o.Unused is set, in which case no link may ever have attached.
+	// A conditional removal fails if a link has attached since generation o.Gen. An o.Gen of 0 normally means no condition, but
+	// with o.Unused it means that no link may ever have attached.
 	conditional := o.Gen != 0 || o.Unused
 	if conditional && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
@@ -108,8 +108,7 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		s.State = Active
 		s.Reason = ""
 		s.Deletion = deletion{}
-		// Keep the subscription shared if a MetaShare, which sets WasExclusive, was applied after the leader copied the identity
-		// into o.
+		// The subscription may have become shared after the leader built o.Identity, and must then stay shared.
 		s.Identity = proto.CloneOf(o.Identity)
 		s.Identity.Shared = s.Identity.Shared || s.Revision.GetWasExclusive()
 		s.LimitsVersion = a.index // the shard learns of the restore along with the limits
@@ -170,8 +169,7 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	return outcome{}
 }
 
-// releaseInterest uncounts a subscription from an address, undoing holdInterest. It returns the epoch (the version of the stored
-// addresses) that routers must acknowledge, or 0 if routing is unchanged.
+// releaseInterest undoes holdInterest. It returns the epoch that routers must acknowledge, or 0 if routing is unchanged.
 func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest.Count--; interest.Count == 0 {

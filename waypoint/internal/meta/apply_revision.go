@@ -73,9 +73,9 @@ func (a *applyContext) finishRebind(o *pb.MetaFinishRebind) outcome {
 		if old.hasAddresses(s.Address) {
 			return
 		}
-		// The edit has not waited for lost routers (those whose leases have expired), which may therefore accept publishes to the
-		// new addresses without storing them (G2). Record a loss of unknown size for each such router. Count 1 message for each,
-		// because rpc.PartitionLoss.Latest takes the higher count to be the newer state.
+		// The edit has not waited for routers whose leases have expired, so they may accept publishes to the new addresses
+		// without storing them (G2). Record an unknown loss for each such router. Add 1 message too, because
+		// rpc.PartitionLoss.Latest recognizes a newer loss by its higher count.
 		for _, lost := range a.unknownLosses() {
 			s.Losses = addLoss(s.Losses, lost.routerID, 1, false, true)
 		}

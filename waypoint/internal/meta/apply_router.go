@@ -123,9 +123,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		missed[id] = o.Other
 	}
 	if o.Other > 0 {
-		// These publishes were counted without their address, so any subscription may have missed them if the router did not know
-		// that its address is stored. That is the case if the address became stored after o.Epoch, the newest epoch that the
-		// router knew.
+		// The router counted these publishes without recording their addresses. It knew the stored addresses only up to o.Epoch,
+		// so add the count to every subscription whose address became stored later.
 		for address, interest := range a.interests {
 			if interest.Since > o.Epoch {
 				for id := range a.byAddress[address] {
@@ -224,7 +223,7 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 	for len(losses) > maxLosses {
 		oldest := slices.IndexFunc(losses, func(l routerLoss) bool { return l.Known && l.routerID != routerID{} })
 		if oldest < 0 {
-			return losses // Unknown losses cannot be merged, so the list stays longer than maxLosses.
+			return losses // only unknown losses remain
 		}
 		sum := losses[oldest].AtMost
 		losses = slices.Delete(losses, oldest, oldest+1)

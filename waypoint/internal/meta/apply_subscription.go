@@ -66,8 +66,7 @@ func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 
 func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	s := a.subs[o.Id]
-	// Besides a new subscription, this operation applies to a retiring queue (one that was to be removed if unused) that turned
-	// out to be in use, and returns to service.
+	// The operation also returns a retiring queue to service, if the queue turned out to be in use.
 	if s == nil || (s.State != Creating && !s.isRetiring()) {
 		return outcome{code: codeNotFound}
 	}
@@ -149,9 +148,9 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	return outcome{}
 }
 
-// unknownLosses returns a loss of unknown size for each lost router, because such a router may be accepting publishes without
-// storing them. An incarnation (one run of a router) is skipped if a later one has registered. The earlier one is then certainly
-// dead, because only one process can hold a data directory.
+// unknownLosses returns a loss of unknown size for each lost router, which may be accepting publishes without storing them. If a
+// router has restarted and registered again, its earlier run is skipped. That process must be dead, because only one process can
+// hold a data directory.
 func (a *applyContext) unknownLosses() []routerLoss {
 	var losses []routerLoss
 	for id, r := range a.routers {
@@ -209,7 +208,7 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 		// The report is about an earlier link, and must not start the expiry while a later link is current.
 		return outcome{code: codeStale}
 	case s.DetachedAt != 0 && event <= s.DetachEvent && s.DetachEvent != routerLost:
-		// This event, or the end of a wider scope (link, then session, then connection), is already recorded. routerLost is only
+		// Nothing is new: meta has recorded this event or a later one, in the order link, session, connection. routerLost is only
 		// a presumption, so any report replaces it.
 		return outcome{}
 	}

@@ -8,8 +8,7 @@ import (
 )
 
 // Meta stores the users, roles and router grants as one document, which the admin API edits by compare-and-set. A change starts a
-// new epoch (version of the state that routers copy), so routers persist and acknowledge the change as they do a change of
-// policy.
+// new epoch, so routers persist and acknowledge it like a change of policy.
 
 // authState returns the current users, roles and grants, both decoded and encoded. The caller must not modify either result.
 func (m *Machine) authState() (*auth.State, []byte) {

@@ -15,10 +15,12 @@ import (
 // shard as the exchanges, and stored messages do not move between shards. The first binding therefore replaces the ordinary
 // queue, which must be empty, with a new subscription. Later bindings are edits of that subscription.
 //
-// The subscription keeps the queue's name, and counts against the same user's quota. Its limits come from the policy's rule for
-// that name, except that the overflow mode comes from the rules for the bindings. The subscription's owner is the user who bound
-// the queue. Routers learn that the name is a bound queue, so that they can attach consumers to the subscription, and reject
-// publishes to the name.
+// Each binding is an address or an address pattern, so the policy's rules apply to a binding as they do to any address. The
+// subscription's overflow mode comes from the rules for its bindings. The other limits come from the rule for the queue's name.
+//
+// The subscription keeps the queue's name, and counts against the same user's quota. The subscription's owner is the user who
+// bound the queue. Routers learn that the name is a bound queue, so that they can attach consumers to the subscription, and
+// reject publishes to the name.
 
 // queueAddress returns the address at which clients know a queue, bound or not.
 func (s *Subscription) queueAddress() string { return model.QueueAddress(s.Identity.Name) }
@@ -32,8 +34,9 @@ func (m *Machine) isBoundLocked(address string) bool {
 	return s != nil && s.Identity.Bound
 }
 
-// bind gives a queue its first binding. It is called again after each wait. awaited is the ID of the subscription that the
-// request last waited for, or 0, and is used to report a creation that has failed.
+// bind gives a queue its first binding. bind does not block, but is called again after each wait: for admission to allow the
+// creation, for the creation to be applied, or for the replacement subscription to start. awaited is the ID of the replacement
+// that the request last waited for, or 0, and is used to report a creation that has failed.
 func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, awaited uint64) {
 	if q.answered {
 		return
@@ -108,7 +111,8 @@ func ownRule(policy *model.Policy, address string) *model.Rule {
 	return new(model.Rule)
 }
 
-// errEndsReject refuses a binding with which a queue would drop messages instead of rejecting them.
+// errEndsReject is the error for a binding that would end a queue's overflow mode reject, so that the full queue would drop
+// messages. Only a queue for which a client or an operator chose reject is protected in this way (asksForReject).
 func errEndsReject(name, bindings string) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q should reject messages when it is full, but with the bindings %.300q it would "+
 		"drop them, so that it cannot stop other subscribers; set default-overflow: reject in the policy's rule for each binding, "+
@@ -120,10 +124,13 @@ func (s *Subscription) expiresOnlyIfEmpty(policy *model.Policy) bool {
 	return s.Identity.Bound && ExpiresOnlyIfEmpty(policy, s.Name(), s.requested(), s.Limits)
 }
 
-// ExpiresOnlyIfEmpty reports whether the named bound queue must be empty to expire. That is the case if the queue inherits
-// expires-after from the default rule, whose value was probably meant for subscriptions. If the value was chosen for this queue,
-// the queue expires even with messages. Such a value comes from the client (x-expires, as in RabbitMQ), from an operator, or from
-// the rule for the queue's name.
+// ExpiresOnlyIfEmpty reports whether the named bound queue must be empty to expire. That depends on where the queue's
+// expires-after comes from:
+//   - A value that was chosen for this queue applies even if the queue has messages, and the result is false. Such a value comes
+//     from the client (x-expires, as in RabbitMQ), from an operator, or from the rule for the queue's name.
+//   - An inherited default was probably meant for subscriptions. It must not delete messages, so the result is true.
+//
+// The result is also true for a queue that never expires.
 func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective model.Limits) bool {
 	if model.Bound(effective.ExpiresAfterMS) == 0 {
 		return true // the queue never expires

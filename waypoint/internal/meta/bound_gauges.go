@@ -28,8 +28,8 @@ func (m *Machine) liveMemory() uint64 {
 	return total.memory - total.endedMemory
 }
 
-// peakLoad returns the highest load on any address: the number and weight of the patterns and selectors that one message is
-// matched with. Only the leader tracks the load (viewIndex), so the result is zero on a follower.
+// peakLoad returns the worst case, over all addresses, for the number and weight of the views that one message must be matched
+// against. Only the leader tracks this, so a follower returns zero.
 func (l *Leader) peakLoad() load {
 	result := make(chan load, 1)
 	l.loop.Do(

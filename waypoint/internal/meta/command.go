@@ -15,8 +15,8 @@ import (
 // modified after proposer.add.
 type op = proto.Message
 
-// maxOps bounds the operations in one command. A command is one log entry, and an entry has only maxCreatesPerEntry subscription
-// IDs, which must suffice even if every operation creates a subscription.
+// maxOps bounds the operations in one command, so that the command's log entry has enough subscription IDs even if every
+// operation creates a subscription.
 const maxOps = maxCreatesPerEntry
 
 var (
@@ -49,8 +49,8 @@ func encodeCommand(level uint32, ops ...op) ([]byte, error) {
 func decodeCommand(b []byte) (ops []op, level uint32, err error) {
 	var command pb.MetaCommand
 	if err := unmarshal(b, &command); errors.Is(err, errUnknownField) {
-		// An unknown field comes from a newer version that failed to raise min_version. Report ErrNewer, which stops this
-		// replica. A malformed command would be skipped, and this replica would diverge from those that apply the command.
+		// The command comes from a newer version that failed to raise min_version. Stop this replica with ErrNewer. Skipping the
+		// command as malformed would make the replica diverge from newer replicas.
 		return nil, 0, fmt.Errorf("%w: %w", pb.ErrNewer, err)
 	} else if err != nil {
 		return nil, 0, err

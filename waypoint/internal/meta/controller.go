@@ -52,8 +52,8 @@ type env struct {
 	fairQueue  *fairQueue
 }
 
-// audit writes an audit record, under the name of the owner of s, for a committed change that can drop the backlog of s. The
-// caller must apply the owner's rate limit, through allowDeletion or auditRequest.
+// audit writes a committed change that can drop the backlog of s to the audit log, naming the owner of s. The caller must apply
+// the owner's rate limit, through allowDeletion or auditRequest.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
 		return // Dropping a non-durable backlog is routine: that happens whenever the last link ends.
@@ -76,8 +76,7 @@ func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs
 	})
 }
 
-// allowDeletion reports whether the rate limit of the owner of s allows an audit record now. If so, the record counts against the
-// limit.
+// allowDeletion takes one audit record from the rate limit of the subscription's owner. It returns false if the limit is used up.
 func (e *env) allowDeletion(s *Subscription) bool {
 	return s.Identity.Volatile || e.cfg.DeletionLimiter(s.Identity.Owner).Allow() // volatile subscriptions are not audited
 }

@@ -41,8 +41,8 @@ func CreatedByOperator(s *pb.SubscriptionInfo) bool { return s.CreatedBy == crea
 // Limits returns the limits that an existing subscription has in the draft.
 func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.Id] }
 
-// Resolve returns the limits that an existing subscription would have with the given operator's limits. The user's caps are not
-// applied.
+// Resolve returns the limits that an existing subscription would have if an operator set the given limits. The user's caps are
+// not applied.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
 	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), limitsKindOf(s))
 	return restrictVolatile(s.Volatile, limits)
@@ -114,8 +114,8 @@ func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error 
 	return nil
 }
 
-// OverCaps returns the deleted subscriptions of each user who would exceed a cap if all of that user's deleted subscriptions were
-// restored. Meta will purge (permanently remove) some or all of these subscriptions; see quotaLedger.overQuota.
+// OverCaps returns the deleted subscriptions that meta may purge early under the draft's policy. These belong to users who would
+// exceed a cap by restoring all their deleted subscriptions; see quotaLedger.overQuota.
 func (d *Draft) OverCaps(deleted []*pb.SubscriptionInfo) (over []*pb.SubscriptionInfo) {
 	total := maps.Clone(d.used)
 	for _, s := range deleted {

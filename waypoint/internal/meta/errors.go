@@ -20,8 +20,8 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 	return e
 }
 
-// errLowers refuses a link whose request would lower limits of s, although the request forbids that (RefuseLowerLimits). lowered
-// describes the affected limits.
+// errLowers refuses a link that has set RefuseLowerLimits, but whose request would lower the limits of s. lowered describes the
+// change.
 func errLowers(s *Subscription, lowered string) *rpc.Error {
 	e := rpc.Errorf(amqp.ErrCondPreconditionFailed, "the link would lower the limits of subscription %q: %s; "+
 		"leave those limits out, or change them with posthouse subscription set", s.Name(), lowered)

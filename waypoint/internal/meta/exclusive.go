@@ -18,9 +18,8 @@ import (
 const (
 	// claimGrace is how long an exclusive queue outlives the lease of its router, so that a brief partition loses nothing.
 	claimGrace = 10 * time.Second
-	// exclusiveTombstone is how long a removed exclusive queue keeps its tombstone, the marker that stops a late message from
-	// recreating the queue. Other tombstones last for the undelete window. This time is shorter, because a client may declare an
-	// exclusive queue for each request, and the tombstones would pile up.
+	// exclusiveTombstone is how long a tombstone stops late messages from recreating a removed exclusive queue. Other tombstones
+	// last for the undelete window, but these would pile up, because a client may declare an exclusive queue for each request.
 	exclusiveTombstone = 10 * time.Minute
 	// generatedPrefix begins the queue names that RabbitMQ's clients generate. Such a queue is useless once its client has left.
 	generatedPrefix = "client.gen-"
@@ -33,8 +32,8 @@ func (m *Machine) abandonedSince(s *Subscription) (at int64, abandoned bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	r := m.routers[routerOf(s.Identity.Claim)]
-	// A router without a record has shut down cleanly, or is about to get its first lease. To allow for the second case, the
-	// queue never counts as abandoned since before its creation.
+	// A router without a record has either shut down cleanly or not got its first lease yet. Count from the queue's creation at
+	// the earliest, so that a new router has time to register.
 	return max(r.GetChangedAt(), s.CreatedAt), r == nil || r.LostIndex != 0
 }
 

@@ -96,8 +96,8 @@ func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		s := ex.machine.sub(id)
 		if s != nil && s.Retiring {
-			// s is a queue that is removed only if the shard finds it unused. Leave s in ex.pending until recheckInterval has
-			// passed: a queue that is kept is still overdue, and every tick would try to expire it again.
+			// s is a queue, and the shard may still find it in use. Its deadline would then remain in the past, so leave s in
+			// ex.pending for recheckInterval instead of retrying at every tick.
 			ex.lifecycle.advance(id)
 			return
 		}
@@ -186,8 +186,7 @@ func (ex *expirer) purgeDeleted() {
 // purge proposes to remove a deleted subscription permanently, and then calls done, if not nil.
 func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	if _, ok := ex.pending[s.ID]; ok && done == nil {
-		// A purge is already in flight. If done is set, a second purge is proposed anyway, which is harmless, so that done gets
-		// called.
+		// A purge is already in flight. Only a caller that needs a callback proposes a second purge, which is harmless.
 		return
 	}
 	ex.pending[s.ID] = struct{}{}

@@ -35,8 +35,7 @@ func (t *fairQueue) afterCommand(q *request, fn func()) {
 // run serves queued requests for up to maxServeTime. proposing says whether a command is in flight.
 func (t *fairQueue) run(proposing bool) {
 	if !proposing {
-		// The deferred requests were waiting for exact quota usage. With no command in flight, no operation is counted both as
-		// reserved and as applied, so the requests can be decided.
+		// Quota usage is exact while no command is in flight, so the deferred requests can now be decided.
 		for _, p := range t.deferred {
 			t.add(p.q, p.retry)
 		}

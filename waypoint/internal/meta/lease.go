@@ -86,7 +86,7 @@ type routerLease struct {
 
 	registering    bool // the registration is being committed
 	ackedEpoch     uint64
-	sentEpoch      uint64      // the router's epoch once it has processed everything sent on the session
+	sentEpoch      uint64      // the epoch that the router will have once it has processed this session's updates
 	sentEpochKnown bool        // the session's first renewal has arrived
 	sentAuth       *auth.State // the users last sent on the session, or nil
 }
@@ -170,8 +170,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		return
 	}
 	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
-	// Take sentEpoch from the first renewal of a session, which says what the router has. Do not take it from later renewals,
-	// which may predate updates that are still in flight.
+	// Only the first renewal of a session says reliably which epoch the router has. A later renewal may have been sent while
+	// updates were still in flight.
 	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
 		lease.sentEpoch = renew.AckedEpoch
 		lease.sentEpochKnown = true
@@ -198,8 +198,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	}
 }
 
-// register commits a router's registration and then calls done. Activations then wait for the router for the length of a lease,
-// so that the router is not treated as partitioned just before getting its first lease.
+// register commits a router's registration and then calls done. The router gets the length of one lease to obtain its first
+// lease, and activations wait for it meanwhile.
 func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
 	// If an expiry of this lease is pending, that expiry was queued earlier and is applied first. So the callback can safely
@@ -310,8 +310,7 @@ func (lt *leaseTable) announceEpoch(epoch uint64) {
 	}
 	now := time.Now()
 	lt.epochs = append(lt.epochs, epochAt{epoch, now})
-	// Drop the entries older than twice maxLag, which grant no longer needs. Keep the newest of these entries, because
-	// epochBefore may still return its epoch.
+	// grant looks back only about maxLag, so drop the epochs that were superseded more than twice maxLag ago.
 	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.maxLag() {
 		lt.epochs = lt.epochs[1:]
 	}
@@ -423,7 +422,6 @@ func (lt *leaseTable) whenAcked(epoch uint64, fn func()) {
 	lt.waits = append(lt.waits, epochWait{epoch, fn})
 }
 
-// releaseWaiters runs the whenAcked callbacks that are due.
 func (lt *leaseTable) releaseWaiters() {
 	if len(lt.waits) == 0 {
 		return
@@ -441,8 +439,8 @@ func (lt *leaseTable) releaseWaiters() {
 	}
 }
 
-// notifyLinkEnded tells a router, if connected, to detach the link that has generation (attach number) gen in subscription sub.
-// The notice is best effort, because the shard notifies the router too.
+// notifyLinkEnded tells a router, if connected, to detach the link with the given subscription and generation. The notice is best
+// effort, because the shard notifies the router too.
 func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition amqp.Symbol, text string) {
 	lease := lt.routers[to]
 	if lease == nil || lease.session == nil {
@@ -464,7 +462,8 @@ func (lt *leaseTable) notifyLoss(s *Subscription) {
 	}
 }
 
-// sendLoss sends the partition loss of s, if any, to the router, if connected. lease may be nil.
+// sendLoss notifies the router of the partition loss of s. It does nothing if there is no loss, if the router is disconnected, or
+// if lease is nil.
 func (lease *routerLease) sendLoss(s *Subscription) {
 	if lease == nil || lease.session == nil || len(s.Losses) == 0 {
 		return

@@ -37,7 +37,7 @@ type lifecycle struct {
 	parked      map[uint64][]parked   // requests that wait for the subscription's next step
 	changing    map[uint64]struct{}   // a change of limits is being committed
 	startErrors map[uint64]*rpc.Error // the shard refused the cursor; the waiting requests get this error
-	created     map[uint64]bool       // this leader has proposed the creation, and logs the activation
+	created     map[uint64]bool       // subscriptions that this leader created, and whose activation it has yet to log
 	orphans     map[uint64]struct{}   // queues that the policy no longer declares, but that are still in use
 }
 
@@ -204,8 +204,8 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
 	shard := lc.machine.Shard(s.Address)
 	if lc.machine.sub(s.ID) == nil {
-		// A newer leader has removed s since the caller read it. Skip the call: without a subscription, the address may since
-		// have moved to a shard that never had the cursor.
+		// A newer leader has already removed s, so skip the call. An address without subscriptions can move, and may now belong
+		// to a shard that never had the cursor.
 		done(nil)
 		return
 	}
@@ -278,8 +278,8 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted m
 	return lc.quotas.admitLimits(q, s, wanted, retry)
 }
 
-// changeLimits commits o, which sets the limits of s to limits. Further changes and steps of s wait until o has been applied,
-// because each change is computed from the previous limits.
+// changeLimits commits o, an operation that gives s the given limits. Each change is computed from the previous limits, so
+// further changes and steps of s wait until o has been applied.
 func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
 	// Reserve quota for an increase of max-bytes now. A reduction frees quota only once o has been applied.
@@ -293,8 +293,8 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	})
 }
 
-// logLoweredRequests logs each requested limit of a subscription that a cap has lowered, except for the cases in known, which
-// were logged before. It is called only when limits are committed, so a link that reattaches with the same request logs nothing.
+// logLoweredRequests warns when a cap has lowered a limit that was requested for a subscription. known lists the warnings that
+// were logged before. It is called only when limits are committed, so reattaching with the same request logs nothing.
 func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest) {
 	s := lc.machine.sub(id)
 	if s == nil {

@@ -7,12 +7,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// beginRetiring returns the operation that starts to retire a queue, which means removing the queue only if it is empty.
+// beginRetiring returns the first operation in retiring a queue, that is, in removing the queue if it is unused.
 //
-//   - A queue that the policy declares loses its interest (the mark that tells routers to store its messages). Routers then
-//     withhold publishes.
-//   - A queue that a client auto-created keeps its interest, because routers would otherwise treat the address as a topic. The
-//     shard refuses any publish that arrives after the cursor has ended.
+//   - A declared queue loses its interest, which makes routers withhold publishes.
+//   - An auto-created queue keeps its interest, because routers would otherwise treat the address as a topic. The shard refuses
+//     any publish that arrives after the cursor has ended.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
 		return &pb.MetaRetireQueue{Id: s.ID}

@@ -68,8 +68,8 @@ func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 	})
 }
 
-// logOverflowChange logs if a change of bindings has changed a bound queue's overflow mode, which depends on the bound addresses.
-// Meta never refuses to remove a binding, even if the queue thereby loses the overflow mode reject.
+// logOverflowChange logs when new bindings give a bound queue another overflow mode. The mode depends on the bound addresses, and
+// meta allows a binding to be removed even if the queue then stops rejecting publishers.
 func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
 	if !after.Identity.Bound {
 		return

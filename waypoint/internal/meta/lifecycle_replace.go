@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// reportReplaced counts the backlog of the subscription that the new subscription s replaces, if any, and then calls done. That
-// backlog will be dropped, so the shard reports the count to the subscriber of s as a gap (G6).
+// reportReplaced reports the backlog that is dropped when s replaces an older subscription, and then calls done. Meta counts the
+// old backlog, and the shard delivers the count to the subscriber of s as a gap (G6).
 //
 // The count is taken after s has begun to store every publish, so each message is either counted or stored in s. The old
 // subscription ends only when s is activated, so after a failover the new leader can repeat the count.

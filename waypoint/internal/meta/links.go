@@ -157,8 +157,8 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current == nil && isByName(o.in):
 		q.fail(errNotFound(displayName(o.in.Identity)))
 	case current == nil:
-		// NamedByLink marks a JMS subscription without a client ID. JMS keeps such names apart from names with a client ID, so
-		// the clash that checkNameIsFree finds does not apply.
+		// JMS keeps subscriptions without a client ID (NamedByLink) in a separate set of names, so they cannot clash with a
+		// subscription that has a client ID.
 		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.Identity.NamedByLink {
 			q.fail(err)
 			return
@@ -195,8 +195,8 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 		// An edit of s is in progress, and may give s the address and selector that the link asks for.
 		ls.await(q, o, s.ID)
 	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity) || isByName(o.in):
-		// Refuse instead of replacing s. JMS requires a replacement only for a subscription that is named after its link. An
-		// explicit name, which an operator or posthouse:subscription has given, may belong to another application.
+		// A name that an operator or posthouse:subscription has given may belong to another application, so refuse to replace s.
+		// JMS requires replacement only for a subscription that is named after its link.
 		q.fail(errRedefined(s, o.in))
 	case needsAddressCheck(s, o.in):
 		q.fail(errUncheckedAddress(s))
@@ -212,8 +212,8 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 	}
 }
 
-// needsAddressCheck reports whether the link's router has yet to check the user's permission on the address of s. The router has
-// checked in.Address and, in a repeated request, in.MayReplace.
+// needsAddressCheck reports whether the router must still authorize the user for the address of s. The router has authorized only
+// the address that the link asked for and, if this request is a retry, the address in OpenRequest.MayReplace.
 func needsAddressCheck(s *Subscription, in *pb.OpenRequest) bool {
 	return s.Address != in.Address && s.Address != in.MayReplace
 }
@@ -241,8 +241,8 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 		// must not end an attached link.
 		return nil
 	case grantedEarlier && s.OperatorLimits.Overflow != model.OverflowUnset:
-		// s already has this request on record, and the operator's setting overrides it. Do not check, so that the subscriber can
-		// attach again with an unchanged request.
+		// The link repeats an earlier request, which the operator's overflow mode overrides anyway. Skip the check, so that the
+		// subscriber can still attach.
 		return nil
 	case in.Identity.Volatile && requested.Overflow == model.OverflowReject:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "overflow reject is not allowed: a non-durable subscriber cannot reject publishers; "+
@@ -255,9 +255,8 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 	return nil
 }
 
-// findForLink is like find, for the identity of a link. If the link's container has no subscription of that link name, the link
-// gets the subscription that was explicitly named CONTAINER-ID/LINK-NAME. An operator can therefore create a JMS client's
-// subscription in advance, under the name that the CLI would display.
+// findForLink finds a link's subscription, like Machine.find. If nothing matches the container-id and link name, it falls back to
+// the explicit name CONTAINER-ID/LINK-NAME. That lets an operator create a JMS client's subscription in advance.
 func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscription) {
 	current, replacement = m.find(i)
 	if current != nil || replacement != nil || i.GetName() != "" {
@@ -265,7 +264,7 @@ func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscriptio
 	}
 	named, _ := m.find(&pb.Identity{Owner: i.GetOwner(), Name: displayName(i)})
 	if named == nil || !hasExplicitName(named.Identity) {
-		return nil, nil // That is a JMS subscription without a client ID, whose name matches only by coincidence.
+		return nil, nil // Any match is a JMS subscription without a client ID, which has this name by coincidence.
 	}
 	return named, nil
 }
@@ -325,7 +324,6 @@ func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 
 // checkCreation returns an error unless a link may create a new subscription.
 func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
-	// A reader is the subscription of a single non-durable link with a start position.
 	reader := isReader(in.Identity)
 	unstorable := policy.CheckStoredPattern(in.Address)
 	// A link that reattaches after an edge router's failover expects its old subscription. Refuse such a link, because creating a
@@ -430,9 +428,9 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	})
 }
 
-// isLifetimeUnspecified reports whether a link says nothing about the subscription's lifetime, for example by setting only
-// posthouse:subscription. The link's source then has the AMQP defaults, by which the subscription would end with the session
-// (section 3.5.3). Meta ignores these defaults, because a client names a subscription in order to keep the backlog.
+// isLifetimeUnspecified reports whether a link's source has the AMQP default lifetime, as when the client sets only
+// posthouse:subscription. By default the subscription would end with the session (section 3.5.3). Meta ignores that default,
+// because a client names a subscription in order to keep the backlog.
 func isLifetimeUnspecified(t *pb.Terminus) bool {
 	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
@@ -513,9 +511,8 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 			ls.lifecycle.commitRemoval(q, s, o) // the only link removes its own subscription
 			return
 		}
-		// The request follows a lookup, or comes from one of several links, so other links may be attached. Remove the
-		// subscription only if the shard finds none. o.Gen makes the removal fail if a link attaches after the shard's check; see
-		// linkChecker.
+		// Other links may be attached, because the subscription is shared or the caller has only looked it up. So ask the shard
+		// first. If a link attaches after the shard's check, o.Gen makes the removal fail; see linkChecker.
 		o.Gen = s.Gen
 		o.Unused = true
 		ls.checker.ifUnused(q, s, true, errInUse(s), func() { ls.lifecycle.commitRemoval(q, s, o) })

@@ -40,8 +40,8 @@ func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 	o.Counts = boundReport(in.Counts, &o.Other)
 	granted := o.Counts
 	if !lo.cfg.Trusts(in.Router) {
-		// A report creates the reported queues that the policy declares but that do not exist yet. An untrusted router may cause
-		// that only for the addresses in its grant.
+		// Handling a report creates any declared queues that are missing at the reported addresses. Let an untrusted router
+		// create queues only within its grant.
 		state, _ := lo.machine.authState()
 		grant := cmp.Or(state.GrantOf(in.Router), &auth.Grant{})
 		granted = slices.DeleteFunc(slices.Clone(granted), func(c *pb.AddressCount) bool { return !grant.AllowsAddress(c.Address) })
@@ -72,9 +72,8 @@ func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.
 // maxReportBytes bounds the total size of the addresses in one report in the Raft log.
 const maxReportBytes = 256 << 10
 
-// boundReport returns the counts that fit into maxReportBytes, and adds the remainder to *other, the number of publishes without
-// a recorded address. Such publishes count as a loss for many subscriptions, so the highest counts are the ones that keep their
-// address.
+// boundReport trims a report to maxReportBytes. Publishes whose address does not fit are added to *other. Without an address they
+// count as a loss for many subscriptions, so the addresses with the most publishes are kept.
 func boundReport(counts []*pb.AddressCount, other *uint64) []*pb.AddressCount {
 	counts = slices.Clone(counts)
 	slices.SortStableFunc(counts, func(a, b *pb.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })

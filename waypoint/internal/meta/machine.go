@@ -76,8 +76,8 @@ type Machine struct {
 	policyEpoch        uint64                           // the epoch of the last policy change, or 0 after Restore
 }
 
-// interestChange records that an address's interest (the need to store its publishes) changed at an epoch (a log index). Routers
-// are sent the changes since the epoch that they have.
+// interestChange records the epoch at which an address's interest changed, so that a router can be sent only the changes that it
+// lacks.
 type interestChange struct {
 	epoch   uint64
 	address string

@@ -130,8 +130,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		}
 	}
 	var unaffected map[uint64]bool
-	// unaffected lists the histories that the response need not wait for, because their shard is stopped (has no leader). If the
-	// policy is already in force, the list stays empty, because the command that set the policy may have changed any history.
+	// The response waits for the histories, except for unaffected histories in stopped shards. A repeated request waits for all
+	// of them, because there is no telling which ones the first request changed.
 	if isRepeated := bytes.Equal(current, encoded); !isRepeated {
 		var refusal *rpc.Error
 		if unaffected, refusal = as.historyReconciler.checkStopped(policy); refusal != nil {
@@ -163,8 +163,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	})
 }
 
-// respondWhenInForce responds with a committed policy once the routers and the histories follow that policy or a later policy. It
-// does not wait for the histories whose IDs are in unaffected.
+// respondWhenInForce responds once the routers and the histories have applied the given committed policy, or a later one. It does
+// not wait for the histories whose IDs are in unaffected.
 func (as *adminService) respondWhenInForce(q *request, encoded []byte, unaffected map[uint64]bool) {
 	response := &pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded}
 	as.historyReconciler.whenInForce(q, unaffected, func() {

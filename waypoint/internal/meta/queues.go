@@ -174,9 +174,9 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 	}
 }
 
-// ensureDeclaredQueues activates the queues that the policy declares at the reported addresses, and then runs the callback. The
-// addresses come from a router's report of publishes that it did not store during a partition. That loss can only be recorded on
-// an existing queue, but a declared queue exists only after its first use. A queue that cannot be created is skipped.
+// ensureDeclaredQueues prepares for a router's report of partition loss. A loss can be recorded only on an existing queue, but a
+// declared queue does not exist until its first use. So this creates the declared queues at the reported addresses, waits until
+// they are active, and runs the callback. A queue that cannot be created is skipped.
 func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
 	// pending starts at 1 for the loop below, so that the callback cannot run before all queues have been considered.
@@ -229,7 +229,7 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case s != nil:
 		// The policy no longer declares the old queue, but would let the client auto-create a new queue.
 		if !qs.lifecycle.isOrphan(s.ID) {
-			return nil // queueService.open waits until the old queue is removed, or is found in use (an orphan), which is refused below.
+			return nil // queueService.open waits for the old queue's removal, and calls again if the queue becomes an orphan instead.
 		}
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.hasSubscribers(in.Address):
@@ -280,7 +280,7 @@ func (qs *queueService) isDeadLetterQueueOfUser(policy *model.Policy, address st
 	return model.DeadLetterQueue(to, auth.Anonymous, "") == address
 }
 
-// newQueue returns the operation that creates the queue at an address, for a client of user.
+// newQueue returns the operation that creates the queue at an address, on behalf of the given user.
 func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	c := &pb.MetaCreate{Identity: queueIdentity(address), Address: address, CreatedBy: createdByLink}
 	c.Terminus = neverExpiring(nil)
@@ -346,9 +346,10 @@ func ResolveQueue(policy *model.Policy, address string) model.Limits {
 	return limits
 }
 
-// resolveFor returns the effective limits, and the requested limits that the policy has adjusted. A declared queue gets
-// defaultQueueExpiry, which is safe because the next use recreates the queue. An auto-created queue has no default expiry,
-// because after the expiry the address would silently turn into a topic.
+// resolveFor returns the effective limits, and lists the requested limits that the policy has adjusted.
+//
+// A declared queue expires after defaultQueueExpiry by default, which is safe because the next use recreates it. An auto-created
+// queue has no default expiry, because its address would silently turn into a topic.
 func resolveFor(policy *model.Policy, address string, requested model.Limits,
 	kind limitsKind) (limits model.Limits, adjusted []model.Adjustment) {
 	if kind.queue == "" {

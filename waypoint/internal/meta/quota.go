@@ -75,8 +75,8 @@ func (ql *quotaLedger) pendingAddresses() (list []string) {
 	return list
 }
 
-// admitLimits returns the wanted limits, reduced to the user's quota. If the result cannot be decided yet, admitLimits returns
-// false and calls retry later.
+// admitLimits returns the wanted limits, reduced to the user's quota. If that cannot be decided yet, it returns false and calls
+// retry later.
 func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (model.Limits, bool) {
 	limits := ql.capLimits(s, wanted)
 	if limits.MaxBytes < wanted.MaxBytes && !ql.isExact() {
@@ -92,9 +92,9 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 // large message, so the subscriber would lose messages instead of being refused.
 const minGrantBytes = 1 << 20
 
-// readerBytes returns the default max-bytes of a reader (a non-durable subscriber with a start position): the most that any rule
-// retains of the address for replay, plus an ordinary backlog. The result is at most half of the owner's free quota, or
-// minGrantBytes if that is more, so that the owner can still subscribe while reading.
+// readerBytes returns the default max-bytes of a reader. The reader needs room for the largest history that it may replay, plus
+// an ordinary backlog. So that the owner can still subscribe while reading, the result is capped at half of the owner's free
+// quota. That cap is never below minGrantBytes.
 func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 	policy, _ := ql.machine.Policy()
 	var history uint64

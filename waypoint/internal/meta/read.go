@@ -37,8 +37,7 @@ func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	return current, replacement
 }
 
-// listSubscriptions returns at most limit subscriptions, ordered by ID, starting with the first ID that exceeds the parameter
-// after.
+// listSubscriptions returns a page of at most limit subscriptions, ordered by ID. The page starts after the given ID.
 func (m *Machine) listSubscriptions(after uint64, limit int) []*Subscription {
 	return m.pageWhere(after, limit, func(*Subscription) bool { return true })
 }
@@ -271,8 +270,8 @@ func (m *Machine) listUnfinished() []uint64 {
 func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	// Skip the scan if no deadline can have passed. m.nextExpiry shows that only while the timeline is unchanged, because a clock
-	// jump moves the deadlines.
+	// Skip the scan if the earliest deadline is still ahead. A clock jump moves the deadlines, so m.nextExpiry is valid only for
+	// the timeline that it was computed with.
 	if now < m.nextExpiry && timeline == m.nextExpiryTimeline {
 		return nil
 	}
@@ -376,8 +375,7 @@ func (m *Machine) queuesNotAllowedBy(policy *model.Policy) []*Subscription {
 	})
 }
 
-// withLossFrom returns the subscriptions that have a partition loss (publishes that a router without a lease did not store) from
-// any incarnation of a router.
+// withLossFrom returns the subscriptions that have a partition loss from any incarnation of a router.
 func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -464,9 +462,9 @@ func (m *Machine) usageOf(owner string) usage {
 	return m.accounts.byUser[owner]
 }
 
-// DropQuota returns the bytes of dropped messages that each subscription of a user may keep: an equal share of the part of the
-// user's cap that max-bytes does not reserve. With a cap of 10 GiB and four subscriptions of 2 GiB, each may keep 512 MiB. The
-// result is model.Unlimited for a user without a cap.
+// DropQuota returns how many bytes of dropped messages each of a user's subscriptions may keep. The subscriptions share the
+// user's unreserved quota equally. With a cap of 10 GiB and four subscriptions with a max-bytes of 2 GiB, each may keep 512 MiB.
+// The result is model.Unlimited for a user without a cap.
 func (m *Machine) DropQuota(user string) uint64 {
 	policy, _ := m.Policy()
 	if policy == nil || policy.CapsFor(user).MaxBytes == model.Unlimited {

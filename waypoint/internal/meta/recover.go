@@ -292,9 +292,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 		}
 		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // an edit proves that s had become active in the lost log
 		if s.State == Creating && (c.Seeks > 0 || wasEdited) {
-			// Meta has s as Creating, but the cursor has already done the seek to its start position. Activate s directly instead
-			// of letting the next leader repeat that seek. If the cursor has had another seek since, the shard would refuse the
-			// repetition, and meta would then remove s.
+			// Meta's record is outdated: the cursor has already moved to its start position. Activate s now, so that the next
+			// leader does not repeat that seek. After any later seek the shard would refuse the repeat, and meta would remove s.
 			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},
 				&pb.MetaActivate{Id: id, UndeleteMs: recoveryUndeleteWindow.Milliseconds()})
 		}
@@ -305,8 +304,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 	return ops
 }
 
-// raiseLimits finds the limits of s that would drop messages of c. It returns an operation that raises these limits to the
-// cursor's values, as if an operator had set them. The result is nil if no limit needs raising.
+// raiseLimits keeps outdated limits in meta's record from dropping the cursor's backlog. It returns an operation that raises such
+// limits to the cursor's values, as if an operator had set them, or nil if there are none.
 func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	if c.Messages == 0 {
 		return nil
@@ -320,8 +319,7 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		limits, _ := resolveFor(policy, address, operator.Or(s.ClientLimits), s.limitsKind())
 		return limits
 	}
-	// needed finds the limits in l that are lower than the cursor's and may drop messages, and returns the cursor's values for
-	// these limits.
+	// needed returns the cursor's value for each limit in l that is too low to keep the backlog.
 	needed := func(l model.Limits) (higher model.Limits) {
 		own := unbounded(c.Limits)
 		if l.MaxMessages < min(own.MaxMessages, c.Messages) {

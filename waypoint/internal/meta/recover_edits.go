@@ -7,8 +7,8 @@ import (
 // belongsTo reports whether c really is the cursor of s, given that both have the same ID. Either may have an edit that the other
 // lacks.
 func (c *Cursor) belongsTo(s *Subscription) bool {
-	// c and s may disagree on whether the subscription is shared, if an operator has turned it into a shared one. That edit keeps
-	// the name, so equal names are enough. An undelete may have changed the name, so the record's WasExclusive is accepted too.
+	// An operator may have made the subscription shared, and only one side may know. That edit keeps the name, so accept equal
+	// names. An undelete can rename the subscription, so also accept a record that shows the edit (WasExclusive).
 	sameKind := c.Shared == s.isShared() || c.Name == s.Name() || s.Revision.GetWasExclusive()
 	wasRebound := c.BindingVersion > 0 || s.Revision.GetVersion() > 0
 	sameView := s.view() == view{c.Address, c.Selector}

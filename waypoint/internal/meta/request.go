@@ -41,7 +41,7 @@ func (q *request) finish(response proto.Message, err error) {
 type requestTable struct {
 	*env
 	open     map[*request]struct{}
-	admitted atomic.Int64 // the requests in the map open, plus those posted to the loop but not yet added
+	admitted atomic.Int64 // len(open), plus the requests that have not reached the loop yet
 }
 
 // maxOpenRequests bounds the requests in progress.

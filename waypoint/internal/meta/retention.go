@@ -121,8 +121,8 @@ func (r *historyReconciler) tick() {
 	}
 }
 
-// whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then. The
-// parameter except has the IDs of histories not to wait for.
+// whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then. It does not
+// wait for the excepted history IDs.
 func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done func()) {
 	retry := func() { r.whenInForce(q, except, done) }
 	existing := r.reconcile()
@@ -198,8 +198,8 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	lc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
 		defer cancel()
-		// With Adjust, the shard accepts a start that predates the retained messages. Links get that, because an application
-		// cannot know how far back the history goes. An operator gets a refusal instead, and can choose again.
+		// Adjust makes the shard accept a start that predates the retained messages. It is set for links, because an application
+		// cannot know how far back the history goes. An operator is refused instead, and can choose again.
 		request := &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start, Adjust: s.CreatedBy == createdByLink}
 		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, request)
 		refusal, refused := errors.AsType[*rpc.Error](err)

@@ -47,9 +47,8 @@ func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 	return failed
 }
 
-// checkStopped refuses a new policy if that policy changes which messages a stopped shard retains for replay. Otherwise it
-// returns the IDs of the histories (the hidden subscriptions that retain these messages) in stopped shards. The new policy does
-// not affect these histories, so the policy change need not wait for them. The caller must have called next.Prepare.
+// checkStopped refuses a new policy that changes what a stopped shard retains for replay. Otherwise it returns the IDs of the
+// histories in stopped shards, which the policy change need not wait for. The caller must have called next.Prepare.
 func (r *historyReconciler) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
 	unaffected = map[uint64]bool{}
 	for _, s := range r.machine.retentions() {

@@ -2,9 +2,9 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 
-// subscriberIndex tracks whether each address has no durable subscription, one or several. For a sole subscription, routers also
-// need the hash of its name (rpc.Subscribers). The field names combines the hashes with XOR, so when a single subscription
-// remains, the field is that subscription's hash.
+// subscriberIndex tracks whether each address has no durable subscription, one or several. If there is exactly one, routers also
+// need the hash of its name; see rpc.Subscribers. Each entry keeps the XOR of all the hashes, which is the right hash whenever
+// one subscription remains.
 type subscriberIndex map[string]struct {
 	count int32
 	names rpc.Subscribers // the XOR of the rpc.SoleSubscriber values of the subscriptions

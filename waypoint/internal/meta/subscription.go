@@ -76,9 +76,9 @@ type Subscription struct {
 
 	Gen        uint64   // the generation (number) of the latest attach, or 0
 	LinkRouter routerID // the router of the latest link; unset if the subscription is shared
-	// DetachEvent says what has ended of the latest link: only the link, also its session, or also its connection. DetachedAt is
-	// the time of that event, or 0 while a link is attached. Two other cases count as connectionClosed: a subscription that has
-	// had no link yet, and a shared subscription whose shard was found to have no link.
+	// DetachEvent is the last thing to have ended: the latest link, its session or its connection. DetachedAt is when that
+	// happened, or 0 while a link is attached. A subscription that never had a link counts as connectionClosed, as does a shared
+	// subscription whose shard reports no links.
 	DetachedAt  int64
 	DetachEvent detachEvent
 	// FirstDetachedAt is when the link itself ended, if the later end of its session or connection has overwritten DetachedAt.
@@ -179,7 +179,7 @@ const (
 	linkDetached     detachEvent = 1
 	sessionEnded     detachEvent = 2
 	connectionClosed detachEvent = 3
-	routerLost       detachEvent = 4 // the router's lease expired; counts as connectionClosed until it registers again
+	routerLost       detachEvent = 4 // The router's lease expired. This counts as connectionClosed until the router registers again.
 )
 
 // positionBits is the number of low bits in a subscription ID that distinguish the subscriptions that one log entry creates. The

@@ -23,7 +23,7 @@ import (
 // It would not suffice to refuse requests that were sent under a router's lease that has since ended. A frozen node that resumes
 // may read an old attach after getting a new lease, and a slow leader delays requests without ending any lease.
 
-// attachID names one attach to a subscription.
+// attachID returns a token that identifies one attach.
 func attachID(sub, gen uint64) string { return fmt.Sprintf("%d/%d", sub, gen) }
 
 // hasExclusiveLink reports whether s has, or may still have, a link that the next attach would end.

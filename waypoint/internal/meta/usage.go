@@ -173,9 +173,9 @@ func (u usage) exceeds(caps model.UserCaps) bool {
 	return u.subs > caps.MaxSubscriptions || tooManyBytes
 }
 
-// grant returns the max-bytes to give a subscription that asks for wanted bytes. current is the present max-bytes, which u
-// includes. The limit may grow by the unused part of the user's cap. A lowered cap never shrinks the limit, because that would
-// drop messages.
+// grant returns the max-bytes to give a subscription that wants to change its current value. u must include the current value. An
+// increase is limited to the unused part of the user's cap. A lowered cap never shrinks the limit, because that would drop
+// messages.
 func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 	if wanted <= current || caps.MaxBytes == model.Unlimited {
 		return wanted

@@ -93,9 +93,8 @@ func (x *viewIndex) update(s *Subscription, change func(*viewSet, view)) {
 	}
 }
 
-// claims returns the resources that the new subscription s needs, for admission to check against the bounds: the load that s adds
-// to the matching addresses, and the shapes of its patterns. A shape is a pattern without its literal text, so "a.*.b" and
-// "c.*.d" have the same shape.
+// claims returns what admission must check for the new subscription s: the load that s adds to the matching addresses, and the
+// shapes of its patterns. A shape is a pattern without its literal text, so "a.*.b" and "c.*.d" have the same shape.
 func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	v := s.view()
 	if !v.filtered() {
@@ -275,7 +274,7 @@ func (n viewNode) literalPeak() load {
 	return highest
 }
 
-// wildcardPeak returns the sum of the peaks of the wildcard branches, leaving out the branch that the parameter except names.
+// wildcardPeak sums the peaks of the wildcard branches, other than the given branch.
 func (n viewNode) wildcardPeak(except string) (sum load) {
 	for _, segment := range wildcardSegments {
 		if segment != except {
@@ -285,11 +284,13 @@ func (n viewNode) wildcardPeak(except string) (sum load) {
 	return sum
 }
 
-// fork identifies a node by path, and the wildcard branch that is taken at the node. wildcard is empty for any literal branch.
+// fork is one choice of branch in the tree. fork.node is the path to the node, and fork.wildcard is the branch taken there, or
+// empty for any literal branch.
 type fork struct{ node, wildcard string }
 
-// peakThrough is like peak, but considers only the choices of branches that include path. n must be the root. siblings caches the
-// load of the other branches at each fork, so that these branches are scanned only once for all elements of a list.
+// peakThrough is like peak, but assumes that the address follows the given path. It walks down from the root, which n must be,
+// and at each fork adds the other branches that the address could also take. siblings caches those loads, so that the elements of
+// a list can share the work.
 func (n viewNode) peakThrough(path string, siblings map[fork]load) (sum load) {
 	for segment := range strings.SplitAfterSeq(path, "/") {
 		at := fork{node: path[:n.depth]}

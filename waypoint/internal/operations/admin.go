@@ -59,7 +59,7 @@ type Member struct {
 	Meta    *meta.Machine
 	Shards  []*shard.Machine
 	Backups *Backups // shared by all Admins of the node
-	// Volume returns the disk size, in bytes, that a majority of every shard's voters have at least, or 0 if unknown.
+	// Volume returns the disk size in bytes, or 0 if unknown. In every shard, a majority of the voters have at least this size.
 	Volume func() uint64
 	// MaxDedupMessages is the largest deduplication window that this node's memory allows, in messages of one producer.
 	MaxDedupMessages uint64

@@ -38,9 +38,9 @@ const (
 	// stageAccess creates and changes roles, issuers, users, grants and brokers in one commit, so that a user keeps a permission
 	// that moves from one role to another.
 	stageAccess stage = iota
-	// stageHold prepares for the new policy. If the policy would lower a limit that a later stage raises again, messages could be
-	// dropped in between, so this stage pins the limit at its current value (see limitsToHold). This stage also makes a
-	// subscription shared if the manifest gives it priority-delivery, which requires sharing.
+	// stageHold keeps the new policy from dropping messages halfway through the plan. It pins each limit that the policy would
+	// lower and a later stage would raise again (limitsToHold). It also shares the subscriptions that get priority-delivery,
+	// which requires sharing.
 	stageHold
 	stagePolicy
 	// stageRelease sets the limits that do not raise a backlog's max-bytes. The policy caps the sum of a user's max-bytes, so
@@ -56,9 +56,9 @@ const (
 	// stageEdit changes the addresses, selectors and sharing of subscriptions. The limits are set earlier, so that the edited
 	// subscription already has the manifest's limits.
 	stageEdit
-	// stageConflict has a step that always fails for each subscription of the manifest whose name a client has taken. Failing
-	// this late lets the earlier stages take effect. If the whole manifest were refused, that client could block every change,
-	// even the removal of its own roles. The later stages must not run, because they rely on the manifest's subscriptions.
+	// stageConflict fails the plan if a client has taken the name of one of the manifest's subscriptions. Failing any earlier
+	// would let that client block every change, even the removal of its own roles. The later stages must not run, because they
+	// need those subscriptions.
 	stageConflict
 	// stageBrokerRules replaces the broker rules once the rules' backlogs exist. The replacement is a single commit, because an
 	// address whose rule was briefly missing would discard messages.
@@ -332,8 +332,8 @@ func (p *plan) has(section string) bool { return slices.Contains(p.manifest.Sect
 
 func (p *plan) prunes(section string) bool { return p.req.Prune && p.has(section) }
 
-// deletes reports whether the request deletes the named object, either by pruning the object's section or by naming the object in
-// Delete. The object must be one that the manifest does not list.
+// deletes reports whether the request deletes an object that the manifest does not list. Either the object's section is pruned,
+// or req.Delete names the object.
 func (p *plan) deletes(section, kind, name string) bool {
 	return p.prunes(section) || p.req.Delete == admin.ObjectRef{Kind: kind, Name: name}
 }
@@ -379,8 +379,8 @@ func errListedTwice(name string) error {
 	return fmt.Errorf("%.200q is listed twice; put all its fields in one entry", name)
 }
 
-// record adds a change to the plan. The parameter from holds the object's old fields, and is nil for a new object. The parameter
-// to holds the new fields, and is nil for a deleted object.
+// record adds a change to the plan, given an object's old and new fields. A new object has nil as its old fields, and a deleted
+// object has nil as its new fields.
 func (p *plan) record(kind, name string, from, to []model.Entry) *admin.Change {
 	c := &admin.Change{Kind: kind, Name: name, Action: admin.ActionUnchanged, Fields: diffEntries(from, to)}
 	switch {

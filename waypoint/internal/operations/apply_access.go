@@ -116,8 +116,7 @@ func errNothingToKeep(field string) error {
 	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
 }
 
-// userEntries returns the fields of u for a diff. A password that differs from the one in the parameter previous, which may be
-// nil, is marked as new.
+// userEntries returns the fields of u for a diff. It marks a password as new if the user's previous state, if given, had another.
 func userEntries(u, previous *auth.User) []model.Entry {
 	if u == nil {
 		return nil
@@ -215,7 +214,7 @@ func (p *plan) planRouters() {
 	}
 }
 
-// brokerEntries returns the fields of b for a diff. A secret that differs from the one in the parameter old is marked as new.
+// brokerEntries returns the fields of b for a diff. It marks a secret as new if the old broker had another.
 func brokerEntries(b, old *model.Broker) []model.Entry {
 	secret := func(field, value, oldValue string) model.Entry {
 		return secretEntry(field, value != "", value != oldValue)

@@ -76,8 +76,8 @@ type backlogPlan struct {
 	restorable map[backlogKey]*pb.SubscriptionInfo // the newest deleted subscription of each name
 	restored   map[uint64]bool                     // by ID
 	listed     map[backlogKey]bool
-	// claims holds, by stage, the calls to draft that claim (use up) part of a user's caps. planBacklogs makes these calls at the
-	// end, in the order of the stages, because the order decides which request no longer fits.
+	// claims holds the draft requests that count against users' caps. planBacklogs runs them last, stage by stage, because the
+	// order decides which request no longer fits.
 	claims [numStages][]func()
 }
 
@@ -126,9 +126,9 @@ func (p *plan) planBacklogs() {
 	p.mayPurge = purgeable(b.draft, staysDeleted)
 }
 
-// checkClaim records err, the draft's answer to a request that counts against a user's caps, as a problem of the manifest. The
-// exception is an exceeded cap of a user whose clients have created backlogs themselves. Then only the request's step fails when
-// it runs, because a client must not be able to block the whole manifest.
+// checkClaim handles the draft's answer to a request that counts against a user's caps. Normally an error invalidates the
+// manifest. But clients can use up a cap with their own backlogs, and must not be able to block the whole manifest. So if the
+// user has such backlogs, an exceeded cap only fails the step when it runs.
 func (b *backlogPlan) checkClaim(at manifestLocation, user string, err error) {
 	refusal, _ := errors.AsType[*rpc.Error](err)
 	isOverCap := refusal != nil && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLimitExceeded
@@ -152,8 +152,8 @@ func (b *backlogPlan) list(at manifestLocation, key backlogKey) bool {
 	return true
 }
 
-// checkCaps reports whether the policy allows a backlog's limits. The parameter refused lists the limits that the policy does not
-// allow, and the parameter existing is nil for a new backlog.
+// checkCaps reports each limit that the policy has refused, and returns whether the backlog can still be planned. For a new
+// backlog, existing is nil.
 func (b *backlogPlan) checkCaps(at manifestLocation, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
 	// Only warn if the backlog already has these limits and the policy stays the same. A cap may have been lowered after the
 	// limits were set, and a manifest exported from that state must still be accepted.
@@ -405,8 +405,8 @@ func (b *backlogPlan) planQueue(at manifestLocation, wanted *admin.ManifestQueue
 	}
 	operator := withExpiryDefault(b.policy, address, wanted.Limits)
 	if s != nil {
-		// If the queue already has exactly the manifest's limits, do not add the expiry default. Applying an exported manifest
-		// must change nothing. An export lists only the queues for which isConfigured is true.
+		// Applying an exported manifest must change nothing. So skip the expiry default if an export would list the queue
+		// (isConfigured) with exactly these limits.
 		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {
 			operator = before
 		}

@@ -62,8 +62,8 @@ func (p *plan) planIssuers() {
 	}
 }
 
-// losesSecret reports whether the issuer old has a secret that its replacement i lacks. Such a loss needs a warning, because an
-// exported manifest has no secrets and so cannot undo it.
+// losesSecret reports whether replacing the old issuer with i removes a secret. That needs a warning, because an exported
+// manifest has no secrets and cannot undo the loss.
 func losesSecret(old, i *auth.Issuer) bool {
 	losesCA := old.CA != "" && i.CA == ""
 	losesKeys := old.StaticKeys && !i.StaticKeys
@@ -128,8 +128,8 @@ func setConsole(i *auth.Issuer, wanted admin.ManifestIssuer, old *auth.Issuer) e
 
 func consoleOf(i *auth.Issuer) *auth.ConsoleClient { return cmp.Or(i.Console, &auth.ConsoleClient{}) }
 
-// issuerEntries returns the fields of i for a diff, without the data fetched from the provider. A secret that differs from the
-// one in the parameter old is marked as new.
+// issuerEntries returns the fields of i for a diff, without the data fetched from the provider. It marks a secret as new if the
+// old issuer had another.
 func issuerEntries(i, old *auth.Issuer) []model.Entry {
 	m := exportIssuer("", i)
 	return []model.Entry{

@@ -61,9 +61,8 @@ func (p *plan) planPolicy(ctx context.Context) error {
 	return nil
 }
 
-// confirmLostDeadLetters makes the operator confirm a policy under which a backlog loses its dead-letter queue, by setting Loss
-// on the first change that is not ActionUnchanged. The address rules are replaced as a whole, so omitting a rule by mistake is
-// enough to cause this loss.
+// confirmLostDeadLetters asks for confirmation if a backlog would lose its dead-letter queue. Forgetting one address rule is
+// enough for that, because the rules are replaced as a whole. The warning goes into the Loss of the first real change.
 func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
 	before := p.current.Policy
 	before.Prepare()

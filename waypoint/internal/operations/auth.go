@@ -18,8 +18,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// readAuth returns the auth state (the users, roles, issuers, router grants and brokers) from meta's leader. The caller owns the
-// result.
+// readAuth returns the auth state from meta's leader. The caller owns the result.
 func readAuth(ctx context.Context, leaders rpc.Caller) (*auth.State, error) {
 	resp, err := rpc.Call[*pb.AuthUpdate](ctx, leaders, rpc.MetaGroup, &pb.GetAuthRequest{})
 	if err != nil {
@@ -90,8 +89,7 @@ func CreateFirstAdmin(ctx context.Context, cfg Config, name string, password *au
 	}
 }
 
-// listAuth lists one table of the auth state, such as the users, sorted by name. The function view converts each entry to the
-// API's type.
+// listAuth lists one table of the auth state, such as the users, in the API's types and sorted by name.
 func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.State) map[string]Entry,
 	view func(string, Entry) View) (list []View, err error) {
 	defer a.translate(ctx, &err)

@@ -26,9 +26,8 @@ import (
 )
 
 const (
-	// A backup consists of one export (a snapshot that is read in chunks) per Raft group, all showing the same instant, called
-	// the cut. cutTimeout bounds the attempts to make the cut. An export that stays idle for too long is closed, and cutTimeout
-	// is short enough that the first exports stay open until the last is ready.
+	// cutTimeout bounds the attempts to make the cut, which opens an export (a snapshot) of every Raft group at the same instant.
+	// Idle exports expire, so the timeout must be short enough that the first is still open when the last is ready.
 	cutTimeout = 20 * time.Second
 	// backupRate limits how fast a backup reads, in bytes per second before compression. Snapshot transfers have the same limit.
 	backupRate = 64 << 20

@@ -138,8 +138,8 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
-	// The checks below apply only if the rule would make the address balanced. That takes a direct rule, which sends messages to
-	// the broker without storing them, and an address that is not yet balanced or closest (anycast).
+	// A direct rule bypasses storage, and so makes its address balanced. The checks below guard that change. They are unnecessary
+	// if the address is already balanced or closest (anycast).
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
 	}
@@ -253,8 +253,8 @@ func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.Broker
 	}
 }
 
-// rulesPutAtRiskBy lists the rules that could make a backlog drop messages if the new backlog (the parameter added) were created
-// at address, which may be a pattern.
+// rulesPutAtRiskBy previews adding a backlog at an address or pattern. It lists the broker rules that could then make a backlog
+// drop messages.
 func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
 	changes := []admin.BrokerRuleChange{}
 	added.address = address

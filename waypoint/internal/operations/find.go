@@ -30,9 +30,8 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 	defer a.translate(ctx, &err)
 	address := model.CanonicalQueue(req.Address)
 	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
-	// With a valid address, a caller without the permission is always refused. With an invalid address, only a caller without a
-	// role (owner is set) is refused, because the API tells such callers nothing about validity. Other callers get the validation
-	// error below.
+	// If the permission is missing and the address is also invalid, the error depends on the caller. A caller with a role gets
+	// the validation error below. A caller without a role (owner is set) only learns that access is denied.
 	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {
 		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}

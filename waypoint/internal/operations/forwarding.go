@@ -28,8 +28,8 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	// requests them only once the hub has been reached.
 	feed.Limits.ExpiresAfterMS = model.Unlimited
 	feed.Limits.KeepDroppedMS = model.Off
-	// The limits have moved to the subscription. But if the manifest sets an expiry or keep-dropped, leave that setting in the
-	// rule, so that validation refuses it instead of ignoring it.
+	// The limits have moved to the subscription. Leave only an expiry or keep-dropped in the rule, so that validation refuses
+	// these settings instead of ignoring them.
 	rule.Limits = model.Limits{
 		ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS),
 		KeepDroppedMS:  rule.Limits.KeepDroppedMS, KeepDroppedBytes: rule.Limits.KeepDroppedBytes,

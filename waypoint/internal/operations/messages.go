@@ -23,7 +23,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A peek truncates a text body to peekBodyBytes in the field admin.Message.Message, and to peekLineBytes in the field Text.
+// A peek truncates a text body to these sizes, in admin.Message.Message and admin.Message.Text respectively.
 const peekBodyBytes, peekLineBytes = 4096, 256
 
 // Peek returns a page of a backlog. The caller needs the receive permission on the subscription's address.

@@ -46,8 +46,9 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		}
 		s, err := v.admin.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Id: ref.ID, Name: ref.Name, Owner: owner}})
 		v.admin.translate(ctx, &err)
-		// A conflict means that the name is ambiguous, and is passed on to the user. If ref has an ID, the conflict is hidden,
-		// because its text would reveal the name of another user's subscription.
+		// Meta reports a conflict in two cases. Without an ID, several subscriptions have the name, and the user must choose.
+		// With an ID, the name does not match. Hide that error, because it quotes the real name of what may be another user's
+		// subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
 		// A bound queue is visible to the users who may consume from the queue, even if another user is the owner.
 		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
@@ -68,8 +69,8 @@ func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscription
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
 	var infos []*pb.SubscriptionInfo
-	// Reuse one request for both owners. listPage records the unreachable shards in the request, so the second owner's list does
-	// not wait for these shards again.
+	// Reuse the request for both owners, because it remembers the unreachable shards. The second list then does not wait for
+	// them.
 	list := &pb.ListSubscriptionsRequest{Stats: true, Deleted: req.Deleted}
 	for _, owner := range v.owners() {
 		list.Owner = owner
@@ -137,7 +138,8 @@ func (v OwnerView) Subscription(ctx context.Context, ref admin.SubscriptionRef) 
 	return v.redact(s), err
 }
 
-// Diagnose explains why no messages flow. The attached client is named only if logged in as the view's user.
+// Diagnose explains why no messages flow to a visible subscription. It describes the attached client, unless that client belongs
+// to another user.
 func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (admin.Diagnosis, error) {
 	s, err := v.Subscription(ctx, ref)
 	if err != nil {
@@ -154,8 +156,11 @@ func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (adm
 	return d, nil
 }
 
-// refusals returns the records of refused publishes at the addresses that the user may receive from. If another user published,
-// the publisher and the error are removed, because the error can quote the message or name another subscription.
+// refusals reports the publishes that were refused at the addresses that source matches. The user sees only the addresses that
+// the user may receive from.
+//
+// For another user's publishes, the report has just the address, the count and the last time. The error text is withheld, because
+// it can quote the message or name another subscription.
 func (v OwnerView) refusals(ctx context.Context, source string) (visible []admin.Refusal) {
 	for _, r := range v.admin.nodes.Refusals(ctx, source) {
 		if r.User != v.user.User {
@@ -184,7 +189,7 @@ func (v OwnerView) Peek(ctx context.Context, req admin.PeekRequest) (page admin.
 	return v.admin.Peek(ctx, v.user, req)
 }
 
-// Export is like Peek for encoded messages.
+// Export is like Peek, but returns encoded messages.
 func (v OwnerView) Export(ctx context.Context, req admin.ExportRequest) (page admin.ExportPage, err error) {
 	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
 		return page, err

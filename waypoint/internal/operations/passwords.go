@@ -98,8 +98,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 	return nil
 }
 
-// existingVerifier returns the verifier of u that matches a password in the manifest, or nil if there is none. If the manifest
-// says to keep the password, the result is the parameter current.
+// existingVerifier returns the verifier that u already has for a password in the manifest, or nil. For "keep", that is the
+// field's current verifier.
 func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier) *auth.Verifier {
 	switch {
 	case secret.Keep:
@@ -110,8 +110,8 @@ func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier)
 	return u.FindPassword(secret.Value)
 }
 
-// newVerifier derives a verifier for secret. If other, the user's other verifier, is not nil, the two share a salt. The result is
-// nil if the manifest omits the field.
+// newVerifier derives a verifier for secret, with the salt of the user's other verifier, if any. It returns nil if the manifest
+// omits the field.
 func (p *plan) newVerifier(field string, secret admin.Secret, other *auth.Verifier) (*auth.Verifier, error) {
 	switch {
 	case secret.Keep:

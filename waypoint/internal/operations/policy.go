@@ -48,9 +48,8 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 	return p, slots, nil
 }
 
-// policyEffect reports what replacing the current policy would do to the live subscriptions (the parameter all) and to the
-// deleted ones. Both lists must have statistics. The parameter to is the new policy, and must be prepared for lookups
-// (model.Policy.Prepare). The caller fills in the result's MayPurge.
+// policyEffect reports what a new policy would do to the live and the deleted subscriptions. Both lists must have statistics, and
+// the new policy must be prepared. The caller fills in MayPurge.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
 	all, deleted []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
 	from := &current.Policy
@@ -111,8 +110,8 @@ func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []strin
 // mayHaveBacklog reports whether s has messages, or might have because the shard has not responded.
 func mayHaveBacklog(s *pb.SubscriptionInfo) bool { return s.Stats == nil || s.Stats.Messages > 0 }
 
-// newlyDiscardingPatterns returns the patterns for which the next policy, unlike the current policy, accepts and discards
-// messages that have no receiver. "#" stands for the default rule. Queues are reported separately, as admin.OrphanedQueue.
+// newlyDiscardingPatterns returns the patterns at which the next policy starts to discard messages that have no receiver. "#"
+// stands for the default rule. Queues are reported separately, as admin.OrphanedQueue.
 func newlyDiscardingPatterns(current, next *model.Policy) []string {
 	patterns := []string{"#"}
 	for _, rule := range slices.Concat(current.Rules, next.Rules) {

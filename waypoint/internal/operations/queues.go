@@ -50,9 +50,8 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 	return a.find(ctx, byID(queue.Sub))
 }
 
-// withExpiryDefault adds an unlimited expires-after to an operator's limits for a queue, unless the operator or the policy sets an
-// expiry. Without that addition, an unused queue that the policy declares would be removed after a day, together with the
-// operator's limits.
+// withExpiryDefault makes an operator's queue permanent, unless the operator or the policy sets an expiry. Otherwise an unused
+// queue that the policy declares would be removed after a day, together with the operator's limits.
 func withExpiryDefault(policy *model.Policy, address string, limits model.Limits) model.Limits {
 	if defaults, _ := policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
 		return limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})

@@ -100,9 +100,9 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 	return changes, err
 }
 
-// limitsAfter returns the limits that apply to the messages of the history s under the new policy's rules. If the history's own
-// rule is gone, a new rule with a wider pattern inherits the messages. isCovered is false if no rule keeps or inherits all of
-// them. The parameter all lists the existing histories.
+// limitsAfter returns the limits that the new rules give to the messages of the history s. If the rule of s is gone, a new rule
+// with a wider pattern inherits the messages. isCovered is false if no rule covers the whole history. The second argument lists
+// all existing histories.
 func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, isCovered bool) {
 	if limits, ok := rules[s.Address]; ok {
 		return limits, true

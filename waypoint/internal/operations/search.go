@@ -126,8 +126,7 @@ func secondsLeft(s *summary) float64 {
 }
 
 const (
-	// largeIndex is the number of subscriptions above which a search uses the snapshot from an earlier scan (a read of all
-	// subscriptions), instead of waiting for a new scan.
+	// largeIndex is the number of subscriptions above which a search uses the last snapshot instead of waiting for a new scan.
 	largeIndex = 2000
 	// scanPause is the pause between two scans of a large index, as a multiple of a scan's duration. With 9, scanning takes at
 	// most a tenth of the time.
@@ -147,7 +146,7 @@ type subscriptionIndex struct {
 	mu      sync.Mutex
 	latest  *indexSnapshot // the last finished scan, if large and successful
 	running *indexSnapshot
-	release *time.Timer // clears the field latest after indexLifetime
+	release *time.Timer // discards the snapshot after indexLifetime
 }
 
 // indexSnapshot is the result of one scan. It is immutable once done is closed.

@@ -120,8 +120,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	if req.Owner == admin.QueueOwner {
 		return nil, invalidf("owner: %q is reserved for queues; use `posthouse queue create`, or declare a queue in the policy", req.Owner)
 	}
-	// The caller needs the receive permission only if there is a selector, because the size of the backlog then reveals what the
-	// messages contain.
+	// With a selector, the size of the backlog reveals what the messages contain, so the caller needs the receive permission.
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
 		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}

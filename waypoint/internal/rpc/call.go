@@ -122,8 +122,7 @@ func (c LeaderCaller) CallLeader(ctx context.Context, group uint32, req proto.Me
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
-		// Prefer the hint (the leader that the last NotLeaderError named), which may be newer than the leader advertised on the
-		// network. Each hint is used only once.
+		// Prefer the hint, which may be newer than the advertised leader. Each hint is used only once.
 		node, ok := hint, hint != ""
 		hint = ""
 		if !ok {
@@ -204,8 +203,8 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 
 var errAttemptTimeout = errors.New("request timed out")
 
-// waitToRetry waits until the backoff has passed or the network changes. The first three retries do not wait if the advertised
-// leader is already another node than the one just tried.
+// waitToRetry waits until the backoff has passed or the network changes. The first three retries skip the wait if a different
+// node is already advertised as the leader.
 func (h *Hub) waitToRetry(ctx context.Context, failures int, group uint32, tried string) error {
 	// Get the channel before looking up the leader, so that a change between the two calls still ends the wait.
 	changed := h.networkChanged()

@@ -74,7 +74,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		h.mu.Unlock()
 		return 0
 	}
-	// Prefer the hint (the leader that the last NotLeader named), which may be newer than the leader advertised on the network.
+	// Prefer the hint, which may be newer than the advertised leader.
 	node, ok := d.hint, d.hint != ""
 	resolved, found := h.Resolve(d.group)
 	if !ok {

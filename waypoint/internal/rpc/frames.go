@@ -80,9 +80,8 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 		v := &m.Items[i]
 		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) | flag(v.Origin != nil, 8) |
 			flag(v.DeadLetterOf != 0, 16)
-		// The user and the client are sent only when they differ from the previous item's. The main flag byte has no free bit to
-		// announce the second flag byte, rareFlags. So rareFlags is sent whenever the user is, and an item with a rare flag sends
-		// the user even if unchanged.
+		// To save space, the user and the client are sent only when they change. The main flag byte is full, so one bit announces
+		// both the user and a second flag byte, rareFlags. An item with a rare flag must therefore repeat the user.
 		namesUser := v.User != user || rareFlags != 0
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|

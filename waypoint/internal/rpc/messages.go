@@ -85,8 +85,8 @@ type PublishItem struct {
 	// User is the publisher's user, or empty for the system's own messages; see also MovedFor. Like Client, the field is normally
 	// encoded only when the value changes.
 	User string
-	// Resumes marks the first item that the router sends for a user or client (a Publisher) after the leader has told the router
-	// to hold back that Publisher's messages.
+	// Resumes marks a Publisher's first item after a pause. The leader requests such a pause by telling the router to hold back
+	// that Publisher's messages.
 	Resumes bool
 	// These apply only to messages from a broker rule. DiscardUnmatched lets the shard discard a message that no consumer would
 	// get. HasReceiver means that a non-durable receiver may get the message. See store.Publish.
@@ -97,9 +97,9 @@ type PublishItem struct {
 	Origin *model.Origin
 }
 
-// MovedFor prefixes the name in PublishItem.User when a shard moves a message out of that user's subscription. The user is
-// charged for the message, but the prefix keeps the move from queuing behind the user's own publishes (see Publisher). A shard
-// runs one move at a time, so a move that waited there would block the dead letters of all users.
+// MovedFor is the prefix of PublishItem.User for a dead letter or a requeued message. The rest names the user who is charged for
+// the message. The prefix gives these moves their own Publisher, so that they do not wait behind that user's publishes. Such a
+// wait would block the dead letters of all users, because a shard runs one move at a time.
 const MovedFor = "$moved-for:"
 
 // IsMoved reports whether a publish with the given user is a dead letter or a requeued message.

@@ -209,7 +209,7 @@ func isResult(packet []byte) bool {
 		field, _, n := protowire.ConsumeField(response)
 		isTypeField := field == fieldType && bytes.Equal(response[:n], wantedType)
 		if !isTypeField && field != fieldBody {
-			return false // a malformed field also ends up here
+			return false
 		}
 		response = response[n:]
 	}

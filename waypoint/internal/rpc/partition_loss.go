@@ -9,8 +9,7 @@ type PartitionLoss struct {
 	PendingNodes uint64 // PendingNodes is the number of routers that have not reported yet.
 }
 
-// Exceeds reports whether l includes a loss beyond acked, the value that was already acknowledged. A decrease of PendingNodes
-// alone is not a new loss.
+// Exceeds reports whether l shows more loss than was already acknowledged. A decrease of PendingNodes is not a new loss.
 func (l PartitionLoss) Exceeds(acked PartitionLoss) bool {
 	return l.UpperBound > acked.UpperBound || l.PendingNodes > acked.PendingNodes
 }

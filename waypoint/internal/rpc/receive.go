@@ -47,8 +47,7 @@ func (h *Hub) rejectPacket(from string, hd header, err error) {
 		s.abort(err, err.Error())
 		s.notifyClosed()
 	case hd.dir != call || !errors.Is(err, pb.ErrNewer):
-		// The packet belongs to no session, and is not a call from a newer version, so there is nobody to notify. Drop the
-		// packet.
+		// There is nobody to notify, so drop the packet.
 	case isResponse:
 		// The packet responds to a call from this node. Fail that call with a permanent error, because a retry would not help.
 		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})

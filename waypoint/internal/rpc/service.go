@@ -118,8 +118,7 @@ func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Messag
 	}
 	s.callbackMu.Lock()
 	defer s.callbackMu.Unlock()
-	// Skip the callbacks if the session has ended. A concurrent Service.Stop can end it, because it is already in h.served, and
-	// the server can end it in Opened.
+	// The session may already have been ended, by a concurrent Service.Stop or by the server in Opened.
 	if !s.Ended() {
 		svc.server.Opened(s, hello)
 	}

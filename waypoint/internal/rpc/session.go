@@ -88,7 +88,6 @@ func (s *Session) Send(m Message) {
 		s.packet.b = packet
 		s.sentPayloads.sent(m)
 		if len(packet) > BatchBytes {
-			// m alone exceeds BatchBytes, so m gets a packet of its own.
 			s.flushLocked()
 		}
 		return
@@ -157,8 +156,7 @@ func (s *Session) endSilently(err error) {
 	s.silent = true
 }
 
-// fail ends the session without notifying the peer. notifyClosed notifies the owner later, at the latest in the next sweep (a
-// round of the Hub's goroutine).
+// fail ends the session without notifying the peer. The owner is notified later, at the latest in the Hub's next sweep.
 func (s *Session) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -19,9 +19,8 @@ import "fmt"
 const (
 	// MaxPayloadCacheBytes bounds pb.Hello.PayloadCacheBytes. Both ends clamp a larger value to this maximum.
 	MaxPayloadCacheBytes = 8 << 20
-	// payloadEntryBytes is what each cache entry counts towards the cache's limit, in addition to its packet. The leader stores
-	// only entries, without payloads. The value exceeds an entry's real size, so that the leader's memory for each router stays a
-	// fraction of the limit.
+	// payloadEntryBytes is the overhead that each cache entry counts towards the cache's limit. The leader stores entries but no
+	// payloads, so overstating the overhead keeps the leader's real memory use well below the limit.
 	payloadEntryBytes = 512
 )
 
@@ -120,7 +119,6 @@ func (c *payloadCache) received(messages []Message, packetSize int) error {
 	for _, m := range messages {
 		switch key, field := sharedPayload(m); {
 		case key.id == 0:
-			// The message has no shared payload.
 		case len(*field) > 0:
 			c.add(key, cachedPayload{len(*field), *field})
 		default:

@@ -23,8 +23,8 @@ const (
 	// StallUnacked means that Count messages are in flight, of which Seq is the oldest, and that either nothing else can be sent
 	// or max-in-flight (Limit) is reached.
 	StallUnacked = "unacknowledged"
-	// StallHeld means that Count messages wait behind failing messages, in Limit message groups. Limit is 0 if the whole
-	// subscription is ordered. The first failing message, Seq, has been failing since Since.
+	// StallHeld means that Count messages wait behind failing messages. The first failing message, Seq, has been failing since
+	// Since. Limit holds the number of blocked message groups, or 0 if the whole subscription is ordered.
 	StallHeld = "held"
 	// StallMemory means that the subscription uses its whole share (Size bytes) of the leader's memory for dispatching, and
 	// cannot read further ahead in the backlog. Count messages that were read are still waiting.

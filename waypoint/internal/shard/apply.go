@@ -114,8 +114,7 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
-	// If the command's last publishes belong to a transaction part, no later publish has ended that part. End the part here, so
-	// that it does not continue into the next command.
+	// A transaction part must not continue into the next command.
 	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
 	each(c.DeleteSource, ac.deleteSource)
@@ -202,8 +201,7 @@ func (ac *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {
 	ac.batch.Set(ac.key, value)
 }
 
-// setReference writes a record that points to a payload in the Raft entry. The record's key consists of kind and two numbers,
-// first and second (see keyKind).
+// setReference writes a record that points to a payload in the Raft entry.
 func (ac *applyContext) setReference(p storage.Pointer, value []byte, kind keyKind, first, second uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first, second)
 	ac.batch.SetReference(ac.key, p, value)

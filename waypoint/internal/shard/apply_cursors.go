@@ -30,8 +30,8 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		m.historyCursors = append(m.historyCursors, c)
 		c.truncation.Time = m.time
 	}
-	// Initialize the expiry checks. The backlog starts empty, so every message that it will hold is at least as new as this
-	// command, which is the starting point for max-age. No TTL check is needed until a message with a TTL arrives.
+	// The backlog starts empty, so no message can exceed max-age until that long from now. No TTL check is needed until a message
+	// with a TTL arrives.
 	m.Expiries.setOldestBound(c, m.time)
 	m.Expiries.park(c, ruleTTL)
 	ac.touch(c, dirtyCursor|dirtyProgress)
@@ -45,9 +45,9 @@ func (ac *applyContext) ensureFeed(view View) *feed {
 		return feed
 	}
 	m.last.feed++
-	// The running totals of a new feed do not start at zero, but at the size of all histories (the messages retained for replay).
-	// A later Prepend adds retained messages before the feed's start, and subtracts their size from the totals there. See
-	// history.go.
+	// Leave room for replay. A subscription may seek to a message that is older than this feed. The leader then adds the retained
+	// messages to the feed's front with a Prepend operation, which counts the running totals backward. So that the totals cannot
+	// go below zero, start them at the size of everything retained; see history.go.
 	feed := newFeed(m.last.feed, view, Position{Seq: m.last.seq, Totals: m.retained()})
 	m.addFeed(feed)
 	ac.touchFeed(feed)
@@ -108,11 +108,11 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
-	// A suspended cursor drops every new message, but adds these drops to its drop log only later. Log them before the limits
-	// change, because the limits at the time of the drop must decide whether the messages are recoverable.
+	// A suspended cursor logs its drops lazily. Log them first, because the old limits must decide whether these messages are
+	// recoverable.
 	ac.logDroppedWhileSuspended(c, c.feed.head)
-	// oldestBound is a lower bound on when the oldest message in the backlog was stored. Its result depends on the cursor's
-	// max-age, so read the bound before the limits change, and then derive the new max-age deadline from it.
+	// The max-age deadline must be recomputed from the age of the backlog. Read that first, because oldestBound depends on the
+	// old max-age.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.feed.updateHeaps(c)
@@ -124,8 +124,7 @@ func (ac *applyContext) setLimits(x SetLimits) {
 // deliveries in flight.
 func (ac *applyContext) attach(x *Attach) {
 	c := ac.m.cursors[x.Sub]
-	// Each attach to a subscription gets a higher generation number. An attach whose generation does not exceed the cursor's is
-	// stale, and must not displace the current holder.
+	// Each attach gets a higher generation, which is a fencing token: a stale attach must not displace the current holder.
 	attached := c != nil && x.Gen > c.gen && !c.shared
 	ac.result.Attached = append(ac.result.Attached, attached)
 	if !attached {
@@ -144,10 +143,11 @@ func (ac *applyContext) detach(x *Detach) {
 	}
 }
 
-// removeHolder removes the holder that match selects. A nonzero parameter mark asserts that no message after that seq was ever
-// delivered to this holder or an earlier holder. If no holder remains and mark is nonzero, removeHolder lowers the cursor's
-// high-water mark (the seq up to which messages may have been delivered) to mark, but not below the cursor's floor (the seq up to
-// which every message is acknowledged or dropped).
+// removeHolder removes the first matching holder. When the last holder leaves, it also lowers the high-water mark, so that
+// messages that were never sent are not flagged as redelivered.
+//
+// The caller passes a mark above which nothing was ever delivered, to this holder or an earlier holder. Zero leaves the
+// high-water mark unchanged.
 func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark uint64) {
 	i := slices.IndexFunc(c.holders, match)
 	if i < 0 {
@@ -217,9 +217,9 @@ type storedMessage struct {
 	at   Position
 }
 
-// evict drops ranges that may include messages that the current command has stored. These messages did not exist when the leader
-// built the command, so the leader had to project (predict) their seqs and totals. evict verifies the projection first, because a
-// wrong total would corrupt the cursor permanently.
+// evict applies the drops that this command's new messages cause, for example by exceeding a limit. The ranges may include the
+// new messages themselves, whose seqs and totals the leader had to predict. evict checks that prediction first, because a wrong
+// total would corrupt the cursor permanently.
 func (ac *applyContext) evict(item int, x *Drop) {
 	if c := ac.m.cursors[x.Sub]; c != nil && len(ac.stored) > 0 {
 		for _, r := range x.Ranges {
@@ -232,8 +232,8 @@ func (ac *applyContext) evict(item int, x *Drop) {
 	ac.drop("Evict", item, x)
 }
 
-// matchesProjection reports whether the projected totals, the parameter at, equal the feed's real totals at seq. If seq precedes
-// every message that the current command stored in the feed, nothing was projected, and the result is true.
+// matchesProjection reports whether the leader correctly predicted the feed's totals at seq. If this command has stored nothing
+// in the feed up to seq, there was nothing to predict, and the result is true.
 func (ac *applyContext) matchesProjection(feed *feed, seq uint64, at Totals) bool {
 	// ac.stored mixes the messages of all feeds. Search backward from seq for the last message of this feed.
 	for i := sort.Search(len(ac.stored), func(i int) bool { return ac.stored[i].at.Seq > seq }) - 1; i >= 0; i-- {
@@ -244,8 +244,7 @@ func (ac *applyContext) matchesProjection(feed *feed, seq uint64, at Totals) boo
 	return true
 }
 
-// settle acknowledges (if cause is zero) or drops the messages in ranges. It skips the messages that are already settled, which
-// in this package means acknowledged or dropped.
+// settle removes ranges from a backlog. A zero cause acknowledges the messages, and any other cause drops them.
 func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, cause model.Cause) {
 	c := ac.m.cursors[sub]
 	if c == nil {
@@ -278,8 +277,8 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		}
 	}
 	if c.floor != floor && c.isHistory() && cause != model.CauseElsewhere {
-		// A history (a cursor that retains messages for replay) has no subscriber to report drops to. Record on the cursor why
-		// its oldest messages were dropped, so that a replay can tell why they are missing.
+		// This cursor retains messages for replay, and has no subscriber to report drops to. Record the cause, so that a replay
+		// can tell why older messages are missing.
 		c.recordTruncation(cause, ac.m.time)
 	}
 	c.feed.updateHeaps(c)
@@ -294,8 +293,7 @@ func (ac *applyContext) markSettled(c *cursor, r Range) {
 		ac.pruneFailed(c, merged.From, merged.Through)
 		return
 	}
-	// No unsettled message precedes r, so the floor moves to the end of r. If no message follows r, that end is the feed's head,
-	// because cursor.subtract extends such a range to the head.
+	// r is the oldest part of the backlog, so the floor moves past r.
 	c.floor = r.end()
 	if c.ranges.len() > 0 {
 		// The floor may have reached the first settled range. It cannot reach a second range, because adjacent ranges are merged.
@@ -339,8 +337,8 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
 	recordsNothing := x.Count == 0 && x.Failures == 0 && x.RetryAt == 0
 	if c == nil || x.Seq > c.feed.head.Seq || c.settled(x.Seq) || recordsNothing {
-		// Do not create an entry in c.failed for a message outside the backlog. An entry is removed when its message is settled,
-		// so such an entry might never be removed.
+		// The message is outside the backlog, or there is nothing to record. Only settling a message removes its entry from
+		// c.failed, so an entry created here could leak.
 		return
 	}
 	f := ac.m.ensureFailed(c, x.Seq)
@@ -381,8 +379,8 @@ func (ac *applyContext) ackGap(x *AckGap) {
 	if c.gap.ack(x.Version) {
 		ac.touch(c, dirtyGap)
 	}
-	// The acknowledgement may also cover c.unknownGap, which reports the loss of an unknown number of messages. That report is
-	// stored in the cursor's main record, and not in the gap record.
+	// The subscriber may also have acknowledged a loss of unknown size. That loss is stored in the cursor record, not the gap
+	// record.
 	if c.unknownGap.cause != 0 && c.unknownGap.version <= x.Version {
 		ac.touch(c, dirtyCursor)
 		c.unknownGap = unknownGap{}
@@ -414,7 +412,7 @@ func (ac *applyContext) rename(x *Rename) {
 	}
 }
 
-// touch marks the records of c that d lists as dirty, so that they are written at the end of the command.
+// touch marks some of c's records as dirty, so that they are written at the end of the command.
 func (ac *applyContext) touch(c *cursor, d dirty) {
 	c.dirty |= d
 	if !c.queued {

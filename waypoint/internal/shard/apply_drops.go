@@ -72,9 +72,7 @@ func (ac *applyContext) dropsOf(c *cursor) dropWriter {
 
 // logDrop adds messages that c has just dropped to the drop log.
 func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
-	// Only losses are logged. That excludes a message that was superseded or meant for another subscription (see Cause.IsLoss).
-	// It also excludes the drops of a history (a cursor that retains messages for replay), whose messages have merely reached the
-	// end of their retention.
+	// Log only losses (see Cause.IsLoss). A history loses nothing: its messages have merely reached the end of their retention.
 	if !cause.IsLoss() || c.isHistory() || r.After == r.Before {
 		return
 	}
@@ -202,7 +200,7 @@ func (w dropWriter) setState(r Range, state DropState) bool {
 }
 
 // rewind removes from the log the messages that a seek puts back into the backlog, and returns their totals. These are all
-// messages after the seek's target (the parameter to), apart from those in the sorted ranges of the parameter except.
+// messages after the seek's target, apart from the excepted ranges, which must be sorted.
 func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 	for _, r := range except {
 		removed = removed.Add(w.forget(between(to, r.begin())))

@@ -102,9 +102,8 @@ func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	}
 	buf = append(buf, r)
 	if r.Through <= t.floor().Seq {
-		// Check r's totals against the floor of one cursor. Use the first cursor that needs messages, so that all replicas use
-		// the same cursor. The cursor that feed.floor picks would not do, because it comes from a heap in which replicas may
-		// break ties differently.
+		// Check r's totals against one cursor's floor. All replicas must choose the same cursor, so take the first that needs
+		// messages. feed.floor would not do, because replicas may break its ties differently.
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}

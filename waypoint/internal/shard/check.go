@@ -16,9 +16,7 @@ func (m *Machine) Check() error {
 	return m.check()
 }
 
-// check implements Check. The bytes of a large message are stored in part records under one parts ID, which several owners can
-// share. check counts the references to each parts ID from feeds, uploads and prepared transactions, and compares the counts with
-// the reference counts in Machine.partRefs.
+// check implements Check. It also recounts the references to the parts of large messages, to verify Machine.partRefs.
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // references to each parts ID
 	for _, t := range m.feeds {

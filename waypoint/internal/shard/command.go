@@ -65,7 +65,8 @@ type Command struct {
 	MetaRequest uint64   // The number of the request from the meta group that this command carries out, or 0.
 }
 
-// These infrequent operations are protobuf messages, and are documented in shard.proto.
+// These infrequent operations are protobuf messages, and are documented in shard.proto. For Prepend, which adds older messages to
+// the front of a feed for replay, see also history.go.
 type (
 	OpenStream         = pb.ShardOpenStream
 	Attach             = pb.ShardAttach
@@ -274,9 +275,9 @@ type StreamPublish struct {
 	// PayloadOffset is the offset of Payload in the encoded command. It is set by Decode and ignored by Encode.
 	PayloadOffset int
 
-	// Upload and TailSize describe the tail of a large message: the TailSize bytes after Payload, which the router has sent ahead
-	// in the upload with the number Upload. Both fields are zero if Payload is the whole message. The publish ends the upload
-	// whatever the decision. Unless the upload has exactly TailSize bytes, a decision to store acts as DecisionVoid.
+	// Upload is the number of the upload that holds the rest of a large message, and TailSize is the size of that rest. Both are
+	// zero if Payload is the whole message. The publish always ends the upload. Unless the upload has exactly TailSize bytes, a
+	// decision to store acts as DecisionVoid.
 	Upload, TailSize uint64
 
 	// Transaction is set with DecisionTransaction. If the operation prepares this shard's part of a transaction, Payload holds

@@ -1,26 +1,28 @@
 package shard
 
-// Redelivering a dropped message appends a copy of it to the feed, for one subscription only. The copy is stored like any
-// message. But nobody published the copy, and it must not affect the feed's other subscriptions (G17). So the feed remembers
-// which ranges of seqs are copies (feed.copies), and replay skips these ranges:
-//   - A seek does not put a copy back into the backlog once the cursor has settled (acknowledged or dropped) the copy.
-//   - Deleting copies therefore does not limit how far back a cursor can seek, and a history (the messages retained for replay)
-//     need not retain copies.
+// This file keeps redeliveries from affecting replay (G17). Redelivering a dropped message appends a copy of it to the feed, for
+// one subscription only. Nobody published the copy, so a replay should not repeat it. The feed therefore lists the ranges of
+// copies in feed.copies, and seeks skip them. For example, if seq 12 is an acknowledged copy, a seek back to seq 10 puts 11 and
+// 13 back into the backlog, but not 12.
 //
-// For example, if seq 12 is a settled copy, a seek back to seq 10 puts 11 and 13 back into the backlog, but not 12.
+// A seek cannot go back past a message that is missing from the feed, because the replay would be incomplete. A deleted copy is
+// no such obstacle, so copies need not be retained for replay.
 //
-// A range of copies is forgotten once no seek can reach it. Each remaining range is preceded by a message that is still stored,
-// so a feed has no more ranges than stored messages.
+// A range of copies is forgotten once no seek can reach it. Stored messages separate the remaining ranges, which bounds their
+// number.
 
 func (ac *applyContext) copiesOf(t *feed) spanWriter {
 	return spanWriter{&t.copies, ac, keyCopies, t.id}
 }
 
-// contiguousAfter returns the seq after which the feed stores every message, apart from copies.
+// contiguousAfter returns the lowest seq that a seek can go back to. After that seq, only copies may have been deleted.
 func (t *feed) contiguousAfter() uint64 { return max(t.trimmed.Seq, t.brokenThrough) }
 
-// noteDeleted records that the messages in r have been deleted. Unless they were all copies, no seek can go back past r any more,
-// so contiguousAfter advances. noteDeleted then forgets the ranges of copies that no seek can reach.
+// noteDeleted updates how far back a seek can go after r has been deleted, and forgets the copies that are then out of reach.
+//
+// Deleting published messages from the middle of a feed breaks the feed for replay, and feed.brokenThrough is the seq at which
+// the last break ends. For example, if 1..4 and 8..9 are deleted, feed.trimmed is at 4 and brokenThrough is 9. A seek can then
+// replay from message 10 on, although 5..7 are still stored.
 func (ac *applyContext) noteDeleted(t *feed, r Range) {
 	copies, ok := t.copies.next(r.From)
 	onlyCopies := ok && r.Before.Covers(copies.Before) && copies.After.Covers(r.After)
@@ -29,8 +31,8 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		ac.touchFeed(t)
 	}
 	if t.brokenThrough <= t.trimmed.Seq {
-		// The trimmed position (the end of the feed's deleted front) has passed every hole. Clear brokenThrough, because it would
-		// otherwise hold contiguousAfter in place when a Prepend adds older messages and moves the trimmed position back.
+		// Everything up to the last break is deleted, so forget the break. A Prepend operation may later refill the front of the
+		// feed with older messages that were retained for replay (see history.go), and seeks must be able to reach them.
 		t.brokenThrough = 0
 	}
 	w := ac.copiesOf(t)
@@ -41,15 +43,15 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		}
 		w.absorb(first.begin())
 		if isReachable {
-			// The range begins before the trimmed position. Keep only the part after that position, because a Prepend may add
-			// real messages before it, whose running totals would collide with those of the range.
+			// The oldest copies of this range lay in the feed's deleted front. Keep only the rest. A Prepend may refill the front
+			// with published messages, which must not be mistaken for copies.
 			w.add(between(t.trimmed, first.end()))
 		}
 	}
 }
 
-// settledCopies returns the copies after a position that c has settled and that are not recoverable. It returns false if the
-// position is inconsistent with the copies.
+// settledCopies returns the copies that stay out of the backlog when c seeks to the given position. These are the later copies
+// that c has acknowledged, or has dropped and cannot recover. It returns false if the position is inconsistent with the copies.
 func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 	t := c.feed
 	var settled []Range
@@ -66,7 +68,7 @@ func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 	return list, true
 }
 
-// appendUnrecoverable appends to buf, in order, the parts of r that lie outside c's recoverable extents.
+// appendUnrecoverable appends r to buf, leaving out the dropped messages that c can still recover.
 func (c *cursor) appendUnrecoverable(r Range, buf []Range) []Range {
 	for c.drops != nil {
 		extent, ok := c.nextRecoverable(r.From)
@@ -95,8 +97,8 @@ func (m *Machine) BacklogAfter(sub uint64, to Position) Totals {
 	return c.feed.head.Totals.Sub(to.Totals).Sub(sumOf(copies))
 }
 
-// firstCopies returns the part of r that the first range of copies in r covers. If r has no copies, the result is an empty range,
-// located where the next copies after r start, or at the feed's head if there are none.
+// firstCopies returns the first run of copies within r. If r has none, it returns an empty range that tells the caller where to
+// continue: just before the next copies, or else at the feed's head.
 func (t *feed) firstCopies(r Range) Range {
 	switch copies, ok := t.copies.next(r.From); {
 	case !ok:

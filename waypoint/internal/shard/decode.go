@@ -38,8 +38,8 @@ type decoder struct {
 	keys      []DedupKey
 }
 
-// decode implements Command.Decode. If the function intern is not nil, decode calls it to convert each address to a string, which
-// lets the caller reuse existing strings instead of allocating.
+// decode implements Command.Decode. The optional callback converts each address to a string, so that the caller can reuse
+// existing strings.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.fieldReader = fieldReader{codec.Reader{Buf: data}}

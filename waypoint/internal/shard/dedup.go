@@ -171,8 +171,8 @@ func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
 }
 
 // Find reports whether the feed has already stored a message with key k for a subscription that still exists. If not, Find also
-// returns the number of the page that the ID should go into, or 0 if a new page with the given window is needed. The parameter
-// deleting lists, in sorted order, the pages that the caller is about to delete. Find ignores these pages.
+// returns the number of the page that the ID should go into, or 0 if a new page with the given window is needed. Find ignores the
+// pages that the caller is deleting, whose numbers must be sorted.
 func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -309,8 +309,8 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 	return list, evicted
 }
 
-// evictPages calls evict until the given number of bytes is freed or no page remains. The parameter left holds one list of pages
-// for each producer, and evictPages removes the evicted pages from these lists. Eviction has three stages:
+// evictPages frees the given number of bytes, or as many as it can. It takes one list of pages per producer, and removes each
+// evicted page from its list. Eviction has three stages:
 //  1. Evict the oldest pages of the largest producers, down to minRetainedIDs for each producer.
 //  2. Continue in the same way, down to one page for each producer.
 //  3. Evict producers entirely, least recently active first.
@@ -346,8 +346,7 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 
 // obsoletePages returns the number of leading pages that have left their window.
 func (p *producer) obsoletePages(now int64) int {
-	// Walk from the newest page to the oldest, and stop at the first obsolete page, because all older pages are obsolete too. The
-	// variable since counts the producer's messages in the pages that are newer than the current page.
+	// Walk from the newest page to the oldest, counting the messages passed. Once a page is obsolete, all older pages are too.
 	since := uint64(0)
 	for i, page := range slices.Backward(p.pages) {
 		if page.expired(now) || since >= page.window.Messages {

@@ -139,9 +139,8 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	return 0
 }
 
-// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If the parameter
-// all is true, the result also includes the unflagged messages that have reached max-deliveries because the limit was lowered.
-// Such messages may still be in flight.
+// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. Lowering
+// max-deliveries can leave messages at the limit but unflagged, and possibly still in flight. Set all to include them.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -30,18 +30,17 @@ type feed struct {
 
 	// Redelivering a dropped message appends a copy of it to the feed. Seeks skip such copies; see copies.go.
 	copies spans // the ranges of redelivered copies, deleted or not
-	// The highest seq in a hole, which is as far back as a seek can go, or 0 if there is no hole. Deleted copies do not count as
-	// holes here.
+	// brokenThrough is the highest seq of the holes, ignoring deleted copies, or 0. A seek cannot go back past a hole, because
+	// the replay would be incomplete; see noteDeleted.
 	brokenThrough uint64
 
-	// prependedAt is the head at the time of the last Prepend, which adds older messages at the feed's start. Machine.Restore
-	// normally derives the head from the last stored message. That fails if the feed stores only prepended messages, so Restore
-	// also consults prependedAt.
+	// prependedAt is the head at the time of the last Prepend. Machine.Restore normally derives the head from the last stored
+	// message, but needs this field if the feed stores only prepended messages.
 	prependedAt Position
 
 	fork *fork // The copy of this feed that is being built for a cursor whose view is about to change (see rebind.go), or nil.
-	// earlierEnd is where the messages that were stored for earlier views end, including the redelivered copies of such messages.
-	// It is zero if no Rebind has changed the view.
+	// earlierEnd is where the messages from before the last Rebind end, including their redelivered copies. It is zero if there
+	// was no Rebind.
 	earlierEnd Position
 
 	keys *keySet // the message IDs for deduplication; never nil

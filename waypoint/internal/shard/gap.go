@@ -166,8 +166,8 @@ func (g *gap) rewind(seq uint64) {
 	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Feed != upstreamFeed })
 }
 
-// describe returns the drops that the subscriber has not acknowledged. The parameter unknown adds a loss of unknown size, if the
-// cursor has one. Each range is labeled with its most frequent cause.
+// describe returns the drops that the subscriber has not acknowledged, including any loss of unknown size. Each range is labeled
+// with its most frequent cause.
 func (g *gap) describe(unknown unknownGap) model.Gap {
 	t := model.Gap{UnknownCause: unknown.cause, UnknownVersion: unknown.version}
 	for _, n := range &g.totals {

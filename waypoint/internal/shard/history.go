@@ -81,8 +81,8 @@ func (m *Machine) longestHistory(view View) (longest *cursor) {
 	return longest
 }
 
-// addInheritance adds to h the messages that a new history has yet to inherit from the histories of narrower patterns. The
-// parameter newer is the new history, and must cover the view.
+// addInheritance adds to h the messages that a new history has yet to inherit from the histories of narrower patterns. The new
+// history must cover the view.
 func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 	// Only the view's own history can add to h.Sources or set h.Blocked. A history with a wider pattern can only set h.Growing.
 	isOwn := newer.feed.view == view
@@ -203,12 +203,11 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		return
 	}
 	if t.fork != nil && t.fork.begin.Seq < t.trimmed.Seq {
-		// A fork (a copy of this feed that is being built for a rebind) has already copied the range that the new records fall
-		// into, and would lack them. Discard the fork, so that it is built again.
+		// A fork of this feed has already copied past the new records, and would lack them. Discard the fork, so that it is built
+		// again.
 		ac.discardFork(t)
 	}
-	// The records are newest first. Write them oldest first, so that the list of tails (the separately stored remainders of large
-	// messages) is sorted by seq.
+	// The records are newest first. Write them oldest first, so that the list of tails is sorted by seq.
 	var tails partsList
 	for _, r := range slices.Backward(records) {
 		ac.key = appendKey(ac.key[:0], keyMessage, t.id, r.seq)

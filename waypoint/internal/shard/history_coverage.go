@@ -47,9 +47,9 @@ func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 	c.dirty |= dirtyCursor
 }
 
-// Coverage describes how far back a view's messages are retained, in the longest history that covers the view. The result whole
-// says since when that history has every message of the view. The result parts lists every Coverage that overlaps the view's
-// addresses, including whole. Both results are empty if no history covers the view.
+// Coverage describes how far back the longest history of a view reaches. The first result holds for the view as a whole. The
+// second lists every Coverage that overlaps the view's addresses, including the first result. Both are empty if no history covers
+// the view.
 func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -100,8 +100,7 @@ func (m *Machine) inheritCoverage(newer *cursor) {
 	newer.inherited = overlapping(all, newer.feed.view.Address)
 }
 
-// overlapping selects the entries of the list all whose Address overlaps pattern. For each Address, it keeps only the entry that
-// reaches furthest back. The result is sorted with the longest coverage first.
+// overlapping returns the longest Coverage of each Address that overlaps pattern, longest first.
 func overlapping(all []Coverage, pattern string) (parts []Coverage) {
 	// Comparing every field makes the result independent of the order of the histories, which may differ between
 	// replicas.

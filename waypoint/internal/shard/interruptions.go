@@ -21,9 +21,8 @@ type interruption struct {
 // gets long only while an old message stays unacknowledged.
 const maxInterruptions = 16
 
-// add returns the list with one more interruption, for the messages up to the seq in the parameter through. It removes the
-// entries that end at or below floor, the seq up to which all messages have left the backlog. The count of a message above floor
-// never decreases.
+// add returns the list with one more interruption, which covers the messages up to the given seq. Entries that end at or below
+// the cursor's floor are removed. The count of a message in the backlog never decreases.
 func (l interruptions) add(through, floor uint64) interruptions {
 	i := 0
 	for i < len(l) && l[i].through < through {

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Overflowing returns the sorted IDs of the feed's subscriptions that would exceed max-messages or max-bytes if the feed's
-// running totals of messages and bytes grew to the parameter at. The cost depends only on the number of results.
+// Overflowing returns the sorted IDs of the subscriptions that would exceed max-messages or max-bytes if their feed grew to the
+// given running totals. The cost depends only on the number of results.
 func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

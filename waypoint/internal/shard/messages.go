@@ -127,8 +127,7 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	return first, found, err
 }
 
-// firstAfter reads the first message after seq, without the payload. If seq is a cursor's floor (the seq up to which every
-// message is acknowledged or dropped), the result is the oldest message of the cursor's backlog.
+// firstAfter reads the first message after seq, without the payload.
 func (m *Machine) firstAfter(feed, seq uint64) (Message, bool, error) {
 	w, err := m.Messages(feed, seq+1)
 	if err != nil {
@@ -166,13 +165,13 @@ func messageOf(it *storage.Iter) (Message, error) {
 	return m, nil
 }
 
-// Messages returns an iterator over those messages of a feed whose seq is at least the parameter from.
+// Messages returns an iterator over a feed's messages, starting at the given seq.
 func (m *Machine) Messages(feed, from uint64) (*Iterator, error) {
 	return m.newIterator(feed, from, math.MaxUint64, spans{})
 }
 
-// Pending returns an iterator over those messages in a subscription's current backlog whose seq is at least the parameter from.
-// It returns storage.ErrNotFound if the subscription has no cursor.
+// Pending returns an iterator over a subscription's current backlog, starting at the given seq. It returns storage.ErrNotFound if
+// the subscription has no cursor.
 func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	m.mu.Lock() // taking a snapshot of the ranges needs the write lock
 	c := m.cursors[sub]

@@ -48,8 +48,7 @@ func (m *Machine) Feed(id uint64) (Feed, bool) {
 }
 
 // Needed returns a lower bound on the messages of a feed that are in any backlog. The bound is the backlog of the cursor that is
-// furthest behind, meaning the cursor with the lowest floor. A cursor's floor is the position up to which every message is
-// settled (acknowledged or dropped).
+// furthest behind.
 func (m *Machine) Needed(feed uint64) Totals {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -199,7 +199,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	ac.touchFeed(t)
 }
 
-// nextView returns the view that a Rebind gives to c. The view applies to the messages whose seq is above the parameter since.
+// nextView returns the view that a Rebind gives to c, for the messages after the given seq.
 func (c *cursor) nextView(x *Rebind, since uint64) View {
 	t := c.feed
 	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}

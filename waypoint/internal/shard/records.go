@@ -258,8 +258,7 @@ func (g *gap) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes a drop extent (a range of messages dropped for one cause). The field From is omitted, because it is stored in
-// the key.
+// append encodes a drop extent. DropExtent.From is omitted, because it is stored in the key.
 func (r *DropExtent) append(b []byte) []byte {
 	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.State))
 	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)

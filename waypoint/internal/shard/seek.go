@@ -142,9 +142,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
-	// The number of messages that a cursor has received is computed from c.start, which is now the target. The skipped messages
-	// lie before the target, but count as dropped. Each drop therefore moves c.start back by the dropped totals, which preserves
-	// acknowledged + dropped + backlog = received.
+	// Preserve acknowledged + dropped + backlog = received. Received counts from c.start, which is now the target, so it omits
+	// the skipped messages. Move c.start back by each drop to include them.
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause] = c.dropped[cause].Add(r.Totals())
 		c.start.Totals = c.start.Totals.Sub(r.Totals())
@@ -176,8 +175,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}
 	if x.Delivered != 0 {
-		// Add an attempt to every message up to x.Delivered. The method add discards the entries at or below its second argument.
-		// Pass 0 to keep all entries, because a later seek may go back to messages below the current floor.
+		// Add an attempt to every message up to x.Delivered. The 0 keeps the entries below the floor, because a later seek may
+		// return there.
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}
 	ac.restartFailed(c)

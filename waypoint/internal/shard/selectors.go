@@ -27,9 +27,9 @@ func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector), cmp.Compare(v.Sub, w.Sub))
 }
 
-// FilteredFeeds returns the feeds that may store a message published to address, except for the address's unfiltered feed. These
-// are the feeds with a selector on the address, and the feeds whose pattern matches the address. The list is sorted by ID. The
-// result compared measures the cost of the search, as the number of address segments that were compared.
+// FilteredFeeds returns the feeds that may store a message published to address, sorted by ID. These are the feeds with a
+// selector on the address or with a matching pattern, but not the address's unfiltered feed. It also returns the cost of the
+// search, in address segments compared.
 func (m *Machine) FilteredFeeds(address string) (list []Feed, compared int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -91,8 +91,8 @@ func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	return found
 }
 
-// target is a feed that stores the current publish. If the publish starts a new dedupPage (a batch of remembered message IDs) in
-// that feed, the field page is the deduplication window of the new batch.
+// target is a feed that stores the current publish. If the publish starts a new dedupPage in that feed, target.page is the page's
+// deduplication window.
 type target struct {
 	feed *feed
 	page DedupWindow

@@ -9,26 +9,27 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// SourceTable deduplicates forwarded messages. It records which messages the shard has received from each source. A source is a
-// subscription in another cluster whose messages a forwarding rule sends to this cluster.
+// SourceTable deduplicates forwarded messages. A source is a subscription in another cluster whose messages a forwarding rule
+// sends here. After a lost connection, the source resends the messages that were in flight.
 //
-// Each forwarded message carries a model.Stamp, with the message's number and checksum, and the source's floor: the number up to
-// which all messages have left the source's backlog. A source resends only the messages that were in flight, so the table needs
-// only the checksums of the latest messages (sources_checksums.go). An older message can only be a late arrival from a lost
-// connection. The table recognizes such a message because its number is at or below the floor, or because it was sent over an
-// earlier link.
+// Each message carries a model.Stamp with its number, its checksum and the source's floor. All messages up to the floor have left
+// the source's backlog. The table keeps only the latest checksums (sources_checksums.go), and classifies a message as:
+//   - A duplicate, if the table has its checksum.
+//   - Stale, if it is no duplicate, but is at or below the floor, or was sent before the rule last reattached to the source.
+//   - New otherwise.
 //
-// For example, a source with floor 100 sends messages 101 to 110, loses the connection after the shard has stored 105, and
-// resends all ten. The shard finds the checksums of 101 to 105, and stores only 106 to 110. A late copy of message 90, whose
-// checksum has been freed, is refused as stale.
+// For example, a source with floor 100 sends 101 to 110, and loses the connection after the shard has stored 105. When it resends
+// all ten, the shard stores only 106 to 110. A late copy of 90, whose checksum has been freed, is refused as stale.
 //
-// The DedupIndex, which deduplicates ordinary publishes, cannot serve this purpose. It evicts entries by age, by count and to
-// make room for other publishers, whereas a source may resend a message after an outage of any length.
+// A seek or recovery at the source starts a new generation. The table then forgets the source's checksums and floor, and all
+// messages of earlier generations are stale.
+//
+// The DedupIndex for ordinary publishes would not do: it evicts entries, but a source may resend after an outage of any length.
 type SourceTable struct {
 	m        *Machine
 	byDigest map[model.Digest]*source
 	byID     map[uint64]*source
-	backlogs map[model.Digest]int // number of sources with each nonzero source.backlog
+	backlogs map[model.Digest]int // how many sources have each value of source.backlog, except zero
 
 	bytes account.Tally // estimated memory use
 }
@@ -43,21 +44,20 @@ type Origin struct {
 }
 
 type source struct {
-	// The ID is the shard's seq at the source's first message or notice. A notice is a stamp without a message, which only
-	// reports the source's state.
+	// id is the seq that the shard assigned to the source's first message or notice. A notice is a stamp without a message.
 	id     uint64
 	digest model.Digest
-	// backlog identifies the source's subscription in a way that survives the subscription's replacement (model.Origin.Backlog).
-	// It is zero until the first notice.
+	// backlog stays the same when the subscription is replaced, so it reveals replacements; see recordNotice. It is zero until
+	// the first notice.
 	backlog          model.Digest
 	user             string
 	generation       uint64
 	floor            uint64
 	link             uint64
 	pages            []*checksumPage // the checksums of the latest messages, in batches, oldest first
-	pageBytes        int64           // the memory that SourceTable.bytes counts for pages
+	pageBytes        int64           // the memory charged to the user for the pages
 	drops            model.Drops     // the source's drops that have already been added to this shard's gaps
-	reportedPatterns []string        // the rule's address patterns at the last report of drops; see rememberedPatterns
+	reportedPatterns []string        // the patterns that the last report of drops covered; see rememberedPatterns
 	lastActive       int64
 	dirty            bool // listed in applyContext.sources, to be written to storage
 }
@@ -89,16 +89,15 @@ func (t *SourceTable) countBacklog(s *source, n int) {
 
 // SourceLookup is the result of looking up a forwarded message in a SourceTable.
 type SourceLookup struct {
-	// IsStale means that the source has already advanced beyond the message. Either the message is a late arrival from a lost
-	// connection, or the source's disk was rolled back or cloned.
+	// IsStale means that the message is a late arrival from a lost connection, or that the source's disk was rolled back or
+	// cloned.
 	IsStale    bool
 	HasMessage bool
-	// HasPredecessor means that the message that must be published first (Stamp.After) has been published, or that there is no
-	// such message.
+	// HasPredecessor means that the message need not wait for an earlier one: Stamp.After is 0, or names a published message.
 	HasPredecessor bool
 	Drops          model.Drops // the source's drops that have already been added to gaps
-	// CatchesUp means that the rule's patterns have changed, so storing the message may report Drops to subscriptions that have
-	// missed them.
+	// CatchesUp means that the forwarding rule's address patterns have changed. Newly covered subscriptions may need a report of
+	// the source's earlier drops.
 	CatchesUp bool
 	Cursors   int // upper bound on the number of cursors whose gaps may grow
 	Compared  int // number of checksums that the lookup compared
@@ -107,7 +106,7 @@ type SourceLookup struct {
 	addsSource, addsChecksum bool
 }
 
-// isAheadOfOldest reports whether a message is newer than the oldest message in the source's backlog.
+// isAheadOfOldest reports whether a message comes after the oldest message in the source's backlog, which is number Floor+1.
 func isAheadOfOldest(stamp *model.Stamp) bool { return stamp.Number > stamp.Floor+1 }
 
 // Find looks up a forwarded message. The leader uses the result to decide whether to store the message.
@@ -115,9 +114,8 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	s := t.byDigest[o.Source]
-	// The leader reserves memory in the table before it stores a message (see Reserve). The oldest message in the source's
-	// backlog is exempt, so that a known source can still send one message at a time when the table is full. The exempt checksums
-	// do not accumulate, because each is freed once the source's floor has passed its message.
+	// A full table must not stall a known source. So the oldest message in the source's backlog needs no reservation: its memory
+	// is charged in advance (see chargePages). The source can then always send one message at a time.
 	needsRoom := isAheadOfOldest(&o.Stamp)
 	found := SourceLookup{
 		HasPredecessor: o.After == 0, Cursors: len(t.m.cursors),
@@ -149,14 +147,14 @@ func (t *SourceTable) hasStored(o *Origin) bool {
 	return s != nil && s.generation == o.Generation && s.hasChecksum(&o.Stamp, new(int))
 }
 
-// SourceGrowth is the memory that the messages of one command will add to a SourceTable. The zero value means no growth.
+// SourceGrowth is the SourceTable memory that the leader has reserved for one command. The zero value means none.
 type SourceGrowth struct {
 	bytes     account.Tally
-	checksums map[model.Digest]int // number of reserved checksums, for each source with a reservation
+	checksums map[model.Digest]int // reserved checksums, by source
 }
 
-// Reserve adds a message's memory to growth. It returns false, and reserves nothing, if the user would exceed the user's share of
-// maxBytes (see fitsShare).
+// Reserve reserves the memory that a message needs in the table, by adding it to growth. It returns false, and reserves nothing,
+// if the user's share of maxBytes is too small (see fitsShare).
 func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLookup, maxBytes int64) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -166,8 +164,7 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 		bytes = sourceBytes + checksumPageBytes
 	}
 	if found.addsChecksum {
-		// Memory is charged for whole pages of checksums. Assume that the source's first checksum in this command starts a new
-		// page, and that another page starts after every checksumsPerPage checksums.
+		// Memory is charged by the page. Assume the worst case: the source's first checksum in this command starts a new page.
 		if checksums%checksumsPerPage == 0 {
 			bytes += checksumPageBytes
 		}
@@ -184,13 +181,14 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 	return true
 }
 
-// fitsShare reports whether a user may add amount bytes to the table, whose size is limited to maxBytes.
+// fitsShare reports whether a user may add amount bytes to a table that is limited to maxBytes.
 //
-// Other memory limits (account.Claim.Check) let any user take from the last tenth, as long as that user holds at most half of the
-// limit. Under that rule two users could fill this table, and keep it full, because sources stay in the table for months. So once
-// less than a tenth of maxBytes is free, a user may hold only an eighth of the free space, which leaves most of that space to
-// other users. For example, if maxBytes is 8 MiB, this stricter rule applies below 819 KiB. If 400 KiB would remain free, the
-// user may hold 50 KiB in total.
+// The last tenth of the table is kept for users who hold little. Once less than a tenth would remain free, a logged-in user may
+// hold at most an eighth of the free space. For example, if 400 KiB of 8 MiB would remain free, the user may hold 50 KiB in
+// total.
+//
+// The usual rule (account.Claim.Check) lets a user hold half of a limit. Two users could then keep this table full, because
+// sources stay for months.
 func fitsShare(stored, growth *account.Tally, user string, amount, maxBytes int64) bool {
 	if amount == 0 {
 		return true
@@ -202,8 +200,8 @@ func fitsShare(stored, growth *account.Tally, user string, amount, maxBytes int6
 	return stored.Held(user)+growth.Held(user)+amount <= free/8
 }
 
-// Idle returns the sorted IDs of the sources that have had no message or notice since the given time, in elapsed milliseconds. It
-// returns nil if the table uses at most maxBytes.
+// Idle returns the sorted IDs of the sources to evict: none if the table uses at most maxBytes, and otherwise all that have been
+// silent since the given time, in elapsed milliseconds.
 func (t *SourceTable) Idle(since, maxBytes int64) (ids []uint64) {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -227,16 +225,16 @@ func (ac *applyContext) recordOrigin(o *Origin, isStored bool) {
 		s = &source{id: ac.m.last.seq, digest: o.Source, user: o.User, generation: o.Generation}
 		ac.m.Sources.add(s)
 	case o.Generation < s.generation:
-		// The stamp is from before a seek or recovery at the source. The leader let it pass, because the newer generation began
-		// only with an earlier message of this same command.
+		// Ignore a stamp from an old generation. The leader could not see that it was stale, because an earlier message of this
+		// same command started the new generation.
 		return
 	case o.Generation > s.generation:
 		ac.deleteChecksums(s, everyPage)
 		s.generation = o.Generation
 		s.floor = 0
 		s.link = 0
-		// A new generation follows a seek or a recovery at the source, either of which may lower the source's drop totals. Lower
-		// the known totals too, or new drops would go unreported until the totals had caught up.
+		// A seek or recovery may lower the source's drop totals. Only increases are reported, so lower our copy too, or the next
+		// drops would go unreported.
 		s.drops.Own = min(s.drops.Own, o.Drops.Own)
 		s.drops.Upstream = min(s.drops.Upstream, o.Drops.Upstream)
 	}

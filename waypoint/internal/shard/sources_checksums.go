@@ -28,10 +28,9 @@ const (
 	spareChecksums = 4 << 10
 	maxChecksums   = 128 << 10
 
-	// notStored is a flag bit, above the bits of a checksum, for a message that was not stored because no subscription selected
-	// it. hasPredecessor ignores the flag, so the next message does not wait for such a message. hasChecksum does not match a
-	// flagged checksum, so a resend is not treated as a duplicate. The router may have released the first attempt, in which case
-	// the resend must get another chance to be stored.
+	// notStored flags the checksum of a message that no subscription selected. Such a message counts as published, so the next
+	// message does not wait for it. But a resend is not a duplicate: the router may have released the first attempt, so the
+	// resend needs another chance to be stored. The flag lies above the bits of a checksum.
 	notStored = model.MaxStampValue << 1
 )
 
@@ -75,9 +74,8 @@ func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 // hasAllPages reports whether the source has reached its limit of pages, so that a new page must replace the oldest page.
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	allowed := uint64(spareChecksums)
-	// The oldest message in the source's backlog is accepted without reserving memory (see SourceTable.Find), so it must not make
-	// the list of pages grow. For that message, the limit therefore stays at spareChecksums. With the higher limit, the message
-	// could add a page for which no memory was reserved, and later messages would keep that page in use.
+	// Only a message that reserves memory gets the higher limit. The oldest message in the source's backlog reserves none (see
+	// SourceTable.Find). With the higher limit, it could add an unreserved page that later messages would keep in use.
 	if isAheadOfOldest(stamp) {
 		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 	}
@@ -94,8 +92,7 @@ func (t *SourceTable) chargePages(s *source) {
 			bytes += checksumPageBytes
 		}
 	}
-	// Never charge for fewer pages than exist. The sum above allows one page for the oldest message, but a message that was
-	// retried often before it became the oldest may fill several.
+	// Never charge for fewer pages than exist. Retries of a message may have filled several pages before it became the oldest.
 	bytes = max(bytes, int64(len(s.pages))*checksumPageBytes)
 	t.bytes.Add(s.user, bytes-s.pageBytes)
 	s.pageBytes = bytes

@@ -37,12 +37,11 @@ func (c *cursor) droppedWhileSuspended() Totals {
 	return c.feed.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
-// droppedWhileSuspendedBefore returns the range from the suspension to pos, with totals that count only c's drops and not the
-// messages for other subscriptions.
+// droppedWhileSuspendedBefore returns the range of c's drops between the suspension and pos. Its totals leave out the messages
+// for other subscriptions.
 //
-// The totals are all of c's drops while suspended, minus the parameter later, which is the drops after pos according to the drop
-// log. The drop log may have folded some of those drops into sums that it cannot split at pos. In that case the parameter is too
-// low, and the result may also count messages for other subscriptions.
+// The caller passes the drops after pos, according to the drop log, and these are subtracted from all drops while suspended. The
+// log cannot split folded sums at pos, so it may report too few. The result may then include messages for other subscriptions.
 func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	at := c.suspension.at
 	if pos.Totals.Messages <= at.Totals.Messages {
@@ -102,8 +101,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	if r, ok := c.ranges.last(); ok {
 		last = r.end()
 	}
-	// Two positions with equal totals have no message between them, but may differ in seq. If x.At is equivalent to one of its
-	// bounds in this way, give it that bound's seq, so that the bounds check below passes.
+	// x.At must lie between the last settled message and the head. If no message separates x.At from one of these bounds, the
+	// seqs may still differ, so move x.At onto the bound.
 	switch x.At.Totals {
 	case last.Totals:
 		x.At.Seq = last.Seq

@@ -17,13 +17,11 @@ type Sweep struct {
 	at Position // the messages up to here have been examined
 }
 
-// Unneeded advances a sweep, and appends the deletable ranges to found, in order. steps is the number of steps taken, which is
-// about maxSteps unless the sweep is done.
+// Unneeded advances a sweep by about maxSteps steps, or until the sweep is done. It appends the deletable ranges to found, in
+// order, and also returns the number of steps taken.
 //
-// A step is one lookup, either in the feed's holes (the ranges that are already deleted) or in a cursor. Each range takes at
-// least one step. Up to the feed's floor, every cursor has settled every message. A range above that floor takes an extra step
-// for each cursor. The Trim operation that deletes such a range also visits each cursor, so maxSteps bounds the cost of the
-// deletion too.
+// A step is one lookup in the feed's holes or in a cursor. A range takes at least one step, plus one for each cursor if the range
+// is above the feed's floor. Trimming such a range also visits each cursor, so maxSteps bounds the cost of the deletion too.
 func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

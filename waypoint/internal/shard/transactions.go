@@ -58,8 +58,7 @@ func SettlementRange(s *Settlement) Range {
 // PreparedPart is a part that waits for the decider's decision. The record is shared and must not be modified.
 type PreparedPart struct {
 	*pb.ShardPreparedRecord
-	// parts is the seq that was allocated when the part was prepared. It is the key of the record, and the ID under which the
-	// chunks of the payload are stored (partsRef.id).
+	// parts is the seq allocated at the prepare. It is both the record's key and the ID of the payload's chunks (partsRef.id).
 	parts uint64
 }
 
@@ -121,9 +120,8 @@ func (t *TransactionTable) Committed(id TransactionID) bool {
 	return t.decisions[id] != nil
 }
 
-// MayRecord reports whether a publish of the given stream may prepare x or record the decision of x. The result is false if the
-// transaction is already recorded. It is also false for a decision whose number is at or below the stream's fence, the number up
-// to which the decider has promised to commit no more transactions.
+// MayRecord reports whether the stream may still prepare x, or record the decision to commit x. Neither may happen twice. A
+// decision must also be numbered above the stream's fence, because the decider has promised to commit nothing more up to there.
 func (t *TransactionTable) MayRecord(stream uint64, x *Transaction) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -295,9 +293,9 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	ac.setProto(record, keyPrepared, parts.id)
 }
 
-// copyReservations is called when an edit of a subscription forks (duplicates) a feed. A prepared part has a reservation for each
-// feed, which is the amount that the part's messages will add to that feed. The commit will store the messages in both the
-// original and the fork, so the fork gets a copy of each reservation in the original.
+// copyReservations keeps room for prepared transactions when an edit of a subscription forks a feed. Each prepared part reserves
+// what its messages will add to a feed. The commit will store the messages in both feeds, so the fork needs the same reservations
+// as the original.
 func (ac *applyContext) copyReservations(original, fork *feed) {
 	prepared := ac.m.Transactions.prepared
 	// Visit the parts in sorted order, because map order would make the writes differ between replicas.

@@ -137,9 +137,8 @@ func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }
 
-// recordNotice records Origin.Backlog, which only a notice carries. Backlog identifies the subscription in the other cluster, but
-// unlike Origin.Source, it stays the same when that subscription is replaced. So if another source already has the same Backlog,
-// s is its replacement, and the affected cursors get a gap of unknown size.
+// recordNotice detects that a source's subscription was replaced, and gives the affected cursors a gap of unknown size. A
+// replacement arrives as a new source with the same Origin.Backlog as an existing source. Only notices carry that field.
 func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	if s.backlog != (model.Digest{}) {
 		return

@@ -69,9 +69,8 @@ type Feed struct {
 	Contiguous uint64 // every message after this seq is still stored, except perhaps copies from Redeliver
 	LastHole   uint64 // the seq at which the last hole (deleted range) ends, or else Trimmed.Seq
 
-	// LargestMessage is the size of the largest message that no subscription of the feed drops as oversized (see
-	// Machine.TooSmallFor). That is the lowest max-bytes among the subscriptions that drop oversized messages, or 0 if the feed
-	// has no such subscription.
+	// LargestMessage is the lowest max-bytes among the feed's subscriptions that drop oversized messages, or 0 if there are none.
+	// See Machine.TooSmallFor.
 	LargestMessage uint64
 }
 
@@ -155,11 +154,9 @@ type SubscriptionStatus struct {
 	Removed bool
 	// Version is the version of the request that last set or cleared Removed.
 	Version uint64
-	// AtLimit is set from the event that reports that the backlog has reached a limit, until the event that reports that the
-	// backlog is below the limit again.
+	// AtLimit means that an event has reported the backlog at a limit, and no event has reported it below the limit yet.
 	AtLimit bool
-	// AtMaxAge is set from the event that reports that max-age has begun to drop messages, until the event that reports the end
-	// of these drops.
+	// AtMaxAge means that an event has reported drops by max-age, and no event has reported their end yet.
 	AtMaxAge bool
 	// Fence is set when the subscription is about to be removed as unused. The leader refuses links whose generation (the number
 	// of their attach) is at most Fence.

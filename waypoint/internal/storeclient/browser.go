@@ -379,9 +379,8 @@ func (b *browser) free(n int64) {
 	tick.Wake(b.changed)
 }
 
-// completeDrain discards the remaining credit and reports the drain to the consumer. The parameter flows is the value of b.flows
-// when the caller saw the drain request. If Credit has been called since, that request is out of date, and completeDrain does
-// nothing.
+// completeDrain discards the remaining credit and reports the drain to the consumer. The caller passes b.flows as of the drain
+// request. If Credit has been called since, the request is out of date, and completeDrain does nothing.
 func (b *browser) completeDrain(flows uint64) {
 	b.mu.Lock()
 	current := b.flows == flows

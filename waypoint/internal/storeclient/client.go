@@ -28,8 +28,7 @@ type Client struct {
 	detachReports detachReports
 	queues        queueOpener
 	linkWorkers   *userWorkers
-	// queueLinks counts the links to queues. Each such link takes the next count as its generation, the number that distinguishes
-	// it from other links.
+	// queueLinks numbers the links to queues. A link's number serves as its generation.
 	queueLinks   atomic.Uint64
 	uploadBudget uploadBudget
 	notices      noticeSlots
@@ -157,9 +156,8 @@ func (c *Client) Drain(ctx context.Context) error {
 // OnAdmissionChange implements store.Store.
 func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
 
-// Admit implements store.Store. It decides whether a publish to address is direct, is stored, must wait or is rejected. The
-// decision rests on the address table, the router's list of durable addresses, in which an address's interest says why the
-// address is listed. Admit takes no lock, except a read lock while the shard's leader refuses publishes to some addresses.
+// Admit implements store.Store. It uses the address table to decide whether a publish is direct, is stored, must wait or is
+// rejected. Admit takes no lock, except a read lock while the shard's leader refuses publishes to some addresses.
 func (c *Client) Admit(address string) store.Admission {
 	l := c.lease
 	t := l.table.Load()

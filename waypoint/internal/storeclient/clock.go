@@ -23,14 +23,12 @@ const (
 	maxClockSkew      = 5 * time.Millisecond
 )
 
-// sleepClock returns a Clock that is as accurate as the boot clock and almost as cheap as the monotonic clock. The parameter boot
-// reads the boot clock, which includes sleep, but costs a system call of up to a microsecond. The parameter fast reads the
-// monotonic clock and the wall clock.
+// sleepClock returns a Clock that is as accurate as the boot clock and almost as cheap as the monotonic clock. The boot clock
+// includes sleep, but costs a system call of up to a microsecond.
 //
 // sleepClock caches the boot clock's offset from the monotonic clock. It rereads the offset after maxBootReadingAge, and whenever
-// the wall clock diverges from the monotonic clock, as happens during sleep. For example, a sleep of 10 s advances the wall clock
-// but not the monotonic clock. The divergence exceeds maxClockSkew (5 ms), so the next call rereads the offset, and the result
-// includes the 10 s.
+// the wall clock diverges from the monotonic clock. For example, a sleep of 10 s advances the wall clock but not the monotonic
+// clock. That exceeds maxClockSkew (5 ms), so the next call rereads the offset, and the result includes the 10 s.
 //
 // A sleep goes unnoticed only if the wall clock is set back by the same amount within the same few milliseconds.
 func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duration) Clock {
@@ -58,7 +56,6 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 	return func() time.Duration {
 		mono, wall := fast()
 		r := last.Load()
-		// During sleep the wall clock advances and the monotonic clock does not, so their difference changes.
 		if r == nil || mono-r.mono > maxBootReadingAge || (wall-mono-r.wallOffset).Abs() > maxClockSkew {
 			r = read()
 		}

@@ -74,9 +74,8 @@ func (s *subscription) capacity() uint64 {
 //     record.
 func (s *subscription) isThrottled() bool {
 	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies) {
-		// The held copies do not count as the one delivery, because the consumer does not get them. A settled delivery does
-		// count, because it stays in unacked until its outcome is committed. That wait is useful: deliveries that were already in
-		// transit arrive before the commit, and so before the leader gets new credit.
+		// The consumer never gets the held copies, so they do not count. A settled delivery counts until its outcome is
+		// committed. This lets the deliveries in transit arrive before the leader gets new credit.
 		return true
 	}
 	return s.ackTimeout.isPaused() || s.creditThrottle.withheld || (s.creditThrottle.shortOfRecords && s.usage.records > 0)
@@ -132,8 +131,8 @@ func (s *subscription) abandonDrainLocked() {
 	}
 }
 
-// handleDrained processes the leader's answer to a drain. The answer means that the leader has used or discarded all of its
-// credit up to the parameter limit.
+// handleDrained processes the leader's answer to a drain: the leader has used or discarded all of its credit up to the given
+// limit.
 func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

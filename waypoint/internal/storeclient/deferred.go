@@ -46,8 +46,8 @@ type deferralBuffer struct {
 const (
 	initialDeferralWindow = 32
 	deferralWindowGrowth  = 0.125
-	// A deferral buffer's waiting entries may take up the stream's bounds divided by deferralBoundsDivisor. The same limit
-	// applies separately to the buffer's active entries.
+	// A deferral buffer's waiting entries are limited to a quarter of the stream's bounds. So, separately, are its active
+	// entries.
 	deferralBoundsDivisor = 4
 )
 
@@ -126,8 +126,8 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.D
 	ps.deferralBuffers[publisher] = buf
 }
 
-// requeueDeferred moves deferred entries back into the stream. The parameters messages and bytes are the stream's bounds. It also
-// removes the deferral buffers that are no longer needed.
+// requeueDeferred moves deferred entries back into the stream, given the stream's bounds in messages and bytes. It also removes
+// the deferral buffers that are no longer needed.
 func (ps *publishStream) requeueDeferred(messages int, bytes int64, now time.Time) {
 	for publisher, buf := range ps.deferralBuffers {
 		if now.Before(buf.cooldownUntil) {

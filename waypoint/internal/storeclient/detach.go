@@ -58,9 +58,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	deletes := s.deletesOnDetach()
 	switch {
 	case s.attach.withdrawOpen != nil && s.attach.withdrawOpen():
-		// The open request, which asks meta to find or create the link's subscription, was still queued behind this user's other
-		// requests. The case condition has withdrawn it. If such requests stayed in the queue, a client could pile up requests
-		// without holding any links.
+		// The request for meta to open the subscription was still queued, and has just been withdrawn. Otherwise a client could
+		// pile up requests without holding any links.
 		s.phase = finished
 		s.mu.Unlock()
 		var err *amqp.Error
@@ -165,8 +164,7 @@ func (s *subscription) settleAll(next phase) {
 }
 
 // awaitCommit completes the detach once the outcomes are committed, or after detachTimeout. The outcomes are still retried after
-// the timeout. deleteErr, if not nil, is the reason why the subscription could not be deleted, and is always the result of the
-// detach.
+// the timeout. If deleting the subscription has failed, the detach completes with deleteErr either way.
 func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 	s.mu.Lock()
 	if done := s.ending.done; done != nil && deleteErr != nil {

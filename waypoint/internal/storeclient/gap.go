@@ -57,8 +57,8 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 		return nil
 	}
 	if g.reported.Subscription != sub {
-		// g.reported is new, or describes an earlier subscription that is gone, so start afresh. The latter can happen because an
-		// edge router passes on the record of earlier reports when it attaches its client's link again.
+		// Start afresh, because g.reported is empty or belongs to a subscription that is gone. An edge router can pass on such an
+		// outdated record when it reattaches its client's link.
 		g.reported = store.ReportedGaps{Subscription: sub}
 	}
 	if d.gap == nil {

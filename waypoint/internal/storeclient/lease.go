@@ -201,15 +201,15 @@ func (l *lease) checkExpiry(now time.Duration) {
 	l.log.Warn("partitioned: no lease from meta; publishes to addresses not known to be durable follow their isolated policy")
 }
 
-// lapseLocked starts a period without a lease, for which l.loss counts the publishes that are not stored. The parameter ago is
-// how long ago the period began.
+// lapseLocked records that the router has been without a lease for the given duration. It starts a period in which l.loss counts
+// the publishes that are not stored.
 func (l *lease) lapseLocked(ago time.Duration) {
 	l.periods++
 	l.loss.begin(l.periods, l.table.Load().epoch, time.Now().Add(-ago))
 }
 
-// renewLocked requests a renewal, and acknowledges the epoch of the persisted table. If meta grants the request, the lease runs
-// from the time of sending (the parameter now), not from the time of the response.
+// renewLocked requests a renewal, and acknowledges the epoch of the persisted table. A granted lease runs from the time of this
+// request, not of the response.
 func (l *lease) renewLocked(now time.Duration) {
 	l.lastID++
 	delete(l.renewals, l.lastID-maxRenewals)
@@ -307,8 +307,8 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 		return false, nil
 	}
 	old := l.table.Load()
-	// An acknowledgment is sent as a renewal. So acknowledge a message only if meta sent it unasked (m.Id is 0). If each response
-	// to a renewal caused another renewal, a leader that cannot grant leases would be asked in a loop.
+	// Acknowledge only the messages that meta sent unasked. An acknowledgment is itself a renewal, so acknowledging responses
+	// would loop for as long as the leader cannot grant leases.
 	ack := m.Id == 0
 	carriesUpdate := m.Full || m.Epoch != old.epoch || l.updating
 	if carriesUpdate {
@@ -363,8 +363,8 @@ func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	}
 	before := l.expiry.Swap(int64(until))
 	if l.currentMode() == leased {
-		// Report whether the old lease had already expired, in which case Admit may have told publishes to wait. Read the clock
-		// only after the swap. If any call to Admit found the old lease expired, this later reading then does too.
+		// If the old lease had expired, Admit may have told publishes to wait. Read the clock after the swap, so that this check
+		// sees every expiry that Admit has seen.
 		return int64(l.client.cfg.Clock()) >= before
 	}
 	if l.currentMode() == partitioned {

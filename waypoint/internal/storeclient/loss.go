@@ -37,7 +37,7 @@ type lossTracker struct {
 		period    *lossPeriod             // nil unless the router is partitioned
 		reports   []*pb.ReportLossRequest // not committed yet, oldest first
 		reporting bool                    // a goroutine is sending reports
-		// requested numbers the updates of the file. It is the version of the newest update that was scheduled.
+		// requested is the version of the newest scheduled update of the file.
 		requested uint64
 		written   uint64 // version of the newest update whose write was attempted
 		total     uint64 // publishes counted by this process

@@ -12,23 +12,22 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// deliveryMemory bounds the memory of deliveries, so that consumers that stop reading cannot exhaust it. It counts the payloads
-// that the router has received and not yet released, and the errors and annotations in outcomes that are not yet committed.
+// deliveryMemory bounds the memory of deliveries, so that consumers that stop reading cannot exhaust it. It counts unreleased
+// payloads, and the errors and annotations of uncommitted outcomes.
 //
 // The total is Config.DeliveryBytes, and each user has an allowance of an eighth of the total. For example, a total of 64 MiB
 // gives an allowance of 8 MiB. A user who holds 20 MiB must then borrow 12 MiB from the router's message memory, and only the
 // other 8 MiB count against the total. Deliveries are throttled in four levels:
 //   - Normally each link gets credit for as many messages as fit in Config.LinkDeliveryBytes.
-//   - When memory is scarce for a user, each of the user's links gets one message at a time, and only while the link holds no
-//     payload. Consumers that read are thus still served alongside consumers that do not.
-//   - A user who exceeds the allowance and cannot borrow is withheld: the credit of all the user's links is withdrawn. The
-//     withdrawal is sent before the next extension of a shard's deliveryWindow (the bytes that the shard's leader may send over
-//     all links). So the user gets at most one more window from each shard, regardless of the number of links, and the rest of
-//     the total has room for those windows. This level requires logins.
+//   - When memory is scarce for a user, each of the user's links gets its next message only after releasing the previous payload.
+//     Consumers that keep reading are thus still served.
+//   - A logged-in user who exceeds the allowance and cannot borrow is withheld, which means that all the user's links lose their
+//     credit. Each shard's leader learns of that before its deliveryWindow is extended. So at most one more window per shard can
+//     arrive for the user, and the total has room for those windows.
 //   - When the total is reached, no delivery window is extended.
 //
-// The records (the state that is kept for each delivery until its outcome is committed) have a separate bound; see recordAccount.
-// A link that reads nothing while other links wait for memory is ended; see endStuckLinks.
+// recordAccount separately bounds the bookkeeping for each delivery. endStuckLinks ends a link that reads nothing while other
+// links wait for memory.
 type deliveryMemory struct {
 	bytes    atomic.Int64 // all bytes that the users hold, including the borrowed bytes
 	borrowed atomic.Int64
@@ -43,8 +42,7 @@ func (h *deliveryMemory) own() int64   { return h.bytes.Load() - h.borrowed.Load
 func (h *deliveryMemory) scarce() bool { return h.own() >= h.total/2 }
 func (h *deliveryMemory) full() bool   { return h.own() >= h.total }
 
-// mustWait calls the function full and returns the result. If the result is true, mustWait also arranges for onChange to be
-// called when memory has been released.
+// mustWait reports whether the given check finds the memory full. If so, onChange will be called when memory is released.
 func (h *deliveryMemory) mustWait(full func() bool) bool {
 	if !full() {
 		return false
@@ -102,12 +100,10 @@ func (u *linkUsage) free(size int64) {
 	u.freed++
 }
 
-// creditThrottle holds the reasons to reduce a link's credit that stem from the combined usage of many links, such as all links
-// of a user.
+// creditThrottle says why a link gets less credit when a group of links, such as all links of a user, holds too much.
 type creditThrottle struct {
 	withheld bool // The user exceeds the allowance and cannot borrow, so the link gets no credit.
-	// The link gets one delivery at a time, because too many deliveries are unsettled: either the user's (recordAccount) or those
-	// of the links that share a store.UnsettledBound.
+	// The link gets one delivery at a time, because its user or its store.UnsettledBound has too many unsettled deliveries.
 	shortOfRecords bool
 }
 
@@ -129,8 +125,7 @@ func (a *deliveryAccount) scarce() bool {
 	return held >= a.node.total/2 || a.withheld.Load() || (a.node.scarce() && held >= a.allowance()/2)
 }
 
-// full reports whether the user gets no more memory, not even to fetch the tail (the remaining bytes) of a large message that the
-// user has begun to receive.
+// full reports whether the user gets no more memory, not even to finish receiving a large message.
 func (a *deliveryAccount) full() bool {
 	// A single user must not take the last quarter of the total, which is reserved for the other users (G15).
 	return a.node.full() || (a.isUser && a.bytes.Load()-a.borrowed.Load() >= a.node.total/4*3)

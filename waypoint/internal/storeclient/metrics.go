@@ -14,8 +14,8 @@ import (
 // counters holds the client's cumulative metrics.
 type counters struct {
 	rejected [maxReasons]atomic.Uint64 // indexed by model.Reason
-	// stalled counts how often a publish stream became full. If the stream's bounds were reduced at the time, the index is the
-	// model.Reason for the reduction (low disk space or memory). Otherwise the index is 0.
+	// stalled counts how often a publish stream became full. The index is the model.Reason for which pressure had shrunk the
+	// stream, or 0 if the stream had its normal size.
 	stalled [maxReasons]atomic.Uint64
 }
 

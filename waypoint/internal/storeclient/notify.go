@@ -57,8 +57,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)
 	case len(o.readable) > 0:
-		// The tail of a large delivery (the bytes that are fetched after the delivery arrives) has more bytes to read, or has
-		// ended.
+		// The tail of a large delivery has more bytes to read, or has ended.
 		more := o.readable[0]
 		o.readable = o.readable[1:]
 		s.mu.Unlock()

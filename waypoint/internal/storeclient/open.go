@@ -35,9 +35,9 @@ type attachState struct {
 	answered bool   // Consumer.Attached has been called
 }
 
-// checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A link that first attached
-// before that recovery must end instead. A recovery can take the shard back to an earlier state, so the sequence number of one of
-// the link's deliveries may since have been reused, and the delivery's outcome could settle the wrong message.
+// checkRecovery reports whether the link may attach, given the ID of the shard's last recovery. A link must not outlive a
+// recovery, because a recovered shard may reuse sequence numbers. An outcome for an old delivery could then settle the wrong
+// message.
 func (a *attachState) checkRecovery(id uint64) bool {
 	if !a.sent {
 		a.recovery = id
@@ -47,7 +47,7 @@ func (a *attachState) checkRecovery(id uint64) bool {
 
 // Subscribe implements store.Store.
 func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
-	// A copy of the source. It stays empty for a lookup, which is an attach with a null source, as JMS sends to unsubscribe.
+	// Copy the source. A lookup has no source, and gets an empty one.
 	var source amqp.Source
 	if req.Source != nil {
 		source = *req.Source
@@ -103,12 +103,12 @@ func (s *subscription) open(deadline time.Time) {
 	}
 }
 
-// maxStartRetries is how often a request to meta is repeated after a timeout, each time for up to Config.OpenTimeout, while a new
-// subscription may still be moving to the requested start position.
+// maxStartRetries bounds the retries of a request to meta that times out while mayBeBackfilling is true. Each retry waits for up
+// to Config.OpenTimeout.
 const maxStartRetries = 10
 
-// mayBeBackfilling reports whether err may be a timeout that occurred only because the shard is still indexing a long history for
-// the start position that the link has requested.
+// mayBeBackfilling reports whether err is a timeout that is worth retrying. A subscription that starts in the past can be slow to
+// create, because the shard must first index the history.
 func (s *subscription) mayBeBackfilling(err error) bool {
 	s.mu.Lock()
 	detached := s.ending.detached
@@ -262,8 +262,8 @@ func (s *subscription) join(sh *shard) {
 	}
 }
 
-// attachTimedOut refuses a link whose attach the shard has not answered. The shard can be silent although open has succeeded,
-// because meta's response does not prove that the shard has a leader, and the response for a queue may come from a cache.
+// attachTimedOut refuses a link if the shard has not answered its attach. That can happen after a successful subscription.open,
+// which does not prove that the shard has a leader.
 func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
 	live := s.phase == joining || s.phase == attached
@@ -399,9 +399,9 @@ func effectiveSource(requested *amqp.Source, address, expression string, t *pb.T
 	return src
 }
 
-// editedFilters returns the filters for the attach response when an operator has changed the subscription's selector, so that the
-// link requests an outdated selector. The parameter expression is the current selector. If the operator removed the selector, the
-// result has the selector TRUE, because some clients fail if the attach response omits their filter.
+// editedFilters returns the filters for the attach response after an operator has changed the subscription's selector. It
+// replaces the outdated selector that the link requested with the current expression. A removed selector is reported as TRUE,
+// because some clients fail if the response omits their filter.
 func editedFilters(requested amqp.FilterSet, expression string) amqp.FilterSet {
 	filters := slices.Clone(requested)
 	_, text := selector.CutExcluded(expression)

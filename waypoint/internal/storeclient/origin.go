@@ -100,9 +100,8 @@ func (j *jointReceipt) Done(result store.Result) {
 	}
 }
 
-// addPartitionLoss adds the subscription's partition loss (the messages that bypassed the subscription during partitions) to the
-// drop counts in stamp, the metadata that the shard attaches to a delivery for a forwarding rule. The shard cannot include that
-// loss itself, because only meta counts the loss.
+// addPartitionLoss adds the subscription's partition loss to the drop counts that a forwarding rule gets in a stamp. The shard
+// writes the stamp, but only meta knows that loss.
 func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Own += s.gaps.loss.UpperBound
 	stamp.Drops.Unknown += s.gaps.loss.PendingNodes
@@ -126,8 +125,8 @@ func (c *Client) WatchPattern(pattern string, except []string) func() bool {
 	}
 }
 
-// findOverlap returns an address or pattern of the table that overlaps pattern, or "" if there is none. It skips each address
-// whose interest (the reason why the table lists the address) is in the list ignored.
+// findOverlap returns an address or pattern of the table that overlaps pattern, or "" if there is none. It skips the addresses
+// with an ignored interest.
 func (t *addressTable) findOverlap(pattern string, ignored []interest) string {
 	for _, addresses := range [...]map[string]interest{t.changes, t.base} {
 		for address := range addresses {

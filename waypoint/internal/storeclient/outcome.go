@@ -65,8 +65,7 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
-		// The delivery d may be one of the redeliveries that the link holds back after an ack-timeout (ackTimeout.heldCopies), so
-		// release those to the leader first.
+		// The link may be holding d back after an ack-timeout, so first return all held copies to the leader.
 		s.returnHeldCopies()
 		// The consumer never sees d, so the credit that d used is available for the new delivery.
 		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
@@ -75,8 +74,8 @@ func (s *subscription) supersede(d *delivery) {
 			s.shard.markDirty(s)
 		}
 	case d.outcome != nil:
-		// The consumer has settled d and waits for confirmation. That confirmation will not come, because the new delivery
-		// replaces d, so the leader's acknowledgment of d's outcome would match no delivery.
+		// The consumer has settled d and waits for a confirmation that will never come. The link is about to forget d, and will
+		// then ignore the leader's acknowledgment of the outcome.
 		s.reportUnconfirmed(s.handle(d))
 	default:
 		// The consumer has not settled d yet. When it does, Outcome reports d as unconfirmed.
@@ -187,8 +186,7 @@ func (d *delivery) releaseOutcome() {
 	}
 }
 
-// releaseUndelivered gives the outcome released to a delivery that the consumer has not seen, so that the shard takes the message
-// back.
+// releaseUndelivered returns a message that the consumer has not seen to the shard, by settling the delivery as released.
 func (s *subscription) releaseUndelivered(d *delivery) {
 	d.msg = nil
 	s.settle(d, amqp.Released{})

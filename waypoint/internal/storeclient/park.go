@@ -10,8 +10,8 @@ import (
 const (
 	// maxParked bounds the number of positions (sequence numbers of messages) in a parkedSet.
 	maxParked = 128 << 10
-	// parkedPerRecord converts positions into records, the unit in which a user is charged for the state of unsettled deliveries
-	// (recordAccount). 16 positions take about as much memory as one record (recordBytes).
+	// parkedPerRecord is how many parked positions are charged to the user as one record (recordAccount). They take about as much
+	// memory as a record.
 	parkedPerRecord = 16
 )
 
@@ -56,9 +56,8 @@ func (p *parkedSet) charge(account *recordAccount) {
 	}
 }
 
-// undeliverable reports whether d's outcome is undeliverable-here. A message that was too large for the link has that outcome
-// too, but does not count. A new leader therefore offers such a message once more, and learns from the outcome that the message
-// is waiting because of its size.
+// undeliverable reports whether the consumer declared d undeliverable-here. A message that was too large for the link has the
+// same outcome, but is excluded on purpose. A new leader must offer that message again to learn that its size is the problem.
 func undeliverable(d *delivery) bool {
 	return d.outcome != nil && d.outcome.State == rpc.Modified &&
 		d.outcome.Flags&(rpc.FlagUndeliverable|rpc.FlagOversized) == rpc.FlagUndeliverable

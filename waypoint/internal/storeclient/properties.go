@@ -46,9 +46,8 @@ const (
 	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // of the oldest message, in milliseconds
 	PropertyGapMessages     = amqp.Symbol("posthouse:gap-messages")
 	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
-	// PropertyGapPartitioned is an upper bound on the messages in gap-total that bypassed the subscription during network
-	// partitions. PropertyGapPartitionedUnknown is the number of nodes that have not yet reported how many messages bypassed the
-	// subscription at their end.
+	// PropertyGapPartitioned is the part of gap-total that bypassed the subscription during network partitions, as an upper
+	// bound. PropertyGapPartitionedUnknown is the number of nodes that have not yet reported their count.
 	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
 	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
 	// The cause of an unacknowledged gap of unknown size. The property is absent if there is no such gap.
@@ -297,10 +296,10 @@ type subscriptionState struct {
 	Messages, Bytes uint64        // the size of the backlog
 	OldestAge       time.Duration // age of the oldest message in the backlog
 	GapMessages     uint64        // dropped messages whose gap the subscriber has not acknowledged yet
-	// GapTotal counts the messages dropped since the subscription was created or, after a seek, since the last seek, including
-	// the messages that the seek skipped. currentState adds the partition loss to GapTotal and GapMessages.
+	// GapTotal counts the dropped messages. A seek restarts the count, beginning with the messages that the seek skips.
+	// currentState adds the partition loss to GapTotal and GapMessages.
 	GapTotal        uint64
-	GapAcknowledged uint64      // the running total of the gap reports, less the drops that are still unacknowledged
+	GapAcknowledged uint64      // the dropped messages whose gaps the subscriber has acknowledged
 	PartitionLoss   uint64      // the part of GapTotal that bypassed the subscription during partitions; an upper bound
 	PendingNodes    uint64      // partitioned nodes that have not reported their count yet
 	UnknownGap      model.Cause // the cause of an unacknowledged gap of unknown size, or 0
@@ -310,7 +309,7 @@ type subscriptionState struct {
 	StartAdjusted   bool
 	Shared          bool
 	Address         string       // the subscription's current address if an operator has edited it; otherwise empty
-	StoredAddresses string       // after an edit, covers the addresses of older messages that may still be delivered
+	StoredAddresses string       // covers the addresses of messages from before an edit, while those may still be delivered
 	Notice          *model.Stamp // the state to report to a forwarding rule; nil for any other link
 }
 

@@ -81,8 +81,7 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
-	// Check that there is room for another pending call. There is none at maxQueueCalls, and a user who has most of the pending
-	// calls is refused earlier.
+	// Bound the pending calls. A user who has more than half of maxQueueCalls may not take the last tenth.
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
@@ -253,7 +252,7 @@ func (c *Client) notifyQueues(added []string) {
 }
 
 // openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such links, so
-// the router itself assigns each link's generation (the number that distinguishes the links of one subscription).
+// the router assigns the link's generation.
 func (s *subscription) openQueueLink(ctx context.Context) error {
 	if s.options.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
@@ -296,8 +295,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	return nil
 }
 
-// mayReuse reports whether a new link may use a cached response. It allows that only for a plain queue, neither bound nor
-// exclusive, whose shard is unchanged. The response may still be outdated, but then the shard reports that the queue is gone.
+// mayReuse reports whether a new link may use a cached response. The queue must be neither bound nor exclusive, and must still be
+// in the same shard. If the queue has since been removed, the shard will say so.
 func (s *subscription) mayReuse(cached *pb.OpenQueueResponse) bool {
 	t := s.client.lease.table.Load()
 	address := s.req.Source.Address
@@ -325,8 +324,8 @@ func (s *subscription) checkSameShard(shard uint32) error {
 	return amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed and has moved to another shard; attach again", s.req.Source.Address)
 }
 
-// openBoundLink attaches a receiver to a bound queue, in the same way as to a shared subscription for which the link gives only a
-// name. The user must therefore also be allowed to receive from the addresses of the bindings (G13).
+// openBoundLink attaches a receiver to a bound queue, which is opened by name like a shared subscription. The user must also be
+// allowed to receive from the addresses of the bindings (G13).
 func (s *subscription) openBoundLink(ctx context.Context, name string) error {
 	if s.shard != nil {
 		// The link has started over, and already belongs to a shard. The bound queue may be in another shard, to which the link

@@ -110,9 +110,8 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
-		// The order matters: handleDeliver charges the user's memory first, and only then does s.window (the session's flow
-		// control) count the delivery. Otherwise shard.step could extend the window without noticing that this delivery has used
-		// up the user's memory, and without withdrawing the user's credit; see deliveryMemory.
+		// Charge the user's memory in handleDeliver before counting the delivery in s.window. In the opposite order, shard.step
+		// could extend the window before noticing that the user is out of memory and must lose all credit; see deliveryMemory.
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
 		// Count the delivery even if its link is gone, because the leader has counted the delivery against the window too.

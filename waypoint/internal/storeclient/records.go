@@ -27,7 +27,7 @@ const (
 type recordAccount struct {
 	lender    store.Memory // the router's message memory; nil if the records are not charged
 	allowance int64        // the bytes of records that the user may hold even if the router has no memory to spare
-	onChange  func()       // called when the field short changes; must not block
+	onChange  func()       // called when a shortage begins or ends; must not block
 
 	count atomic.Int64
 	short atomic.Bool // the user is short of memory; written under mu
@@ -40,9 +40,8 @@ type recordAccount struct {
 func (a *recordAccount) add(n int64) {
 	after := a.count.Add(n)
 	if before := after - n; before/recordsPerCharge != after/recordsPerCharge {
-		// Pass false, so that only the periodic check in Client.watchMemory can end a shortage while the records exceed the
-		// allowance. Otherwise the shortage would flap with every few outcomes, and each change updates the credit of all the
-		// user's links.
+		// Leave the recheck of a shortage to Client.watchMemory. A recheck here could end and restart the shortage every few
+		// outcomes, and each change updates the credit of all the user's links.
 		a.balance(false)
 	}
 }

@@ -19,7 +19,7 @@ type leaderSession struct {
 
 	used       uint64 // the credit that the leader has used
 	allowed    uint64 // the last credit limit sent to the leader
-	announced  uint64 // the amount of credit withheld for lack of memory, as last reported to the leader
+	announced  uint64 // the last consumerCredit.deferred sent to the leader
 	draining   bool   // the last drain flag sent to the leader
 	detachSent bool
 
@@ -47,9 +47,8 @@ func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasCha
 	return hasChanged
 }
 
-// send sends the link's pending messages to the leader: attach, outcomes, detach, fetches for the rest of large messages, and
-// credit. The parameter recovery is the ID of the shard's last recovery, as the leader reported it when the session opened. Only
-// the shard's goroutine calls send.
+// send sends the link's pending messages to the leader: attach, outcomes, detach, tail fetches and credit. It ends the link
+// instead if the shard has been recovered since the link first attached. Only the shard's goroutine calls send.
 func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
 	if s.phase == opening || s.phase == finished {

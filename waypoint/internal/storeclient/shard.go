@@ -58,9 +58,8 @@ type shard struct {
 	pressure         rpc.Pressure               // the shard's shortage of disk space or memory, as reported by the leader
 	window           deliveryWindow
 	uploads          []*upload
-	// uploadHeadBytes is the total size of the heads of unfinished uploads. A head is the start of a large message, and waits
-	// here until the rest of the message, the tail, has been uploaded. The heads are bounded separately from the stream's bytes,
-	// so that slow publishers of large messages do not block the stream.
+	// uploadHeadBytes is the total size of the heads that wait for their tails to be uploaded. These heads have their own bound,
+	// so that slow publishers of large messages do not fill the stream.
 	uploadHeadBytes int64
 	endedUploads    []*upload                  // ended uploads, whose buffers the shard's goroutine must still free
 	uploaded        []*upload                  // complete uploads that wait for their transactions to end
@@ -217,7 +216,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 			session.Send(window)
 		}
 		if reattaching {
-			// ReattachDone must follow all attaches, because the leader then gives the messages that no attach has listed to
+			// ReattachDone must follow all attaches. On receiving it, the leader gives any message that no attach has listed to
 			// other consumers.
 			session.Send(&pb.ReattachDone{})
 		}
@@ -272,7 +271,6 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	}
 	messages, bytes := s.bounds()
 	s.stream.requeueDeferred(messages, bytes, now)
-	// Send at most maxStepBytes. If the loop runs to its end, unsent publishes may remain, so the function returns true.
 	for range maxStepBytes / rpc.BatchBytes {
 		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
 		if len(s.items) == 0 {
@@ -288,9 +286,8 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	return true
 }
 
-// The bounds on the number of deliveries in a deliveryWindow. With a smaller window, a node would often wait for the leader. With
-// a larger window, the windows of all shards together could exceed the number of unsettled deliveries that a small edge router
-// may have (store.UnsettledBound).
+// The bounds on the number of deliveries in a deliveryWindow. Below the minimum, a node would often wait for the leader. Above
+// the maximum, all shards together could exceed the store.UnsettledBound of a small edge router.
 const (
 	minWindowDeliveries = 1024
 	maxWindowDeliveries = 4096
@@ -359,8 +356,7 @@ func (s *shard) publish(p *store.Publish, noLease bool) {
 	s.enqueue(p, noLease)
 }
 
-// enqueue is like shard.publish, but without the size limit. Transactions call enqueue directly, because a transaction's part
-// (all its work for this shard) may exceed that limit.
+// enqueue is shard.publish without the size limit, which a transaction's part may exceed.
 func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	var u *upload
 	if p.Tail != nil {

@@ -22,8 +22,7 @@ func (s *subscription) identity() *pb.Identity {
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
 	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
-		// The link name needs no parsing, because either a link property names the subscription, or the subscription is neither
-		// shared nor global, and so is named by the whole link name.
+		// Use the link name as it is. Its "|" syntax applies only to a shared or global subscription that no link property names.
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -59,7 +58,6 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 	return func(*amqp.Error) {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(sub, 0)
-			// Resource-locked means that other links still use the subscription.
 			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
 				// Ignore the error. Meta eventually removes a volatile subscription anyway, and a subscription that is still in
 				// use is an error only if the link set posthouse:on-close.

@@ -93,7 +93,7 @@ func (s *subscription) isDetaching() bool {
 	return s.phase == deleting || s.phase == detaching
 }
 
-// linksOf returns the links of subscription id whose generation (the link's number within the subscription) is at most gen.
+// linksOf returns a subscription's links up to and including generation gen.
 func (s *shard) linksOf(id, gen uint64) []*subscription {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -9,9 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether the shard is stopped. A shard that is
-// placed on only some members is stopped if it has stayed without a leader while another Raft group has a leader. Work for a
-// stopped shard fails at once.
+// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether the shard is stopped.
 const stopCheckInterval = 250 * time.Millisecond
 
 // stop fails all pending publishes to a stopped shard, and makes admit reject new publishes until a session opens. If the

@@ -16,8 +16,8 @@ import (
 )
 
 // publishStream is the ordered sequence of durable publishes from this router to one shard. The publishes are numbered so that a
-// leader change neither loses nor duplicates a message. publishStream is a passive state machine: the type shard does the
-// locking, sends the publishes, and calls the receipts (the publishers' callbacks) that collect in the field results.
+// leader change neither loses nor duplicates a message. The stream only keeps state. Its shard does the locking, sends the
+// publishes, and passes the results to the receipts.
 //
 // Each publish is an entry of a queue, and gets its number when first sent. From the front, the queue holds:
 //  1. Canceled entries, which have timed out and keep only their numbers.
@@ -41,11 +41,11 @@ type publishStream struct {
 	// deferralBuffers holds the entries of each publisher that the leader has deferred (told to wait); see deferred.go.
 	deferralBuffers map[rpc.Publisher]*deferralBuffer
 
-	lastUpload     uint64 // the highest ID assigned to an upload, which carries the tail (the rest) of a large message
+	lastUpload     uint64 // the highest ID assigned to an upload
 	uploadsChanged bool   // the leader must be sent the list of active uploads, so that it discards the others
 
-	// If ackRefusals is not 0, the client must tell the leader that the refusals of the entries up to this number have arrived,
-	// so that the shard can discard those refusals.
+	// The shard keeps each refusal until the client acknowledges it. ackRefusals is the entry number up to which the client must
+	// do that next, or 0.
 	ackRefusals uint64
 
 	results []completion // receipts to call after unlocking
@@ -73,9 +73,7 @@ type entry struct {
 	targetSub uint64 // if not 0, only this subscription gets the message
 	cancel    <-chan struct{}
 
-	// discardUnmatched and hasReceiver apply to a broker rule's message that no subscription matches. The first flag discards the
-	// message, and the second says that a non-durable receiver may get the message. deadLetterOf is the ID of the subscription
-	// that dead-lettered the message, or 0. See store.Publish.
+	// These fields are copied from store.Publish, which describes them.
 	discardUnmatched, hasReceiver bool
 	deadLetterOf                  uint64
 }
@@ -174,8 +172,7 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 		ps.uploadsChanged = true
 	}
 	ps.queue.Advance()
-	// The fields numbered, canceled and sent each count entries from the front of the queue, so removing the front entry
-	// decrements each field that is not 0.
+	// All three counters count from the front of the queue.
 	ps.numbered--
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
@@ -183,9 +180,8 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 
 // handleWelcome reconciles the stream with a new leader. Entries up to w.LastSeq are completed, and later entries will be resent.
 //
-// The shard records which publishes it refused, but not which were unmatched (wanted by no subscription). So an entry that the
-// Welcome does not list as refused completes as committed, even if the result that was lost with the old leader was Unmatched.
-// The exception is an entry with hasReceiver, which completes as unmatched.
+// The Welcome lists the refused publishes, but not the publishes that matched no subscription. Those therefore complete as
+// Committed instead of Unmatched, unless entry.hasReceiver is set.
 //
 // After an error the caller must close the session. The next session opens a new stream.
 func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
@@ -218,9 +214,8 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	for ps.numbered > 0 && ps.first() <= w.LastSeq {
 		refusal := refused[ps.first()]
 		if refusal == nil && ps.at(0).hasReceiver {
-			// The message is from an external broker, and the result that was lost with the old leader may have been Unmatched.
-			// In that case no subscription has stored the message, and reporting Committed would let the broker delete it. So
-			// report Unmatched, which makes the broker keep the message unless a non-durable receiver accepts it.
+			// An external broker must not delete a message that no subscription has stored. The client cannot tell whether one
+			// has, so report Unmatched. The broker then keeps the message unless a non-durable receiver accepts it.
 			ps.pop(store.Result{Kind: store.Unmatched}, 0)
 			continue
 		}
@@ -239,10 +234,9 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 		return
 	}
 	if model.Reason(r.Reason) == model.ReasonDeferred {
-		// A deferral means that the publisher must wait and resend, so the publish has no result yet. At the first deferral,
-		// deferPublisher moves all of the publisher's entries to a deferral buffer, and leaves placeholders in the queue. The
-		// leader defers those placeholders too, but they have nothing left to move. A placeholder has no receipt, so pop reports
-		// nothing.
+		// The publisher must wait and resend, so the publish has no result yet. The first deferral moves all of the publisher's
+		// entries to a deferral buffer, and leaves placeholders without receipts in the queue. Later deferrals only pop those
+		// placeholders.
 		if e := ps.at(0); !e.moved {
 			ps.deferPublisher(e.publisher(), time.Duration(r.RetryAfterMs)*time.Millisecond)
 		}
@@ -349,8 +343,8 @@ func (ps *publishStream) reject(e *entry, err *amqp.Error, reason model.Reason) 
 // retryAfter is the delay suggested to publishers when there is no better estimate.
 const retryAfter = time.Second
 
-// expireUnanswered times out the entries that were first sent no later than the parameter before, and gives them the result
-// store.Unknown. Each entry drops its payload but keeps its number, so that the sequence has no hole.
+// expireUnanswered gives the result store.Unknown to the entries that were first sent at or before the given time. Each entry
+// drops its payload but keeps its number, so that the sequence has no hole.
 func (ps *publishStream) expireUnanswered(before time.Time) {
 	for ps.canceled < ps.numbered && !ps.at(ps.canceled).since.After(before) {
 		e := ps.at(ps.canceled)
@@ -359,8 +353,8 @@ func (ps *publishStream) expireUnanswered(before time.Time) {
 		if !e.moved {
 			ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
 		}
-		// Keep the fields user and client, which identify the publisher. The leader may still answer this entry with a deferral,
-		// which applies to the publisher's later entries too.
+		// Keep the publisher's identity. The leader may still answer this entry with a deferral, which applies to the publisher's
+		// later entries too.
 		*e = entry{since: e.since, upload: e.upload, user: e.user, client: e.client, moved: e.moved}
 		ps.bytes += e.bytes()
 		ps.canceled++

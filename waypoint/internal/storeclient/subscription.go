@@ -49,8 +49,8 @@ type subscription struct {
 	credit consumerCredit
 	leader leaderSession
 	usage  linkUsage
-	// creditThrottle holds the memory shortages that reduced the link's credit at the last call of send. The shard's goroutine is
-	// the only writer, and so may read the field without mu.
+	// creditThrottle is the snapshot that subscription.send last took. Only the shard's goroutine writes the field, so that
+	// goroutine may read it without mu.
 	creditThrottle creditThrottle
 
 	deliveries linkDeliveries
@@ -114,8 +114,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.deliveries.add(d)
 	s.countRecords()
 	s.deliveries.parked.remove(m.Seq)
-	// During probation, which follows an ack-timeout, the link may hold only one delivery, not counting ackTimeout.heldCopies
-	// (see below). A further delivery can still arrive if it was in transit when the leader's credit was withdrawn.
+	// A link on probation may hold only one delivery, apart from the held copies described below. A second delivery can still
+	// arrive if the leader sent it before losing its credit.
 	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
@@ -149,7 +149,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		s.endDrain()
 	}
 	if s.capacity() == 0 {
-		s.shard.markDirty(s) // the link has no room left, so have send withdraw the leader's remaining credit
+		s.shard.markDirty(s) // The link is full, so withdraw the leader's remaining credit.
 	}
 	s.refill()
 }
@@ -245,10 +245,8 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 			// must also learn not to send the message to this link.
 			s.deliveries.parked.add(d.seq)
 		}
-		// If d reported messages that were lost in a partition, and the consumer accepted d, tell meta that the consumer has seen
-		// the report.
+		// If the consumer accepted a report of partition loss with d, tell meta.
 		s.ackLoss(d)
-		// Report only the deliveries that the consumer has received.
 		if s.phase == attached && d.delivered {
 			*report = append(*report, s.handle(d))
 		}

@@ -35,9 +35,8 @@ type addressTable struct {
 // interest is the reason why the table lists an address, for example because the address has a queue. The values are persisted,
 // and so must not change.
 //
-// Any value above boundInterest is an rpc.Subscribers value. It means the same as subscriptionInterest, and in addition tells
-// whether the address has exactly one durable subscription, and which, or has none that counts (a history, for example, does not
-// count).
+// A value above boundInterest is a more precise form of subscriptionInterest. It is an rpc.Subscribers value, which either
+// identifies the address's only durable subscription, or says that it has none. Histories, for example, do not count.
 type interest uint32
 
 const (

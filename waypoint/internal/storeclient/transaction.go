@@ -88,8 +88,7 @@ func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
 	c.transactions.active.Add(1)
 	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes(), t.checkShards())
-	// The two cases that return hand the transaction to sendParts or uploadAndSendParts, which completes it. In the remaining
-	// cases, the code after the switch rejects the transaction before anything is sent.
+	// The cases that do not return reject the transaction below, before anything is sent.
 	switch {
 	case err != nil:
 	case len(t.large) == 0:
@@ -216,7 +215,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)
 		}
-		// The outcome x means accepted by default, so only a rejection needs to change x.
+		// x accepts the delivery unless it is changed here.
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
 			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {

@@ -58,8 +58,8 @@ type uploadPart struct {
 const (
 	// maxUploadParts bounds the uncommitted parts of one upload.
 	maxUploadParts = 8
-	// minPartBytes is the smallest part that is sent for a slow publisher, because each part costs a log entry. The minimum does
-	// not apply to the last part, or while memory is scarce.
+	// minPartBytes keeps a slow publisher from causing many tiny parts, each of which costs a log entry. A smaller part is sent
+	// only at the end of the tail, or while memory is scarce.
 	minPartBytes = 64 << 10
 )
 
@@ -81,11 +81,8 @@ func (s *shard) addUpload(u *upload) {
 	s.uploadHeadBytes += u.bytes()
 }
 
-// expireUploads does three things:
-//   - It rejects the uploads that have waited too long for a leader.
-//   - If an upload was abandoned, it sends the list of active uploads, so that the leader discards the uploads that are not
-//     listed.
-//   - It returns the time at which the next upload would time out.
+// expireUploads rejects the uploads that have waited too long for a leader, and returns when the next upload would time out. If
+// an upload was abandoned, expireUploads also sends the list of active uploads, so that the leader discards all others.
 //
 // shard.step must call expireUploads before sending anything else. The caller holds s.mu.
 func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {

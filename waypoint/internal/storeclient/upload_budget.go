@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// errTailClosed is the error for reading the tail (the separately fetched rest) of a large message after the delivery has ended.
+// errTailClosed is the error for reading the tail of a large message after the delivery has ended.
 var errTailClosed = errors.New("the delivery has ended")
 
-// partBuffers recycles the buffers of upload parts, which are the pieces in which the tail of a large publish is sent to a shard.
+// partBuffers recycles the buffers of upload parts.
 var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte) }}
 
 // uploadBudget bounds the memory of all uploads, counted in parts. A node sets Config.UploadBytes to 2 MiB, which is 8 parts. If

@@ -28,9 +28,8 @@ func newUserWorkers(limit int, spawn func(func()) bool) *userWorkers {
 	return &userWorkers{limit: limit, spawn: spawn, users: map[string]*userJobs{}}
 }
 
-// add runs job on another goroutine. The result ok is false if the client is closed. If the job starts at once, the result
-// withdraw is nil. Otherwise the job is queued, and calling withdraw removes the job if it has not started yet, and reports
-// whether the job was removed.
+// add runs job on another goroutine, or returns false if the client is closed. If the job has to wait, add also returns a
+// function that withdraws the job. That function returns false if the job has already started.
 func (w *userWorkers) add(user string, job func()) (withdraw func() bool, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

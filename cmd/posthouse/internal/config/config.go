@@ -22,8 +22,8 @@ import (
 // MinMemory is the lowest valid value of Config.Memory.
 const MinMemory = 192 << 20
 
-// minScrubRate is the lowest valid value of Disk.ScrubRate. That rate also paces the comparison of replicas. At a much lower
-// rate, a comparison would pause for so long between two reads that the store would consider the comparison abandoned.
+// minScrubRate is the lowest valid value of Disk.ScrubRate, which also paces the comparison of replicas. A much slower comparison
+// would pause so long between reads that the store would consider it abandoned.
 const minScrubRate = 1 << 20
 
 // MaxDrain is the highest valid value of AMQP.Drain.
@@ -243,9 +243,8 @@ func policyOf(rules []model.Rule) (p model.Policy) {
 	return p
 }
 
-// validationError is an error found after all sources (file, environment and flags) have been read. The field keys lists the
-// settings involved, and the error is reported under the name of the first. If that setting is a list, item is the index of the
-// offending entry.
+// validationError is an error in the merged configuration, which may involve several settings. It is reported under the name
+// keys[0]. If that setting is a list, item is the index of the offending entry.
 type validationError struct {
 	keys keys
 	item int

@@ -86,8 +86,8 @@ func (c *Config) addConnector(r map[string]string) error {
 	return nil
 }
 
-// setCost parses the optional field "cost" of the record r (one entry of listeners or connectors) into *to. Only RoleInterRouter
-// may have a cost. For any other role, a cost is an error with the text roleError.
+// setCost parses the optional cost of a listener or connector into *to. Only RoleInterRouter may have a cost; roleError is the
+// error text for other roles.
 func setCost(to *int, r map[string]string, role Role, roleError string) error {
 	text, ok := r["cost"]
 	if !ok {

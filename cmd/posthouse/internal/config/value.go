@@ -194,8 +194,7 @@ func FormatSize(n int64) string {
 	return strconv.FormatInt(n, 10) + "B"
 }
 
-// optionalAddress returns the value that parse (such as hostPort) creates, extended to accept empty text, which clears the
-// address.
+// optionalAddress extends an address parser, such as hostPort, so that empty text clears the address.
 func optionalAddress(parse func(*string) value, to *string) value {
 	v := parse(to)
 	return value{v.typeName, func(s string) error {

@@ -40,8 +40,8 @@ type confirmation struct {
 	// Fields are submitted with the confirmation, in addition to the original form, to restrict the action to what the preview
 	// showed. For example, a purge submits the last sequence number, so that later messages are kept.
 	Fields url.Values
-	// Drops is the number of messages that the action would drop. It is set only if Fields cannot restrict the action to those
-	// messages. request.act then asks again if the number has grown too much by the time the user confirms.
+	// Drops is the number of messages that the action would drop. If the number has grown too much by the time the user confirms,
+	// request.act asks again. Drops stays 0 if Fields restricts the action to the previewed messages.
 	Drops uint64
 	// Repeated means that the user is asked a second time, because the preview that the user confirmed showed far fewer drops.
 	Repeated bool

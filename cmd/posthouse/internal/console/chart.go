@@ -138,8 +138,8 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 			}
 		}
 	}
-	// A short burst must not flatten the rest of the chart. The usual maximum is the highest total after leaving out the
-	// burstSamples highest. If the peak is more than four times as high, scale the chart to the usual maximum.
+	// Keep a short burst from flattening the chart. If the peak is over four times the highest total outside the burst, fit the
+	// scale to that total and cut off the peak.
 	totals := slices.Sorted(slices.Values(sums[layers]))
 	peak, note := totals[length-1], ""
 	if usual := totals[max(length-1-burstSamples, 0)]; length > 2*burstSamples && usual > 0 && peak > 4*usual {
@@ -217,8 +217,8 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	return c
 }
 
-// usesBytes reports whether a backlog is closer to max-bytes than to max-messages. The parameter next names the limit that the
-// backlog is forecast to reach first, or is "".
+// usesBytes reports whether to chart a backlog in bytes, because max-bytes is the nearer limit. If the forecast says which limit
+// comes next, that takes precedence over the current usage.
 func usesBytes(s *admin.Subscription, next string) bool {
 	l := s.Limits
 	switch {

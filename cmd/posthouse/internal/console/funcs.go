@@ -124,8 +124,7 @@ func statusOfSubscription(s admin.SubscriptionSummary) badge {
 	case s.Error != "":
 		return badge{"unavailable", "bad"}
 	case s.Blocked == "", s.Consumers > 0 && s.Out > 0 && slices.Contains([]string{"empty", "unacknowledged", "consumer-busy"}, s.Blocked):
-		// The subscription is not blocked, or only for one of the three reasons above. Those come and go constantly while a
-		// consumer makes progress, so they do not indicate a problem.
+		// A consumer that makes progress is constantly blocked for a moment for these reasons, so they are not a problem.
 		if s.Limit != "" && s.Out < s.In {
 			return badge{"slow", "warn"}
 		}

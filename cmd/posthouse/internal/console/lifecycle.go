@@ -117,9 +117,8 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 		c.Effects = append(c.Effects, "Unless the policy or a client creates the queue again, its address rejects publishes for a while, "+
 			"and is then a topic.")
 	}
-	// The API deletes a queue that has messages only if the field "now" is set. Set the field only if the preview has warned of a
-	// backlog. If the preview showed an empty queue and messages arrive before the user confirms, the deletion then fails instead
-	// of losing those messages.
+	// Force the deletion ("now") only if the preview has warned of a backlog. If the queue was empty and messages arrive before
+	// the user confirms, the API then refuses the deletion instead of losing those messages.
 	if isQueue && (last.Messages > 0 || last.Error != "") {
 		c.Fields = url.Values{"now": {"true"}}
 	}

@@ -36,8 +36,7 @@ func (r *request) findings(s *admin.Subscription) (all []finding) {
 // MayPeek reports whether the user may read the messages of s. Templates call MayPeek only to hide links; the API enforces the
 // permission.
 func (r *request) MayPeek(s *admin.Subscription) bool {
-	// A user without the role monitor counts as the owner of s, because the API shows such a user only that user's own
-	// subscriptions and queues.
+	// Users without the role monitor see only their own subscriptions and queues, so such a user must own s.
 	isOwn := s.Owner == r.User || !r.Monitor()
 	return (isOwn || r.Operator()) && r.permissions.Check(auth.Receive, s.Address) == nil
 }

@@ -99,9 +99,9 @@ func (s *sessions) start(login *auth.Login, now time.Time) string {
 	maps.DeleteFunc(s.byHash, func(_ [sha256.Size]byte, x *session) bool { return x == oldest || now.After(x.expires) })
 	lifetime := sessionLifetime
 	if allowed, expires := login.Lifetime(); expires {
-		// The login came from an issuer's token. Limit the session to the lifetime that the token allows, because only a new
-		// sign-on proves that the issuer still accepts the person. But allow at least a minute: a token is accepted slightly past
-		// its expiry, and the session of such a token would end before the first page loads.
+		// End the session when the issuer's token no longer allows it, so that the issuer has to vouch for the person again.
+		// Allow at least a minute, because a token is accepted slightly past its expiry, and that session would otherwise end
+		// before the first page loads.
 		lifetime = min(lifetime, max(allowed, time.Minute))
 	}
 	value := rand.Text()
@@ -200,7 +200,7 @@ func (r *request) readForm(limit int64) error {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrInvalid, "cannot read the form, so nothing was changed: %v", err)
 	}
-	// Only PostForm is used. Form also holds the parsed URL parameters, which would stay in memory while a login waits to be
+	// Free Request.Form, which we never read. It would keep the parsed URL parameters in memory while a login waits to be
 	// checked.
 	r.http.Form = nil
 	if subtle.ConstantTimeCompare([]byte(r.Form("csrf")), []byte(r.CSRF)) != 1 {
@@ -253,8 +253,7 @@ func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	c.startSession(r, login, r.Query("next"))
 }
 
-// startSession replaces the browser's session with a new session for a successful login. It then redirects to the URL in the
-// parameter next.
+// startSession replaces the browser's session after a successful login, and redirects to the page that the user asked for.
 func (c *console) startSession(r *request, login *auth.Login, next string) {
 	c.sessions.end(r.http)
 	setCookie(r.w, r.http, c.sessions.cookieName(r.http), c.sessions.start(login, time.Now()), sessionLifetime)

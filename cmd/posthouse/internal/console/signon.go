@@ -44,8 +44,8 @@ const (
 	exchangeTimeout     = 10 * time.Second
 )
 
-// attempt is a sign-on in progress, which the browser keeps in a cookie. The cookie needs no signature, because finishing another
-// person's attempt requires that attempt's verifier, a random secret.
+// attempt is a sign-on in progress, which the browser keeps in a cookie. The cookie is not signed: to finish someone else's
+// sign-on, a forger would have to guess the random attempt.verifier.
 type attempt struct {
 	user     string // empty unless the person has chosen a user
 	next     string // the page to show afterwards

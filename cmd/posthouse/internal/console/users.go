@@ -78,8 +78,8 @@ func roleFingerprint(x admin.Role) string {
 	return fingerprint(x.Name, x.Send, x.Receive, x.Create, x.CreateQueue, x.Forward)
 }
 
-// checkUnchanged returns errStaleForm if the user or role that the form edits has changed since the page was loaded. The function
-// list returns the current entries, and the fingerprint of one of them must equal the form's field "before".
+// checkUnchanged returns errStaleForm if the edited user or role has changed since the page was loaded, so that no current entry
+// has the fingerprint that the form submitted.
 func checkUnchanged[T any](r *request, list func(context.Context) ([]T, error), fingerprintOf func(T) string) error {
 	all, err := list(r.ctx)
 	if err == nil && !slices.ContainsFunc(all, func(x T) bool { return fingerprintOf(x) == r.Form("before") }) {

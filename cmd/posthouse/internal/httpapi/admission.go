@@ -65,8 +65,8 @@ func (a *admission) slotsOf(r *http.Request, user string) []*account.Slots {
 
 // serve waits for a slot, and then passes the user's request to next.
 func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc) {
-	// Read the body before taking a slot, so that a caller who never finishes sending holds no slot. Reading up to maxBody covers
-	// every body except a long policy, manifest or form, whose remainder the handler reads.
+	// Read the body before taking a slot, so that a caller who never finishes sending holds no slot. Only a long policy, manifest
+	// or form may exceed maxBody; the handler reads the rest.
 	start, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	if err != nil {
 		writeError(w, admin.Errorf(admin.ErrInvalid, "read the request body: %v", err))

@@ -48,8 +48,8 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 			w.Header().Set("Retry-After", "1") // this login has triggered a fetch of the issuer's keys
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%v", err))
 		case errors.Is(err, auth.ErrNoState):
-			// The node has no user data. If that is because the node has never joined a cluster, nobody can log in to ask what is
-			// wrong, so this error gives the reason why joining fails.
+			// Nobody can log in, because the node has no user data. If the node has failed to join a cluster, say why here, since
+			// the operator cannot log in to ask.
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(s.inspect.JoinProblem(), err.Error())))
 		case err != nil:
 			w.Header().Set("WWW-Authenticate", `Basic realm="Posthouse", charset="UTF-8"`)
@@ -136,11 +136,10 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 		s.guard.Denied(c.actor, err, attrs...)
 	case level <= auth.Monitor:
 	case c.permissions.Level < level && !c.permissions.MayBackUp():
-		// Record nothing for an owner: a user who lacks the level, but whom ownerRoute serves for the user's own subscriptions.
-		// An owner's reads need no record, because the owner could also consume those messages, and recording them would let any
-		// user fill the log. An owner's only write is recorded by redeliverOwn.
+		// The caller is an owner (see ownerRoute), or a monitor making a dry run. Do not record an owner's reads: the owner could
+		// consume those messages anyway, and any user could fill the log. redeliverOwn records an owner's only write.
 		//
-		// A caller with the role backup also lacks the level, but is recorded by the cases below.
+		// Backup users also lack the level, but must be recorded.
 	case err != nil:
 		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
 	default:

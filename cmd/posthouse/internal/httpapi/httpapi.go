@@ -59,8 +59,7 @@ type Config struct {
 	ProtectedRequests int
 }
 
-// server holds the routes of the admin listener. Add routes only with the function route or with server.handle, which both
-// enforce a required access level (auth.Level).
+// server holds the routes of the admin listener. Add routes only with route() or server.handle, which enforce the access level.
 type server struct {
 	huma.API
 	mux     *http.ServeMux
@@ -159,7 +158,7 @@ func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 	})
 }
 
-// NewWebSocket returns the handler of amqp.websocket.listen, which passes requests for any path to the handler upgrade. members
+// NewWebSocket returns the handler of amqp.websocket.listen, which accepts WebSocket upgrades at any path. The members callback
 // returns the addresses of the cluster's members.
 func NewWebSocket(cfg *config.Config, members func() []string, upgrade http.Handler) http.Handler {
 	return guarded(newBrowserGuard(cfg, members).checkWebSocket, upgrade)
@@ -185,7 +184,7 @@ type operation struct {
 	// subscriptions (see ownerRoute).
 	openToOwners bool
 
-	request  map[string]*huma.MediaType // the body's schema, which the function route fills in
+	request  map[string]*huma.MediaType // the body's schema, filled in by route()
 	response map[string]*huma.MediaType // overrides the schema that follows from the handler's type
 }
 

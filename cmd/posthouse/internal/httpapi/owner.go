@@ -10,9 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ownerRoute is like route, but also serves owners: users who lack the required level, and who may act only on their own
-// subscriptions and queues. It takes two handlers. The parameter all serves callers that have the level. The parameter own serves
-// owners, through a view that shows only the caller's subscriptions and queues.
+// ownerRoute is like route, but also lets users below the required level act on their own subscriptions and queues. The first
+// handler serves callers that have the level. The second serves everyone else, through a view of only what the caller owns.
 func ownerRoute[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	all func(context.Context, Request) (Response, error), own func(waypoint.OwnerView, context.Context, Request) (Response, error)) {
 	op.openToOwners = true
@@ -31,12 +30,11 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 	})
 }
 
-// redeliverOwn redelivers one batch (page) of an owner's dropped messages, and writes an audit record. Such records are
-// rate-limited, because any user can cause them.
+// redeliverOwn redelivers one page of an owner's dropped messages, and writes an audit record. Such records are rate-limited,
+// because any user can cause them.
 //
-// A request that redelivered nothing because the backlog was full is not recorded, so that polling for room does not use up the
-// rate limit. A request that reports no messages for another reason is recorded: the node may have retried it internally, after a
-// first attempt that did redeliver messages.
+// Polling a full backlog for room is not recorded, because that would use up the rate limit. Any other empty result is recorded,
+// because it may come from an internal retry whose first attempt did redeliver messages.
 func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req admin.RedeliverRequest) (admin.RedeliverPage, error) {
 	page, err := view.Redeliver(ctx, req)
 	foundNoRoom := page.Full != "" && page.Messages == 0

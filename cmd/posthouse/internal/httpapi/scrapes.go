@@ -15,9 +15,8 @@ import (
 )
 
 const (
-	// maxPageBytes bounds the total size of the pages (compressed renderings of all metrics) that are still being sent to
-	// scrapers. The newest two pages count toward the total but are never evicted, so the total exceeds maxPageBytes if those two
-	// alone are larger.
+	// maxPageBytes bounds the memory of the pages that are still being sent. A page is a compressed rendering of all metrics. The
+	// newest two pages are never evicted, even if they alone exceed the bound.
 	maxPageBytes = 4 << 20
 	maxCooldown  = 500 * time.Millisecond
 )

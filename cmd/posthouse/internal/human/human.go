@@ -80,8 +80,7 @@ func Limit(unit model.Unit, n uint64) string {
 	return unit.Format(n)
 }
 
-// LimitOf formats n as the value of the limit f. Unlike Limit, it also handles the limits that can have the special value
-// model.Off, which it shows as the limit's keyword.
+// LimitOf is like Limit, but shows "off" for a limit that can be model.Off and is off or unset.
 func LimitOf(f model.LimitField, n uint64) string {
 	if f.HasOff && model.Bound(n) <= model.Off {
 		return f.Keyword()

@@ -51,8 +51,8 @@ func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
 	return changes
 }
 
-// LimitState describes a backlog that has reached a limit. reason is the first of the subscription's blocked reasons (the reasons
-// why messages do not flow), such as "dropping". The result is "" if the reason does not concern a limit.
+// LimitState describes a backlog that has reached a limit, given the subscription's first admin.BlockedReason, such as
+// "dropping". It returns "" if the reason does not concern a limit.
 func LimitState(reason string) string {
 	return limitStates[reason]
 }

@@ -117,8 +117,8 @@ func (s *Service) addPatternReceivers(rows []admin.AddressSummary, table address
 	}
 }
 
-// localAddresses returns this node's addresses that match the search, followed by the node's wildcard patterns that do not. Those
-// patterns are needed because their subscribers count as receivers of matching addresses, which another node may report.
+// localAddresses returns this node's addresses that match the search, followed by its remaining wildcard patterns. The caller
+// needs every pattern to count receivers: a subscriber of orders.* here also receives orders.eu, which another node may report.
 func (s *Service) localAddresses(_ context.Context, search addressSearch) (boundedList[admin.AddressSummary], error) {
 	table := addressTable{}
 	for use := range s.router.AddressUses {

@@ -72,9 +72,8 @@ func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 	c.AddConditions(slices.Concat(slices.Concat(reported...), rules, memoryWarnings(c.Nodes))...)
 }
 
-// readinessConditions describes the members that do not respond or are not ready. It detects a stopped member sooner than the
-// view of the Raft groups does: addDetails has just queried each Member.Status, whereas a stopped member's replicas seem live for
-// another second.
+// readinessConditions describes the members that have not answered the status query of addDetails, or are not ready. This reveals
+// a stopped member at once, whereas its Raft replicas seem live for another second.
 func readinessConditions(members []admin.Member) (conditions []admin.Condition) {
 	for _, m := range members {
 		var c admin.Condition

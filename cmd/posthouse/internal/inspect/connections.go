@@ -61,9 +61,8 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 	return out, err
 }
 
-// listAll queries the nodes in name order until the page is full. The result next is the token for the following page. The token
-// names a node and a position on that node, so any node can serve that page. q holds additional filters, which apply only to
-// links.
+// listAll fills a page by querying the nodes in name order. It also returns a token for the next page. The token holds a node
+// name and a position, so any node can continue the listing. q holds the filters that apply only to links.
 func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, q pageQuery) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
 	q.Filter.User, q.Filter.Address = req.User, model.CanonicalList(req.Address)

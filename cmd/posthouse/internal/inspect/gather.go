@@ -55,9 +55,9 @@ func queryEach(nodes []string, query func(node string)) {
 	queries.Wait()
 }
 
-// readCluster calls read, which reads the cluster's stored state, in the background. The caller queries the nodes meanwhile, so
-// the timeouts of the read and of the queries do not add up if a node hangs. The function wait returns the rows, or the text of
-// the error. The error does not fail the operation, because the nodes' responses are useful even without a quorum.
+// readCluster starts to read the cluster's stored state in the background, and returns a function that waits for the result. The
+// caller queries the nodes meanwhile, so that the two timeouts do not add up. An error is returned as text for display, because
+// the nodes' responses are useful even without a quorum.
 func readCluster[Row any](ctx context.Context, read func(context.Context) ([]Row, error)) (wait func() ([]Row, string)) {
 	wait = sync.OnceValues(func() ([]Row, string) {
 		ctx, cancel := context.WithTimeout(ctx, queryTimeout)

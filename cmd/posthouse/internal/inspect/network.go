@@ -15,8 +15,8 @@ import (
 // maxHops bounds the nodes that one call of TracePaths pings.
 const maxHops = 256
 
-// atInterior runs an operation that needs the topology, which only interior routers know. On an interior router, it calls the
-// function local. On an edge router, it sends the query op to the edge's interior router.
+// atInterior runs an operation that needs the topology, which only interior routers know. An interior router runs the operation
+// locally. An edge sends it to its interior router as the query op.
 func atInterior[Request, Response any](ctx context.Context, s *Service, op string, req Request,
 	local func(context.Context, Request) (Response, error)) (resp Response, err error) {
 	if !s.cfg.Node.Edge() {

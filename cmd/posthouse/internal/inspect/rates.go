@@ -62,7 +62,7 @@ const maxRates = int(time.Hour / admin.RateInterval)
 type rateHistory struct {
 	mu    sync.Mutex
 	last  router.Traffic
-	at    time.Time // when the field last was sampled; zero before the first sample
+	at    time.Time // time of the last sample; zero before the first
 	rates admin.NodeRates
 }
 
@@ -121,8 +121,8 @@ type archivedRates struct {
 	received time.Time
 }
 
-// merge archives the routers' responses. current holds the responses, each extended with older archived rates, such as those from
-// before the router's restart. lastKnown holds the archived rates of the routers that have not responded.
+// merge archives the routers' responses, and returns two lists. The first holds the responses, extended with older archived
+// rates, such as those from before a restart. The second holds the archived rates of the routers that have not responded.
 func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current, lastKnown []admin.NodeRates) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -162,8 +162,7 @@ func (r archivedRates) asOf(now time.Time) (in, out []float32) {
 	return extend(r.in), extend(r.out)
 }
 
-// overlay returns the series recent, preceded by the entries of the series old that reach further back. The last entry of each
-// series is for the current time.
+// overlay extends a recent series backwards with entries from an old series. Both series must end at the current time.
 func overlay(old, recent []float32) []float32 {
 	earlier := max(len(old)-len(recent), 0)
 	return append(old[:earlier:earlier], recent...)

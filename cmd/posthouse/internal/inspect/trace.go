@@ -103,8 +103,7 @@ type activeTrace struct {
 	expiry *time.Timer
 }
 
-// add starts a trace by calling the function start, and returns the new trace's ID. It fails if the table already has maxTraces
-// traces.
+// add starts a trace with the callback, and returns the trace's ID. It fails if the table already has maxTraces traces.
 func (tt *traceTable) add(start func() (*endpoint.Trace, error)) (uint64, error) {
 	tt.mu.Lock()
 	defer tt.mu.Unlock()

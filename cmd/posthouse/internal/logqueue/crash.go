@@ -28,9 +28,8 @@ var (
 	registers     = regexp.MustCompile(`(?m)^\w+ +0x[0-9a-f]+\n`)
 )
 
-// KeepCrashes makes the runtime report a crash to a file in dir, in addition to standard error. If dir has the report of an
-// earlier crash, that report is put at the beginning of Recent. If that crash ended the previous run, newReport is the report's
-// path. Otherwise newReport is "".
+// KeepCrashes makes the runtime report crashes to a file in dir, in addition to standard error. It also puts the last crash
+// report, if any, at the beginning of Recent. It returns that report's path if the previous run crashed, and otherwise "".
 func KeepCrashes(dir string) (newReport string, err error) {
 	pending, lastCrash := filepath.Join(dir, pendingCrashFile), filepath.Join(dir, crashFile)
 	if info, err := os.Stat(pending); err == nil && info.Size() > 0 {

@@ -36,8 +36,7 @@ func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	return drops
 }
 
-// ofPurging describes the deleted subscriptions that could still be restored, but that a new policy may purge because their
-// owners' caps leave no room for them.
+// ofPurging describes the restorable deleted subscriptions that a new policy may purge, because they exceed their owners' caps.
 func ofPurging(names []string) (losses []string) {
 	for _, name := range names {
 		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))
@@ -81,9 +80,8 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	return losses
 }
 
-// OfLowering describes the lowering of a subscription's limits, which may drop messages later even if the current backlog fits.
-// The parameter lowered describes the lowered limits, as model.Limits.LoweredBy returns them. The result of OfPolicy already
-// includes this phrase.
+// OfLowering warns that a subscription's limits are lowered, which may drop messages later even if the current backlog fits. The
+// second argument is a result of model.Limits.LoweredBy.
 func OfLowering(name, lowered string) string {
 	return fmt.Sprintf("lowers the limits of %s (%s)", name, lowered)
 }
@@ -159,8 +157,8 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 			continue
 		}
 		ref := admin.SubscriptionRef{Name: to.Name, Owner: to.Owner}
-		// A subscription that is younger than its oldest dead letter has been deleted and created again. Allow a second of skew,
-		// because the two times come from the clocks of different leaders.
+		// Detect a subscription that was deleted and created again after it produced a dead letter. Allow a second of skew,
+		// because the two times come from different leaders.
 		isRecreated := !to.Queue && to.Created.Sub(m.oldest[ref]) > time.Second
 		if isRecreated {
 			p.addFailure("cannot move the dead letters for " + to.Name + " from before it was created again; use --to")
@@ -269,8 +267,8 @@ func (p *Requeue) checkOrigins(ctx context.Context, api *admin.Client, req admin
 				len(addresses)-i))
 			return
 		}
-		// Test the send permission with a dry run that requeues to the address explicitly, which needs that permission. Ignore
-		// any error but ErrForbidden, because the real request does not name this address as its destination.
+		// Test the send permission with a dry run that names the address as its destination. Only ErrForbidden matters, because
+		// the real request does not name a destination.
 		req.To = address
 		if _, err := api.Requeue(ctx, req); errors.Is(err, admin.ErrForbidden) {
 			p.addFailure("cannot move the dead letters of " + address + ", which requires the send permission on it")
@@ -283,9 +281,8 @@ func maySendAnywhere(caller admin.Identity) bool {
 	return isOpen || slices.Contains(caller.Roles, auth.Administrator.String())
 }
 
-// destinations returns the subscriptions that would receive the dead letters. If the parameter to names an address, these are the
-// subscriptions of that address. Otherwise they are the subscriptions that the dead letters came from. missing names the
-// destinations that do not exist.
+// destinations returns the subscriptions that would receive the dead letters, and the names of the destinations that do not
+// exist. If an address is given, the letters go to its subscriptions. Otherwise they go back to their origins.
 func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) (found []admin.Subscription, missing []string, err error) {
 	if to != "" {
 		found, err = api.Subscriptions(ctx, admin.ListSubscriptionsRequest{})

@@ -66,7 +66,7 @@ type (
 	broker       = admin.ManifestBroker
 )
 
-// In each table of fields below, the first field identifies an entry (an item of the section's list), as name identifies a role.
+// In each table below, the first field is the one that identifies an entry, such as a role's name.
 
 var roleFields = []field[role]{
 	required(text("name", "The role's name.", func(r *role) *string { return &r.Name })),
@@ -103,8 +103,8 @@ var userFields = append([]field[user]{
 		func(u *user) *admin.Secret { return &u.OldPassword }),
 }, capFields(func(u *user) *model.UserCaps { return &u.caps })...)
 
-// addUser adds an entry's caps to Manifest.Policy.Users. If the entry has roles, addUser also adds the user to Manifest.Users,
-// and returns true.
+// addUser splits an entry between two lists: the caps go to Manifest.Policy.Users, and a user with roles goes to Manifest.Users.
+// It reports whether Manifest.Users has grown.
 func addUser(r *reader, u user, e *entry) (isListed bool) {
 	m := &r.file.Manifest
 	if u.Roles == nil || u.caps != (model.UserCaps{}) {
@@ -281,7 +281,7 @@ func required[T any](f field[T]) field[T] {
 	return f
 }
 
-// scalar describes a field with a single value. The function get must return valid YAML, quoted if necessary.
+// scalar describes a field with a single value. The getter must return valid YAML, quoted if necessary.
 func scalar[T any](name, doc string, set func(*T, string) error, get func(*T) string) field[T] {
 	return field[T]{
 		name: name, doc: doc, schema: object{"type": "string"},

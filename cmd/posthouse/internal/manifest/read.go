@@ -111,7 +111,7 @@ func readSections(name string, data []byte, dir string, allowed []section) (*Fil
 
 func (r *reader) positionOf(n ast.Node) config.Position { return config.PositionOf(r.file.name, n) }
 
-// newEntry returns the entry for a YAML node. If the node has the field nameField, the field's value is appended to the label.
+// newEntry returns the entry for a YAML node. The entry's name, if any, is taken from nameField and appended to the label.
 func (r *reader) newEntry(label string, n ast.Node, nameField string) *entry {
 	e := &entry{label: label, position: r.positionOf(n), fields: map[string]config.Position{}, unset: map[string]string{}}
 	pairs, _ := config.Pairs(n)
@@ -199,8 +199,7 @@ func (f *File) Explain(found []admin.Problem) []Problem {
 		if e.invalid {
 			continue // The cluster saw this entry without its invalid fields, so the cluster's finding is unreliable.
 		}
-		// The cluster's message may already begin with the entry's name. Remove that prefix, because e.label, which is prepended
-		// below, has the name too.
+		// Avoid naming the entry twice: e.label is prepended below, and the cluster's message may already begin with the name.
 		message := strings.TrimPrefix(problem.Message, fmt.Sprintf("policy of %q: ", e.name))
 		message = strings.TrimPrefix(message, e.label+": ")
 		position := e.position

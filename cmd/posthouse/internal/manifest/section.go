@@ -62,11 +62,11 @@ func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manif
 	return listOf(name, kind, doc, fields, add, func(m *admin.Manifest) []T { return *at(m) })
 }
 
-// listOf describes a section that is a list of entries. The function all returns the entries to write.
+// listOf describes a section that is a list of entries. Its callbacks store one parsed entry in the manifest, and return all
+// entries for writing.
 //
-// The function add stores an entry in the manifest, and reports whether the entry went into the section's own slice, such as
-// Manifest.Users. Only such entries are recorded in File.entries, because the cluster identifies a faulty entry by its index in
-// that slice (admin.Problem.Index).
+// File.entries must stay parallel to the section's slice in the manifest, because the cluster identifies a faulty entry by its
+// index (admin.Problem.Index). So add must return false if it does not append to that slice, as for a user with only caps.
 func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, T, *entry) bool, all func(*admin.Manifest) []T) section {
 	read := func(r *reader, whole *entry, value ast.Node) {
 		if value.Type() == ast.NullType {

@@ -38,8 +38,7 @@ func JSON(m *admin.Manifest) (document any, err error) {
 	return document, err
 }
 
-// section writes a top-level key, followed by lines. Without lines, the parameter empty ("[]" or "{}") is written as the key's
-// value.
+// section writes a top-level key and its lines. A section without lines gets the given placeholder, "[]" or "{}".
 func (w *writer) section(name, empty string, lines []string) {
 	if len(lines) == 0 {
 		fmt.Fprintf(&w.text, "%s: %s\n", name, empty)

@@ -12,29 +12,25 @@ import (
 // handshake timeout. A client listener therefore queues the accepted sockets, and begins handshakes only as fast as the node can
 // process them. A queued socket has no goroutine, buffer or deadline.
 //
-// The listener measures load by counting busy sockets. A socket is busy while it waits for a CPU, which happens twice: from
-// leaving the queue until the socket's goroutine first reads, and while the client's password or token is being verified. A
-// client cannot prolong either wait, so silent sockets and delayed logins do not hold up other clients. With 32 busy sockets
-// (maxBusy), the listener is overloaded.
+// The listener measures load by counting busy sockets, which are those that wait for a CPU. A socket is busy twice: from leaving
+// the queue until its first read, and while its password or token is being verified. A client cannot prolong either wait, so a
+// slow or silent client does not hold up others.
 //
-// An overloaded listener slows down, but does not stop. If it stopped, an attacker could lock out new clients by opening
-// thousands of silent sockets, and then sending passwords on all of them at once. Each time that a socket stops being busy counts
-// as a step, and an overloaded listener begins one handshake after every 4 steps (stepsPerHandshake). For example, with 1,000
-// passwords waiting to be hashed, one of the 4 steps is the first read of the previous new socket, and the other 3 are finished
-// hashes.
+// With 32 busy sockets (maxBusy), the listener is overloaded. It then begins only one handshake for every 4 sockets that stop
+// being busy (stepsPerHandshake). It never stops altogether, because an attacker could then lock out new clients by opening
+// thousands of silent sockets, and sending passwords on all of them at once.
 //
 // The queue is fair among sources (the clients' IP addresses). All clients behind a proxy count as one source here, because the
 // PROXY header of a queued socket has not been read yet.
 //
-// The kernel's backlog (the TCP listen queue) would be a simpler queue, but is strictly first in, first out. One source could
-// then delay all others. And once the wait exceeded the clients' own timeout, the node would serve only clients that had already
-// timed out.
+// The kernel's backlog (the TCP listen queue) would be simpler, but is strictly first in, first out. One source could delay all
+// others. And once the wait exceeded the clients' own timeout, the node would serve only clients that had already timed out.
 
 const (
 	// maxBusy is the number of busy sockets at which a listener is overloaded.
 	maxBusy = 32
-	// stepsPerHandshake is how many sockets must stop being busy before an overloaded listener begins another handshake. A new
-	// handshake adds at most 2 waits for a CPU for every 4 that end, so the overload still shrinks.
+	// stepsPerHandshake is how many sockets must stop being busy before an overloaded listener begins another handshake. The new
+	// socket becomes busy at most twice, so the overload still shrinks.
 	stepsPerHandshake = 4
 	// minQueueTime is how long a socket must have waited before a full queue may evict (close) it to make room. Many clients have
 	// timed out by then.
@@ -169,9 +165,8 @@ func (q *acceptQueue) full() bool {
 }
 
 func (q *acceptQueue) fullLocked() bool {
-	// The queue always has room for one socket. Further sockets use the spare descriptors of q.pool, the pool of sockets whose
-	// handshakes are in progress. That pool never holds more than its ceiling of sockets, so only the descriptors beyond the
-	// ceiling are spare.
+	// The queue always has room for one socket. Beyond that, it may use only descriptors that the handshake pool (q.pool) can
+	// never need: those in excess of the pool's ceiling.
 	return q.waiting.count > 0 && q.pool.descriptors() <= q.pool.ceiling
 }
 

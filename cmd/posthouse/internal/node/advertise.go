@@ -41,9 +41,8 @@ func (n *Node) advertisedAddresses() map[string]string {
 	return addresses
 }
 
-// advertisedAddress returns the address that clients use for a listener: the port of the bound address (listening), on the given
-// host or, if host is empty, on the host of the configured address. It returns "" if the chosen host is a wildcard, such as
-// 0.0.0.0.
+// advertisedAddress returns the host:port that clients use for a listener. The host defaults to the one in the configured
+// address. The result is "" for a wildcard host, such as 0.0.0.0.
 func advertisedAddress(host, configured, listening string) string {
 	_, port, _ := net.SplitHostPort(listening) // the configured port may be 0
 	if host == "" {

@@ -23,8 +23,8 @@ const (
 	plannedMembers = 7
 )
 
-// descriptorBudget divides the process's open file limit among the store and the socket pools. A pool bounds the accepted
-// connections of one kind (see sockets.go). The fields from raft to peerHandshakes are pool sizes.
+// descriptorBudget divides the process's open file limit among the store and the socket pools. Each pool bounds one kind of
+// accepted connection (see sockets.go).
 type descriptorBudget struct {
 	limit         int
 	nodes         int // the number of members that the budget allows for, including this node
@@ -32,8 +32,8 @@ type descriptorBudget struct {
 	raft, members int // connections from other members to the Raft port and to the router port
 	clients       int
 	routers       int // edges, and routers outside the cluster
-	// admin is the size of the pool for idle admin connections. The pools for running admin requests and for metrics get another
-	// admin/2 descriptors each.
+	// admin is the size of the pool for idle admin connections. Running admin requests and metrics have separate pools, each half
+	// as large.
 	admin            int
 	clientHandshakes int
 	peerHandshakes   int // the size of each of two pools: for the Raft port, and for the router ports
@@ -45,9 +45,9 @@ type descriptorBudget struct {
 // adminRequests returns the size of the pool for running admin requests.
 func (b descriptorBudget) adminRequests() int { return b.admin / 2 }
 
-// planDescriptors returns the budget with which a node starts. A member reserves descriptors for future members, so that clients
-// cannot have taken those descriptors when the cluster grows. It plans for a cluster of plannedMembers, or for a smaller cluster
-// if the future members would need more than an eighth of the limit.
+// planDescriptors returns the budget with which a node starts. A member sets descriptors aside in case the cluster grows, because
+// clients might otherwise hold them all by then. It plans for up to plannedMembers, but spends at most an eighth of the limit on
+// members that do not exist yet.
 func planDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) {
 	configured := len(cfg.Cluster.Nodes)
 	for nodes := plannedMembers; nodes > configured && configured > 0; nodes-- {

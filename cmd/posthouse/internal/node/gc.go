@@ -32,17 +32,15 @@ const (
 	runtimeMinHeap = 4 << 20
 )
 
-// gcPercent returns the GOGC value for a process whose live heap has the given size in bytes, and that allocates rate bytes per
-// second. If the live heap is larger than headroom, the garbage may grow as large as the live heap, as with the default GOGC,
-// because each scan of such a heap is expensive.
+// gcPercent returns the GOGC value for a live heap size in bytes and an allocation rate in bytes per second. A live heap larger
+// than the headroom is expensive to scan, so its garbage may grow as large as the heap itself, as with the default GOGC.
 func gcPercent(live, rate, headroom int64) int {
 	live = max(live, runtimeMinHeap)
 	garbage := max(min(int64(float64(rate)*gcInterval.Seconds()), max(headroom, live)), minGarbage)
 	return int(max(100*garbage/live, minGCPercent))
 }
 
-// TuneGC adjusts GOGC after every collection for the life of the process, unless the environment sets GOGC. total is
-// the node's memory bound.
+// TuneGC adjusts GOGC after every collection to suit a memory bound of total bytes, unless the environment sets GOGC.
 func TuneGC(total int64) {
 	if os.Getenv("GOGC") != "" {
 		return

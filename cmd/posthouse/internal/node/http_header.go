@@ -13,10 +13,9 @@ import (
 	"time"
 )
 
-// Package http limits only the bytes of a request's header, but allocates about 100 bytes for each line, and for each
-// comma-separated name in a Trailer line, however short. A client without a login could therefore make a header take half a MiB
-// on each connection, and break the node's memory bound (G7). The types in this file therefore limit the number of these items
-// too, by counting the header's lines and commas.
+// Package http limits a request's header in bytes, but not in items. Each line, and each comma-separated name in a Trailer line,
+// allocates about 100 bytes, however short it is. Without logging in, a client could use half a MiB per connection, and break the
+// node's memory bound (G7). So this file also limits the number of lines and commas in a header.
 
 const (
 	maxHeaderItems = 200
@@ -42,7 +41,8 @@ func (l httpListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// httpConn fails a read if the header is still unfinished after maxHeaderItems. The server then responds with status 400.
+// httpConn fails a read if the header is still unfinished after maxHeaderItems lines and commas. The server then responds with
+// status 400.
 type httpConn struct {
 	net.Conn
 	pastHeader atomic.Bool

@@ -16,13 +16,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// learnedMembers persists the member list that a node without replicas (an edge, or another router outside the cluster) receives
-// from the cluster. After a restart, the node therefore trusts added members and distrusts removed members, even if the setting
-// cluster.members is out of date.
+// learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart, the node
+// therefore trusts added members and distrusts removed members, even if the setting cluster.members is out of date.
 //
-// A removed member may form a cluster of its own, and the node may follow that wrong cluster until it receives the real cluster's
-// list. The users and addresses that the node has cached meanwhile would look newer than the real cluster's data. The node
-// therefore records MustDiscardCache in the file, and reopens (ErrReopen).
+// A removed member may form a cluster of its own, which this node may follow by mistake. When the real cluster's list arrives,
+// the node must discard its cached users and addresses, because they would look newer than the real ones. So the node records
+// MustDiscardCache in the file, and reopens (ErrReopen).
 type learnedMembers struct {
 	path             string
 	guard            *auth.Guard

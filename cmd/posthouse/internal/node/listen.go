@@ -22,7 +22,7 @@ const (
 	ownNameLogEvery = 30 * time.Second
 )
 
-// listenTCP listens on address by calling bind, which is Host.Listen. key is the name of the address's setting, for errors.
+// listenTCP listens on address. Its errors begin with key, the name of the address's setting.
 //
 // If the host is a name that does not resolve to an address of this machine, listenTCP retries for ownNameWait. On Kubernetes, a
 // pod's DNS record may be missing, or point to the previous pod, for some time after the pod has started.

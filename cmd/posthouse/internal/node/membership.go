@@ -93,9 +93,9 @@ func (m *membership) applyDrain(source *raft.Node, r *router.Router) {
 
 // raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. Normally these are raftNames.
 //
-// A node that has not joined a cluster, or is the only member, must be able to detect calls from members that it does not know.
-// Such a node therefore lets every node's certificate pass. verifyRaftPeer refuses an unknown caller later, after Raft has read
-// the preamble in which the caller identifies itself.
+// A node that has not joined a cluster, or is the only member, accepts every node's certificate. A call from an unknown member
+// can reveal that this node's data is empty or outdated (see raft/unlisted_caller.go), so Raft must learn who is calling.
+// verifyRaftPeer still refuses the caller afterward.
 func (m *membership) raftCertificates() []string {
 	if roster := m.roster.Load(); roster.Version == 0 || len(roster.Nodes) == 1 {
 		return anyNode()

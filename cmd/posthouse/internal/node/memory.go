@@ -77,10 +77,9 @@ func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
 	}
 }
 
-// expectedConnections returns the number of client connections that the open file limit should allow; the node logs a warning if
-// the limit allows fewer. The number is amqp.max-connections if the operator has set it. Otherwise it is the default, but no more
-// than the default for memory.Standard, so that a large machine does not warn about connections that the operator never asked
-// for.
+// expectedConnections returns how many client connections the open file limit must allow to avoid a warning. This is
+// amqp.max-connections. If that setting has its default, which grows with memory, the result is capped at the default for
+// memory.Standard. A large machine would otherwise warn about connections that the operator never asked for.
 func expectedConnections(cfg *config.Config) int {
 	if cfg.MaxConnectionsSet {
 		return cfg.AMQP.MaxConnections

@@ -225,9 +225,9 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	// Refuse a configured policy that has a dead-letter chain (see CheckDeadLetterChains), but only on a node without data,
-	// because that policy applies only to a new cluster. A node with data must still start, since earlier versions allowed such
-	// chains. The function Check in check.go cannot tell whether the node has data, so it never refuses a chain.
+	// Dead-letter queues must not chain. Test that only on a node without data, because the configured policy applies only to a
+	// new cluster. A node with data must still start, since earlier versions allowed chains. The function Check cannot tell
+	// whether the node has data, so it omits this test.
 	if isNew := len(n.store.Groups()) == 0; isNew {
 		if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 			return fmt.Errorf("policies: %w", err)

@@ -22,8 +22,8 @@ type Recovery struct {
 	Log     *slog.Logger
 	Fatal   func(string, error) // ends the process and must not return
 	Imports []*ShardFile        // the exports of the other surviving members
-	// Progress is called with the name of a step, such as "verifying", and the number of bytes that the step has processed; total
-	// is an estimate. Applying is called with the number of Raft log entries that have been applied.
+	// Progress reports the bytes processed by a step, such as "verifying", out of an estimated total. Applying reports how many
+	// Raft log entries have been applied.
 	Progress func(step string, done, total int64)
 	Applying func(done, total uint64)
 }
@@ -130,7 +130,7 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 	if id := store.Identity(); id.Replica != p.identity.Replica || id.Epoch != p.identity.Epoch {
 		return report, fmt.Errorf("%s has been used since it was checked; run the command again", r.Config.Data)
 	}
-	if p.Damaged { // Opening the store does not find all damage, so repeat the preview's scan to mark the damaged logs in this store too.
+	if p.Damaged { // Repeat the preview's scan to mark the damaged logs again. Opening the store does not find all damage.
 		if err := r.verify(ctx, store); err != nil {
 			return report, err
 		}

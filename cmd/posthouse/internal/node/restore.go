@@ -65,7 +65,10 @@ func CheckPeersEmpty(ctx context.Context, cfg *config.Config, log *slog.Logger) 
 // should have verified the backup. progress is called with the size of each chunk that is read from the backup. If Restore fails,
 // the node does not start until a restore has succeeded.
 //
-// fatal must end the process. A process that runs as root first switches to the user who owns the directory, as in OpenStore.
+// If the process runs as root, Restore first switches to the user who owns the data directory, so that the node can later open
+// the restored files.
+//
+// fatal is called after an unrecoverable error, and must end the process.
 func Restore(ctx context.Context, cfg *config.Config, r *backup.Reader, progress func(bytes int), log *slog.Logger,
 	fatal func(string, error)) (report waypoint.RecoveryReport, err error) {
 	if err := CheckRestore(cfg, r.Header, 0); err != nil {

@@ -10,13 +10,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// A pool (a bounded set of sockets, see sockets.go) that is full may evict, that is close, a socket to make room for a new one.
-// This file chooses which.
+// This file chooses which socket a full pool evicts (closes) to make room for a new one. See sockets.go for the pools.
 //
-// A pool that unauthenticated peers can enter (socketPool.open) sorts its sockets into groups, by everything that is known about
-// the peer: the source IP address, the stage of the handshake, and the user. The pool evicts the oldest socket of the largest
-// group. A flood therefore evicts its own sockets, and not the sockets of another source, of another user, or of a client that is
-// further along in the handshake.
+// A pool that unauthenticated peers can enter (socketPool.open) groups its sockets by source IP address, handshake stage and
+// user. The pool evicts the oldest socket of the largest group. A flood therefore evicts its own sockets, and not the sockets of
+// another source, of another user, or of a client that is further along in the handshake.
 //
 // For example, if a full pool holds 2,000 silent sockets from one address and 48 sockets of other clients, each new connection
 // evicts the oldest of the 2,000.
@@ -118,9 +116,9 @@ func (c *socket) setStage(stage socketStage, user string) {
 
 type socketKey struct{}
 
-// socketContext returns the context for the logins and requests of a connection. A login reports its progress through the
-// context, which updates the socket's stage. Closing or evicting the socket cancels the context, and so ends a login that is
-// waiting to be verified. The pools thus also bound the memory of waiting logins.
+// socketContext returns the context for a connection's logins and requests. The context has a callback that updates the socket's
+// stage as a login progresses. Closing or evicting the socket cancels the context, which ends a login that is waiting to be
+// verified. The pools thus also bound the memory of waiting logins.
 func socketContext(ctx context.Context, nc net.Conn) context.Context {
 	c := unwrapSocket(nc)
 	if c == nil {

@@ -42,20 +42,19 @@ import (
 const (
 	// maxHandshakes bounds a handshake pool even if more descriptors are available, because each socket costs memory.
 	maxHandshakes = 2048
-	// A handshake pool holds at most one socket per memoryPerHandshake bytes of the node's memory, because a stalled TLS
-	// handshake can retain 80 KiB. This bound is below maxHandshakes on a node with less than 1 GiB: 256 MiB allow 512
-	// handshakes.
+	// A stalled TLS handshake can retain 80 KiB, so a pool allows only one handshake per memoryPerHandshake bytes of the node's
+	// memory. For example, a node with 256 MiB allows 512.
 	memoryPerHandshake = 512 << 10
 	// A handshake is large once the socket has received more than largeHandshakeBytes, which is enough for a token and
 	// certificates. A peer can make package tls buffer 256 KiB for one handshake. To bound memory (G7), a pool therefore allows
 	// only maxLargeHandshakes large handshakes at once, and closes any further socket whose handshake becomes large.
 	largeHandshakeBytes = 32 << 10
 	maxLargeHandshakes  = 32
-	// These constants limit the rate of evictions. A listener takes at least minTurnover to replace all sockets of a full pool,
-	// and on average at least minEvictionInterval per socket. A client that is in the same group as a flood thus has time to
-	// reach the next stage of the handshake, which moves it to another group: about half a second in a group of 2,048 sockets.
+	// Evictions are rate limited, so that a real client in the same group as a flood has time to reach the next handshake stage,
+	// and thus another group. On average, evictions are at least minEvictionInterval apart, which gives a client in a group of
+	// 2,048 about half a second. A small pool evicts more slowly, so that replacing all its sockets takes at least minTurnover.
 	//
-	// Slower evictions would make all new clients wait longer in the kernel's TCP listen queue. At this rate, a full listen queue
+	// A lower rate would make all new clients wait longer in the kernel's TCP listen queue. At this rate, a full listen queue
 	// empties in about a second.
 	minTurnover         = 10 * time.Millisecond
 	minEvictionInterval = 250 * time.Microsecond
@@ -171,8 +170,8 @@ type socket struct {
 	queue           *acceptQueue // nil unless a client listener accepted the socket
 	busy            atomic.Bool  // the socket is counted in queue.busy
 
-	// Only the goroutine that reads from the socket uses these fields.
-	// received counts the bytes read. Counting, and the check for a large handshake, stop above largeHandshakeBytes.
+	// Only the goroutine that reads from the socket uses the next two fields. Once the count of received bytes exceeds
+	// largeHandshakeBytes, counting stops, and so does the check for a large handshake.
 	received int
 	chain    *pendingChain // set from a TLS ClientHello until the peer's chain is verified
 
@@ -277,8 +276,7 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	if warn {
 		to.warned = time.Now()
 	}
-	// A pool of size 0 is full, but has no socket to evict. The pools members and raft can have size 0 on a node that is alone in
-	// its cluster.
+	// A pool of size 0 is full, but has no socket to evict. That can happen to s.members and s.raft in a single-node cluster.
 	canEvict := !to.refusesWhenFull && to.count > 0
 	var evicted *socket
 	if full && canEvict {
@@ -385,9 +383,8 @@ func (l pooledListener) acceptSocket() (*socket, error) {
 	return c, nil
 }
 
-// admit moves a socket into the listener's pool. If the pool is full, the move evicts another socket, the victim. admit then
-// first sleeps until the victim has been in its group for a grace period, so that the victim has time to reach the next stage of
-// its handshake. The grace period is proportional to the group's size (see minTurnover).
+// admit moves a socket into the listener's pool. If that will evict another socket, admit first waits until the victim has had a
+// grace period to reach its next handshake stage. The period is proportional to the size of the victim's group (see minTurnover).
 func (l pooledListener) admit(c *socket) {
 	var grace time.Duration
 	l.pools.mu.Lock()

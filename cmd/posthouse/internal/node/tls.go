@@ -81,8 +81,8 @@ func (n *Node) loadNodeCerts() (err error) {
 	return nil
 }
 
-// anyNode returns a list of accepted names that matches the certificate of every node. That is safe on the router ports, because
-// after the TLS handshake the router checks the name that the node claims, and the node's grant.
+// anyNode returns a wildcard that accepts every node's certificate. That is safe on the router ports, because the router checks
+// the peer's claimed name and grant after the TLS handshake.
 func anyNode() []string { return []string{"*"} }
 
 // secureTunnel implements router.Config.SecureTunnel.
@@ -168,7 +168,7 @@ func (n *Node) clientTLS() *tls.Config {
 // dialNode connects to another node's router port.
 func (n *Node) dialNode(ctx context.Context, p router.Peer) (net.Conn, error) {
 	name := p.Name
-	if name == "" { // Only a connector's peer has no name. Verify that peer's certificate against the host in its address.
+	if name == "" { // A connector has only an address, so the peer's certificate must match the host in that address.
 		name, _, _ = net.SplitHostPort(p.Address)
 	}
 	return n.dial(ctx, name, p.Address)

@@ -143,9 +143,8 @@ func (c *socket) Write(p []byte) (int, error) {
 	c.chain.endTurn()
 	n, err := c.TCPConn.Write(p)
 	if err == nil && !hadTurn {
-		// This write may have been the response to the ClientHello, and a TLS 1.2 peer may have sent its chain together with the
-		// ClientHello. Package tls would then decode the buffered chain without another Read, which is where a turn is normally
-		// taken. So take the turn here.
+		// Normally Read takes the turn. But a TLS 1.2 peer may send its chain together with the ClientHello. After writing the
+		// response, package tls would decode that buffered chain without calling Read again, so take the turn here.
 		err = c.chain.takeTurn(c.received)
 	}
 	return n, err

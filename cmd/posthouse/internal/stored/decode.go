@@ -21,7 +21,7 @@ var ErrTooLarge = errors.New("the body is too large to decode")
 
 // Field is a value in a message section other than the body. Name and Value come from the publisher, and are not escaped.
 type Field struct {
-	Section string `json:"section"` // as in AMQP 3.2, such as application-properties
+	Section string `json:"section"` // the section's name in AMQP 3.2, such as application-properties
 	Name    string `json:"name"`
 	Value   string `json:"value"` // the text of a string, or the JSON of any other value
 }

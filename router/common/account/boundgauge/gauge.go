@@ -8,11 +8,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 )
 
-// New returns a gauge that reports used() as a fraction of bound, for the resource r. The label shard is empty unless each shard
-// has a separate bound.
+// New returns a gauge that reports used() as a fraction of the resource's bound. Pass an empty shard unless each shard has a
+// separate bound.
 //
-// Each scrape calls the function used. Its result should exclude anything that can be evicted on demand, because a healthy node
-// may fill the bound with evictable data, which would set off the alert.
+// The callback runs at each scrape. It should not count data that can be evicted on demand, because a healthy node may fill the
+// bound with such data, which would set off the alert.
 func New(r account.Resource, shard string, bound uint64, used func() uint64) prometheus.Collector {
 	opts := prometheus.GaugeOpts{
 		Name:        "posthouse_shared_bound_used_ratio",

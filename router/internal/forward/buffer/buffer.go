@@ -121,9 +121,9 @@ func (q *Buffer) IsMoving(now time.Time) bool {
 	return q.stalled.IsZero() || now.Sub(q.stalled) < q.Window.Timeout
 }
 
-// minCopies is how many copies of any size fit into a client's window, as long as the user holds less than a third of the memory.
-// NewCopy achieves that by understating the size of large messages. If the window had room for only one or two large messages, a
-// subscriber would lose a message as soon as another subscriber is slightly ahead.
+// minCopies is how many large messages fit into a client's window, whatever their size. With room for only one or two, a
+// subscriber would lose messages whenever another subscriber is slightly ahead. NewCopy therefore understates their size, unless
+// memory is under pressure or the user holds a third of it.
 const minCopies = 8
 
 // NewCopy returns a copy of d with the next Seq. The caller sends the copy at once or passes it to Add.
@@ -147,8 +147,7 @@ func (q *Buffer) Fits(c *Copy, divisor int) bool {
 }
 
 // Add appends c, or drops c if there is no room. c.Paced requests pacing, but c becomes a counted copy if the delivery's pacing
-// has already ended. The parameter idle means that the receiver is not active. An idle receiver may use fewer slots; see
-// UserMemory.SlotsExhausted.
+// has already ended. An idle receiver, one that is not active, may use fewer slots; see UserMemory.SlotsExhausted.
 func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	// Credit bounds the paced copies of each publisher, but not their total over many publishers. So when memory is low, a
 	// client's paced copies are limited to Window.Bytes as well.
@@ -213,9 +212,9 @@ func (q *Buffer) ReplaceFirst(left Copy) {
 	q.stalled = time.Now()
 }
 
-// UnpaceOldest turns the oldest paced copy into a counted copy, provided that the copy fits into 1/divisor of the window (see
-// Fits). The copy then no longer holds its publisher's credit. The owner calls UnpaceOldest for each copy that a client consumes,
-// so that publishers keep moving while the client works through its prefetch.
+// UnpaceOldest turns the oldest paced copy into a counted copy, which frees its publisher's credit. The copy must fit into
+// 1/divisor of the window. The owner calls UnpaceOldest for each copy that a client consumes, so that publishers keep moving
+// while the client works through its prefetch.
 func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
 		return
@@ -237,9 +236,8 @@ type Rules struct {
 	Idle bool
 }
 
-// NeedsSweep reports whether the owner must call Sweep before Add. The buffer is not notified when a delivery's pacing ends, and
-// finds out only in a sweep. With only the owner's periodic sweeps, copies that should count against the window could pile up in
-// between.
+// NeedsSweep reports whether the owner must call Sweep before Add. Only a sweep notices that a copy's pacing has ended. Without
+// these extra sweeps, such copies could grow far beyond the window between two periodic sweeps.
 func (q *Buffer) NeedsSweep() bool {
 	return q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes
 }

@@ -52,8 +52,8 @@ type MemoryMonitor struct {
 	changed                func()
 }
 
-// NewMemoryMonitor returns the monitor of a budget. Poll calls the function changed when the level changes, or when the level
-// begins or ceases to apply to a user.
+// NewMemoryMonitor returns the monitor of a budget. Poll runs the callback when the level changes, or begins or ceases to apply
+// to a user.
 func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	limit := b.Limit()
 	return &MemoryMonitor{
@@ -64,8 +64,8 @@ func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	}
 }
 
-// Of returns the UserMemory of the user that the given budget belongs to. A caller that adds to the UserMemory's counts must keep
-// the pointer until it has subtracted the same amount, because the monitor may forget a UserMemory that nothing refers to.
+// Of returns the UserMemory of the budget's user. The monitor may forget a UserMemory that nothing refers to, so a caller that
+// adds to its counts must keep the pointer until the same amount is subtracted.
 func (m *MemoryMonitor) Of(budget *endpoint.Budget) *UserMemory {
 	return m.users.Get(budget, func() *UserMemory {
 		user := budget.User()

@@ -16,8 +16,8 @@ type UserMemory struct {
 
 	Posted  Share // the messages of open transactions
 	Delayed Share // delayed messages for non-durable subscribers
-	// AtUplink is used at an edge router, and counts the bytes that the user has in flight to the interior router. UserMemory
-	// does not limit this count. The code that adds to the count enforces the limit.
+	// AtUplink counts the bytes that the user has in flight from this edge router to its interior router. Package publisher
+	// enforces the limit.
 	AtUplink atomic.Int64
 
 	slots      Share        // the arrays of receivers' buffers, with one slot for each Copy

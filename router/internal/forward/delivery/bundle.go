@@ -28,12 +28,11 @@ func (e *Envelope) Messages() int { return max(int(e.BundleLen), 1) }
 // IsBundle reports whether the content is a bundle rather than a single message.
 func (e *Envelope) IsBundle() bool { return e.BundleLen > 0 }
 
-// Split calls the function distribute with a new delivery for each message of the bundle d, in order. distribute must end by
-// calling Distributed or Refuse on the new delivery. The caller holds a reference to d's content, and a part of d (unfinished
-// work that keeps d's outcome open; see AddPart).
+// Split turns the bundle d into one new delivery per message, and passes each to the callback, in order. The callback must end
+// with Distributed or Refuse. The caller holds a reference to d and a part of d.
 //
-// Split adds one more part to the bundle, which ends when all the new deliveries have their results. The messages are paced while
-// the bundle is paced, and the bundle counts as taken if every message is taken.
+// Split adds a part to the bundle, which ends when all the new deliveries have their results. The messages are paced while the
+// bundle is paced, and the bundle counts as taken if every message is taken.
 func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
 	s := &split{bundle: d, open: d.Messages(), allTaken: true}
 	d.Pin()
@@ -118,8 +117,8 @@ type pacedMessages struct {
 	next *pacedMessages // the messages of another Split call on the same bundle
 }
 
-// paceWith arranges that the given messages stop being paced when the bundle d does. Paced messages are exempt from buffer
-// limits, and these messages hold no credit of their own, so nothing would bound them once the bundle has returned its credit.
+// paceWith makes the pacing of the split messages end with that of their bundle d. Paced messages are exempt from buffer limits,
+// so only the bundle's credit bounds them.
 func (d *Delivery) paceWith(messages *pacedMessages, b *endpoint.Batch) {
 	d.mu.Lock()
 	isPaced := d.IsPaced()

@@ -123,12 +123,12 @@ const (
 // openCalls counts the unanswered requests in one direction, by the period in which they were made. With a single counter, one
 // lost reply would make a busy connection look unfinished forever.
 //
-// Requests that outlast a whole period are in doubt: either the replies are lost, or the client always has that many calls in
-// progress. In the second case replies keep arriving, so requests in doubt count as open only until the connection falls silent.
-// The silence must last twice longestWait, the longest recent silence before a reply, and at least minReplyWait.
+// A request that outlasts a whole period is in doubt. Its reply may be lost, or the client may simply always have calls in
+// progress. A busy client keeps exchanging messages, so requests in doubt count as lost once the connection has been silent for
+// twice longestWait, and for at least minReplyWait.
 //
-// For example, a request from the first minute that is never answered is in doubt from the end of the second minute. If
-// longestWait is then 3 s, that request counts as lost after 6 s without a request or a reply.
+// For example, an unanswered request from the first minute is in doubt after the second minute. If longestWait is then 3 s, the
+// request counts as lost after 6 s without a request or a reply.
 type openCalls struct {
 	mu                         sync.Mutex
 	current, previous, inDoubt int

@@ -28,8 +28,7 @@ type Delivery struct {
 	stream   *stream         // set if the message is forwarded while still arriving
 	balancer Balancer        // set for an anycast message (to a balanced or closest address)
 
-	// A single lock guards these fields, because one event can change several of them: it can end pacing (the withholding of the
-	// publisher's credit), decide the outcome and clear the source.
+	// One lock guards all these fields, because one event can end pacing, decide the outcome and clear the source.
 	mu      sync.Mutex
 	source  source
 	refs    references
@@ -92,8 +91,8 @@ type Origin interface {
 type Payer interface {
 	// CheckBacklog returns a rejection if there is no memory for the message to wait, and otherwise nil.
 	CheckBacklog() *amqp.Error
-	// EnterBacklog charges for the message's memory until the returned function leave is called. The caller must keep a reference
-	// to the content until after that call.
+	// EnterBacklog charges for the message's memory, and returns a function that releases the charge. The caller must hold a
+	// reference until that function has returned.
 	EnterBacklog() (leave func())
 }
 

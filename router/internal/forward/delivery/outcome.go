@@ -228,9 +228,8 @@ func (d *Delivery) finishAndUnlock(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// advanceAndUnlock acts on a change of d's state, and unlocks d.mu. It ends pacing (the withholding of the publisher's credit;
-// see pacing.go) if that is due. It reports a result to the origin when the outcome first becomes ready, and again when pacing
-// ends if the earlier result was interim.
+// advanceAndUnlock acts on a change of d's state, and unlocks d.mu. It ends pacing if that is due, and reports the outcome to the
+// origin once the outcome is ready. If that result is interim, the final result follows when pacing ends.
 func (d *Delivery) advanceAndUnlock(b *endpoint.Batch) {
 	o := &d.outcome
 	pacingEnded := d.pacing.advance(o, b)
@@ -286,8 +285,8 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 		// paced, so there is no reason to wait.
 		return true
 	}
-	// Some parts are unfinished, but the sender may not need their results. Even then, wait until all copies are made: the
-	// outcome returns the publisher's credit, and only then can pacing decide whether to withhold that credit.
+	// The sender may not need the results of the unfinished parts. Even so, wait until all copies are made, because the outcome
+	// returns the credit, and pacing cannot decide any earlier whether to withhold that credit.
 	needsNoMoreResults := o.best == Accepted || d.source.settled || abandoned == SettledEarly
 	return o.routed && needsNoMoreResults
 }

@@ -101,9 +101,8 @@ func (d *Delivery) RemoveWaiter(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// TryTrackUnsettledCopy reports whether the caller may keep a pointer to d with an unsettled copy, in order to call MarkTaken
-// when the subscriber settles. Only 8 copies of a paced message may do so. Each of them is charged for the memory of the whole
-// Delivery, so without a bound a message with many subscribers would be charged many times for the same memory.
+// TryTrackUnsettledCopy reports whether an unsettled copy may keep a pointer to d, in order to call MarkTaken when the subscriber
+// settles. Each such copy is charged for the whole Delivery, so only 8 copies of a paced message may do so.
 func (d *Delivery) TryTrackUnsettledCopy() bool {
 	const maxTrackedUnsettledCopies = 8
 	return d.IsPaced() && d.pacing.trackedUnsettledCopies.Add(1) <= maxTrackedUnsettledCopies

@@ -51,9 +51,8 @@ var ErrTooLarge = &amqp.Error{
 	Info:        map[amqp.Symbol]any{"reason": "size"},
 }
 
-// Send sends a copy of d. The caller holds a reference to d's content, and has filled in the parameter out except for out.Message
-// and out.Tap. If out.Cookie is d, the copy's outcome will refer to d. Send then pins d against reuse, and the caller must unpin
-// d after the final outcome.
+// Send sends a copy of d. The caller holds a reference to d, and fills in all fields of the transfer except Message, Messages and
+// Tap. If out.Cookie is d, Send pins d, and the caller must unpin d after the copy's final outcome.
 func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (endpoint.SendRef, SendStatus) {
 	// Do not send a message that the publisher has canceled. A message that is accepted on enqueue (Envelope.OnEnqueue) cannot be
 	// withdrawn, and is sent anyway.

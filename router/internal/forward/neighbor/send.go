@@ -10,9 +10,8 @@ import (
 // presettles reports whether a copy of d can be sent settled, because the other router's answer is not needed.
 func presettles(d *delivery.Delivery) bool {
 	if d.OnEnqueue {
-		// The message is accepted as soon as a copy is queued. The other router's answer is then needed only while no subscriber
-		// has taken the message: to end pacing (the withholding of the publisher's credit), or to give a waiting sender an
-		// outcome.
+		// The message is accepted on enqueue. The other router's answer serves only to end pacing or to answer a waiting sender,
+		// and neither is necessary once a subscriber has taken the message.
 		return d.Taken() || (d.IsSettled() && !d.IsPaced())
 	}
 	// A message with a balancer (for a balanced or closest address) always travels unsettled, because the other router must

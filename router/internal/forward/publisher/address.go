@@ -8,8 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// parseTarget parses the address of a message on an anonymous link (a link without a target, on which each message names its own
-// address). It returns an error if clients cannot publish to that address.
+// parseTarget parses the address of a message on an anonymous link. It returns an error if clients cannot publish there.
 func parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
 	a, err := naming.ParseAddress(to)
 	if err != nil {

@@ -11,9 +11,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// admissionQueue decides which waiting messages go next when the store has room again. A message waits in its route (the state
-// for one publisher and one address) until the store admits the message. A turn is one chance for a route to send its waiting
-// messages.
+// admissionQueue decides which waiting messages go next when the store has room again. A turn is one chance for a route to send
+// its waiting messages.
 //
 // Users are served round-robin, and so are the routes of one user. A publisher therefore waits for about one message of each
 // other user, regardless of how many connections and queued messages the other users have. For example, if user A has 100 waiting
@@ -22,10 +21,9 @@ type admissionQueue struct {
 	routes  syncutil.Set[*route]   // routes with waiting messages
 	commits syncutil.Set[*Posting] // transactions whose commit waits for admission
 
-	// clock is the virtual time of fair queuing, measured in bytes. After a route has sent n bytes, its next turn starts at clock
-	// + n (route.nextTurn). That turn would end after the route's first waiting message (route.turnEnd), and the route with the
-	// earliest end goes first. So if the turns of two routes of a user start together, a 1 KiB message goes before a 1 MiB
-	// message. Only the goroutine of Manager.Run uses clock.
+	// clock shares a user's turns fairly among that user's routes. It is a virtual time, measured in bytes. A route that sends n
+	// bytes gets clock + n as its route.nextTurn. Routes are served in order of nextTurn plus the size of their first waiting
+	// message. So with equal nextTurn, a 1 KiB message goes before a 1 MiB message. Only Manager.Run uses clock.
 	clock uint64
 
 	// admittedBytes is the size of the messages that the store has admitted but not yet received. The reader goroutines of all

@@ -64,9 +64,9 @@ func (e *edgeLink) attached(link *endpoint.Receiver, address string) {
 	copy(e.producer[:], producer)
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
 	if head, ok := properties[wire.PropEdgeLarge].(uint64); ok {
-		// The link carries one large message, which the edge forwards while still receiving it. An edge can have any number of
-		// such links, and their unfinished messages must not pile up in memory here (G15). So when memory is short, handle the
-		// message as a stream once its first head bytes have arrived.
+		// The link carries one large message, which the edge is still receiving. An edge can open any number of such links, so
+		// their unfinished messages must not pile up here (G15). When memory is short, start streaming as soon as the message's
+		// head has arrived.
 		e.large = true
 		link.SetStreamHead(head)
 	}

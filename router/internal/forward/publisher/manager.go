@@ -120,9 +120,8 @@ func (mgr *Manager) PolicyChanged() {
 	if !mgr.cfg.Table.Redistribute() {
 		return
 	}
-	// The new policy may have made an address balanced or closest, or the reverse. The credit of a publisher to such an address
-	// depends on the address's consumers. So register each publisher for changes of those consumers (Publisher.watch), and
-	// recompute its credit.
+	// An address may have become anycast, or ceased to be. At an anycast address, a publisher's credit depends on the consumers.
+	// So make each publisher watch its address's consumers, and recompute the credit.
 	for _, p := range mgr.publishers.List() {
 		p.watch(true)
 		if !mgr.publishers.Contains(p) {

@@ -15,12 +15,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 )
 
-// message is a Delivery plus the state that only the Publisher needs. A message receives two results: the Delivery's, as its
-// delivery.Origin, and the store's, as a store.Receipt. Once both have reported, nothing refers to the message any more, although
-// the Delivery may live on.
+// message is a published message: a Delivery plus the state that only the Publisher needs. The Delivery reports the outcome by
+// calling message.Settle. If the message was passed to Store.Publish, the store reports its result by calling message.Done. The
+// Delivery can outlive the message, because copies may still be in flight after the sender has been answered.
 //
-// The connection's reader goroutine fills in the fields. Publisher.mu guards a message that waits for the store to admit it.
-// Afterward the goroutine that makes the copies owns the message.
+// The connection's reader goroutine fills in the fields. While the message waits for admission, Publisher.mu guards them. After
+// admission, they belong to the goroutine that makes the copies.
 type message struct {
 	*delivery.Delivery
 	publisher *Publisher
@@ -28,19 +28,18 @@ type message struct {
 	released  atomic.Bool // set by the first of the two calls of message.release
 	route     *route      // nil until the address is known and permitted
 
-	// refusedAddress is the address for the log of refusals, if the message is refused before it has a route. It is set only on
-	// an anonymous link, where each message names its own address (message.Refuse).
+	// refusedAddress is the address to log if an anonymous link's message is refused before it has a route.
 	refusedAddress string
 
 	// How the sender is answered.
 	ref endpoint.DeliveryRef
-	// posting is the message's transaction, or nil. It is cleared once the sender has the provisional outcome that applies if the
-	// commit succeeds.
+	// posting is the message's transaction, or nil. Posting.add clears posting and sets posted after sending the presumptive
+	// outcome, an "accepted" that applies only if the commit succeeds.
 	posting      *Posting
 	tag          []byte // the delivery tag; kept only if presettled on an anonymous link
 	arrived      int64  // the value of Manager.ticks on arrival
 	settleSecond bool   // the link uses receiver settle mode second
-	posted       bool   // the message is in a transaction, and the sender has its outcome
+	posted       bool   // a transaction holds the message; see posting
 
 	// What the sender has stated about the message.
 	user     string // the publishing user, even if connected to an edge
@@ -58,12 +57,13 @@ type message struct {
 	atUplink       bool // counts toward the user's bytes in flight from this edge (uplinkWindow)
 	storedInParts  bool // large, and so stored as a head and a tail (route.storeLarge)
 	storedByCommit bool // passed to the store by the transaction's commit
-	// passedThrough means that the reader goroutine made the copies itself, and that the message is not stored. Only that
-	// goroutine uses the field.
+	// passedThrough means that the message neither waited nor was stored. Only the reader goroutine uses the field.
 	passedThrough bool
 	exclude       *neighbor.Link // the edge that sent the message and needs no copy, or nil
-	noQuorum      *amqp.Error    // without a quorum: the rejection to send if no subscriber gets a copy
-	blockedAt     time.Time      // when the wait for admission began
+	// noQuorum is set if the message was let through to live subscribers while the store had no quorum. If no subscriber gets a
+	// copy after all, the message is rejected with this error.
+	noQuorum  *amqp.Error
+	blockedAt time.Time // when the wait for admission began
 }
 
 var messagePool = sync.Pool{New: func() any { return new(message) }}
@@ -90,7 +90,9 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 	return m
 }
 
-// endRead ends the reader goroutine's use of m. If m has not waited anywhere, both m and the Delivery can be reused.
+// endRead is called when the reader goroutine has finished with m. It indexes the delivery, in case the sender settles before
+// getting an outcome. It lets m and the Delivery return to their pools only if m neither waited nor was stored, because other
+// goroutines may otherwise still use them.
 func (m *message) endRead() {
 	d := m.Delivery
 	m.publisher.open.Add(d)
@@ -134,9 +136,11 @@ func (m *message) rejectMalformed(err error, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
 }
 
-// skipPacingIfStored exempts a message that is about to be stored from pacing, which would withhold the publisher's credit until
-// a non-durable subscriber takes the message. A stored message counts as taken already. An edge does not skip pacing: its "store"
-// is the uplink, which gets every message, so the edge learns only from the result whether the message was taken.
+// skipPacingIfStored is called just before m goes to the store. It turns off pacing, so that the publisher of a stored message
+// does not wait for non-durable subscribers.
+//
+// An edge keeps pacing, because its "store" is the uplink, and the interior router may not store the message. A stream is never
+// paced anyway.
 func (m *message) skipPacingIfStored() {
 	if m.publisher.manager.uplink == nil && !m.IsStream() {
 		m.SkipPacing()

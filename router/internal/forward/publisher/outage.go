@@ -106,15 +106,14 @@ func (r *route) policyWait() store.OutageWait {
 	return store.WaitForRecovery
 }
 
-// holdForOutage reports whether m must wait for an outage to end. If so, that overrides the parameter a, which is the store's
-// answer for m. r.p.mu is held.
+// holdForOutage reports whether m must wait for an outage to end, whatever the store's admission says. r.p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	// A direct message, which no known subscription needs, is not held here. If there is no quorum, route.admitPartitioned
 	// decides what happens to it.
 	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
 	if goesDirect && r.p.manager.uplink == nil {
-		// Only an interior router clears m.wait. At a disconnected edge, m may still end up reaching no subscriber, and
-		// closesInsteadOfRejecting then needs m.wait.
+		// A direct message has no outage to wait for. An edge keeps m.wait, because closesInsteadOfRejecting needs it if the
+		// uplink is down and m reaches no subscriber.
 		m.wait = store.NoWait
 	}
 	if goesDirect || !store.IsOutage(a.Err) {
@@ -159,9 +158,9 @@ func (r *route) maySkip(m *message) bool {
 	return mgr.store.Unrouted(r.address.Name) == store.UnroutedAccept
 }
 
-// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink took before detecting the disconnection, and then
-// rejected without sending it. Such a message may be skipped only if the uplink has counted it, so that durable subscriptions can
-// later report a gap. The uplink has done so unless Uplink.NeedsInterior is true for the address.
+// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink accepted but could not send, because the connection
+// was lost. Durable subscriptions must be able to report a gap, so only a message that the uplink has counted may be skipped. The
+// uplink counts messages unless Uplink.NeedsInterior is true for the address.
 func (r *route) skipsUnsentAtUplink(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isUnsentAtUplink := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
@@ -259,9 +258,8 @@ func (mgr *Manager) boundHeldMessages(now time.Time) {
 		if bytes == 0 {
 			continue
 		}
-		// The store is asked only about the first waiting message of a route. If that message waits for the end of the outage,
-		// the messages behind it never reach the store's timeouts. So reject here those that may not wait that long, once they
-		// have waited for store.FailoverTime.
+		// Only a route's first waiting message is checked against the store's timeouts, and that message may wait for the whole
+		// outage. So time out the messages behind it here, unless they too may wait for recovery.
 		isOverdue := func(m *message) bool { return !waitsForRecovery(m) && now.Sub(m.blockedAt) >= store.FailoverTime }
 		r.refuseBlocked(delivery.Rejected, cause, isOverdue)
 

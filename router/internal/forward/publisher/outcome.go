@@ -48,8 +48,7 @@ func (m *message) aborted(b *endpoint.Batch) {
 	}
 }
 
-// settle applies the address's policy to the result of a message, and answers the sender. The route is the state for the
-// message's publisher and address.
+// settle applies the address's policy to the result of a message, and answers the sender.
 func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	rejectedByReceiver := result.Kind == delivery.Rejected && !result.Decided
 	if m.noQuorum != nil && result.Kind == delivery.NoReceiver {
@@ -152,8 +151,7 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 		sent = m.posting.outcome(state)
 	}
 	if !m.IsSettled() {
-		// In receiver settle mode second, the client settles after seeing the outcome, and the credit returns only then. So
-		// awaitSettlement may defer the refund. p.awaiting is nil in mode first.
+		// In receiver settle mode second, the credit returns only when the client settles. p.awaiting is nil in mode first.
 		refund = (p.awaiting == nil || p.awaitSettlement(m, refund)) && refund
 		p.link.Settle(m.ref, sent, b)
 	}

@@ -232,9 +232,8 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 		c.ended = true
 		c.err = errStoreBusy
 	}
-	// Release the memory charge for open transactions, to make room for others: from here on the store, not the client, decides
-	// how long the messages stay. The charge is kept while the commit waits for admission, because a client that does not wait
-	// for its commits could otherwise fill the message memory.
+	// Stop charging the messages as an open transaction, because the client no longer controls how long they stay in memory.
+	// Doing so before admission would let a client fill the memory with commits that wait.
 	t.charge(-t.charged)
 	if c.err != nil {
 		return nil, c.err
@@ -328,12 +327,11 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	return false, nil
 }
 
-// reserve reserves the transaction's bytes in the user's window for commits, which bounds the bytes that one user commits at a
-// time. It returns false if there is no room, and reserves only once for each transaction.
+// reserve limits the bytes that one user commits at a time. It reserves the transaction's bytes once, and returns false if there
+// is no room. The store cannot enforce this limit, because it counts a transaction only on receiving it, and could admit many
+// others before then.
 //
-// The store's own limit is not enough, because the store counts a transaction only on receiving it, some time after admitting it,
-// and so could admit any number at once. Small transactions need no reservation, so that they can proceed while commits to a
-// shard without a leader fill the window.
+// Small transactions are exempt, so that they proceed even if commits to a leaderless shard have used up the limit.
 func (t *Posting) reserve() bool {
 	if t.commit.reserved > 0 || t.commitBytes <= turnBytes {
 		return true
@@ -376,9 +374,8 @@ func (t *Posting) Distribute(b *endpoint.Batch) {
 	t.reset()
 }
 
-// settleCommitted handles the result of a committed message's direct copies, and returns the credit that Distribute withheld. The
-// publisher already has the outcome, but the message holds a credit until this point, because only credit bounds the messages
-// that wait for the consumers of a balanced or closest address.
+// settleCommitted handles the result of a committed message's direct copies, and returns the credit that Distribute withheld.
+// Without that withholding, transactions could queue any number of messages for the consumers of an anycast address.
 func (m *message) settleCommitted(kind delivery.Kind, b *endpoint.Batch) {
 	if kind == delivery.NoReceiver && !m.storedByCommit {
 		m.route.countUnrouted()

@@ -22,7 +22,7 @@ import (
 type Publisher struct {
 	manager *Manager
 	link    *endpoint.Receiver
-	route   *route            // The route, which carries messages to the link's fixed address in order; nil for an anonymous link.
+	route   *route            // nil for an anonymous link
 	relay   map[string]*route // An anonymous link's routes, by address; nil for other links. The entries are guarded by mu.
 	// The number of routes in relay whose memory the link has been charged for. The first route is free. Guarded by mu.
 	chargedRoutes int
@@ -31,9 +31,8 @@ type Publisher struct {
 	memory  *buffer.UserMemory
 	expects store.AddressType // topic or queue, if the target's capabilities ask for a type
 
-	// Closing the channel withdrawn cancels the link's messages that still wait in the store (store.Publish.Cancel).
-	// Publisher.Close does so if withdrawsWaitingMessages is true. The channel is nil unless the sender redelivers or names a
-	// producer.
+	// Closed to cancel the link's messages that still wait in the store; see withdrawsWaitingMessages. Nil unless the sender
+	// redelivers or names a producer.
 	withdrawn chan struct{}
 	outage    linkOutage
 
@@ -56,9 +55,10 @@ type Publisher struct {
 	pressureSince time.Time
 	rejectedOnce  bool // under full pressure, the client has had a rejection and gets no credit
 
-	// The next two maps are nil unless the link uses receiver settle mode second, in which the client settles first. The map
-	// awaiting holds the deliveries that have an outcome and wait for the client to settle. Its value is true if the link regains
-	// a credit at that point. The map settledEarly holds the deliveries that the client settled before the outcome.
+	// In receiver settle mode second, the client settles first. Both maps are nil in the other mode.
+	//   - awaiting: deliveries that have an outcome, but that the client has not settled. True means that settling returns a
+	//     credit.
+	//   - settledEarly: deliveries that the client has settled, but that have no outcome yet.
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
@@ -67,8 +67,8 @@ type Publisher struct {
 	bundle openBundle
 	open   delivery.Index
 	pacer  delivery.Pacer
-	// Counts the link's messages that are in an open transaction or wait for an anycast consumer, and the streams (messages that
-	// are forwarded while still arriving) whose bytes are still needed.
+	// Counts the link's messages that are still needed by an open transaction, wait for an anycast consumer, or are streams whose
+	// bytes are still in use.
 	retained atomic.Int32
 }
 
@@ -346,15 +346,15 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	p.closed = true
 	for r := range p.routesLocked {
 		var remaining []*message
-		// resends is true once the named producer is known to resend an earlier message: one that was rejected for lack of a
-		// quorum, or is discarded below. The producer then resends all later messages too. They are discarded even if pipelined,
-		// because they would otherwise be stored out of order (G3).
+		// Once a named producer has to resend one message, it resends all later messages too. So after a rejection for lack of a
+		// quorum, or after the first discard, pipelined messages are discarded as well. Keeping them would store them out of
+		// order (G3).
 		resends := p.producer != nil && p.outage.lackedQuorum.Load()
 		for _, m := range r.blocked {
 			pipelined := orderly && !p.sender.sharesLink && !m.IsStream() && m.isRecent()
 			if m.IsSettled() || (pipelined && !resends) {
-				// Keep the message, but let it wait only for a failover, and not until the cluster recovers. The router ends a
-				// wait for recovery by closing the client's connection, which no longer works once the link is gone.
+				// Keep the message, but limit its wait to a failover. The router can cut a longer wait short only by closing the
+				// client's connection, which does not help once the link is gone.
 				m.wait = min(m.wait, store.WaitForFailover)
 				remaining = append(remaining, m)
 			} else {

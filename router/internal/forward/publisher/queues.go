@@ -15,9 +15,8 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 	if mgr.uplink != nil {
 		return nil // an edge does not know the queues, so the interior router checks
 	}
-	// The order of the two checks matters if the queue is being created concurrently. In the opposite order, the address could
-	// still look like a topic in the first check, and a receiver of the new queue could look like a subscriber in the second,
-	// which would cause a false refusal.
+	// Check the subscribers first, because the queue may be created concurrently. In the opposite order, we could see a topic,
+	// then mistake a receiver of the new queue for a subscriber, and wrongly refuse.
 	if !mgr.cfg.Table.HasExactSubscribers(address) || mgr.store.Distribution(address) != store.Multicast {
 		return nil
 	}
@@ -49,14 +48,14 @@ func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, err, b)
 }
 
-// admitToQueue returns the admission (the store's decision to store, delay or reject) of a message that needs a queue. The store
-// creates a missing queue on behalf of the publisher. p.mu is held.
+// admitToQueue returns the admission of a message that needs a queue. The store creates a missing queue on behalf of the
+// publisher. p.mu is held.
 func (r *route) admitToQueue(m *message) store.Admission {
 	request := store.QueueRequest{Address: r.address.Name, User: m.user, AutoCreate: m.toQueue() && !m.noCreate}
 	a := r.p.manager.admitQueue(request)
-	// If the sender is an edge, report the admission, which the edge then applies to all its publishers to the address. A
-	// rejection is not reported, because it may concern only this message's attempt to create the queue. The exception is an
-	// outage of an existing queue, which affects every publisher.
+	// An edge applies a reported admission to all its publishers to the address. So report a rejection only if it affects them
+	// all, as an outage of an existing queue does. Any other rejection may concern only this message's attempt to create the
+	// queue.
 	queueHasOutage := store.IsOutage(a.Err) && r.p.manager.store.Distribution(request.Address) == store.Queue
 	if a.Kind != store.Reject || queueHasOutage {
 		r.p.sender.reportAdmission(request.Address, a)

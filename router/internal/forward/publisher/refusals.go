@@ -30,9 +30,9 @@ func (m *message) Refuse(kind delivery.Kind, err *amqp.Error, b *endpoint.Batch)
 	m.Delivery.Refuse(kind, err, b)
 }
 
-// recordRefusal records for operators that this router or the store has refused a message. The refusal could otherwise go
-// unnoticed, because a presettled message has no outcome, and many publishers ignore outcomes. The parameter address is used only
-// on an anonymous link, and is empty if unknown. A nil err is ignored.
+// recordRefusal records a refused message for operators. The refusal could otherwise go unnoticed, because a presettled message
+// has no outcome, and many publishers ignore outcomes. The caller need only give an address for an anonymous link, and only if
+// known. A nil err is ignored.
 //
 // Only a link's first refusal is logged. Package loglimit bounds the log lines of a client that keeps attaching new links.
 func (p *Publisher) recordRefusal(address string, err *amqp.Error) {

@@ -14,9 +14,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// On an anonymous link (a link without a target address), each message names its own address. For each address, Publisher.relay
-// has a route, which carries the messages to that address in order. All routes share the link's credit window, so one address
-// whose messages get no outcomes could use up the credit and block the others. windowShare prevents that.
+// On an anonymous link, each message names its own address, and Publisher.relay has a route for each address. All routes share
+// the link's credit window, so one address whose messages get no outcomes could use up the credit and block the others.
+// windowShare prevents that.
 
 // maxRoutes is the number of routes at which an anonymous link drops its idle routes. They are dropped earlier if the link cannot
 // borrow memory for another route.
@@ -38,8 +38,8 @@ func (p *Publisher) relayMessage(m *message, s *amqp.Sections, b *endpoint.Batch
 		return
 	}
 	address := target.Name
-	// Whether the publisher expects a queue or a topic is decided by the first of these that specifies a type: the spelling of
-	// the address, the message's JMS annotation, and the capabilities of the link's target.
+	// The publisher can ask for a queue or a topic in three ways. In order of precedence: the spelling of the address, the
+	// message's JMS annotation, and the capabilities of the link's target.
 	m.expects = cmp.Or(target.Type, messageType(s, p.expects))
 	if target.HasComma && !m.toQueue() && p.manager.store.Distribution(address) != store.Queue {
 		m.Refuse(delivery.Rejected, naming.ErrComma(address), b)
@@ -79,7 +79,8 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 }
 
 // reportRoutingError detaches the link if a message was rejected because of its address, and an outcome is not enough to report
-// the error. Temporary conditions, such as a full queue or a lost quorum, leave the link attached. It is not called for an edge.
+// the error. Temporary conditions, such as a full queue or a lost quorum, leave the link attached. The caller skips
+// reportRoutingError for an edge's link (sender.sharesLink), because all clients of the edge share that link.
 func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 	_, err := delivery.KindOf(state)
 	if err == nil {
@@ -89,8 +90,9 @@ func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 		// The link's fixed target was checked at the attach, but the queue may have been removed since. Detach the link in two
 		// cases:
 		//   - The message is presettled, so no outcome can carry the error.
-		//   - The address is now a topic, which would accept later messages without storing them. A bridge from an external
-		//     broker is exempt, because its messages are accepted only if the store or a subscriber takes them.
+		//   - Without its queue, the address now defaults to a topic. If the link stayed attached, the publisher could mistake
+		//     later messages for stored, because a topic accepts messages even without a subscriber. A bridge from an external
+		//     broker stays attached, because its messages are accepted only if the store or a subscriber takes them.
 		endsLink := m.IsSettled() || (err.Info["reason"] == reasonRemoved && !p.sender.needsReceiver)
 		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)
@@ -134,7 +136,8 @@ func (p *Publisher) RelayedAddresses() []string {
 	return slices.Collect(maps.Keys(p.relay))
 }
 
-// chargeForRouteLocked charges the link for keeping one more idle route, and reports whether that succeeded.
+// chargeForRouteLocked charges the link routeSize bytes for one more route, and reports whether that succeeded. The charge lets
+// the link keep the route cached after the route's messages have finished.
 func (p *Publisher) chargeForRouteLocked() bool {
 	if p.chargedRoutes+1 >= maxRoutes || !p.link.BorrowCache(routeSize) {
 		return false
@@ -159,21 +162,20 @@ func (p *Publisher) forgetRoutesLocked() {
 // quarter returns how many credits of an anonymous link's window a stuck address may occupy.
 func (p *Publisher) quarter() int { return max(p.manager.cfg.LinkCredit/4, 1) }
 
-// windowShare tracks how much of an anonymous link's credit window one address uses. An address that produces outcomes may use
-// the whole window. After stuckTimeout without an outcome the address is stuck. The credit that the address uses beyond a quarter
-// of the window is then refunded to the link for other addresses, and new messages to the address are refused until outcomes have
-// brought the usage back down to a quarter.
+// windowShare keeps one address from using up an anonymous link's credit. An address that produces outcomes may use the whole
+// window. After stuckTimeout without an outcome the address is stuck, and is limited to a quarter of the window. The link gets
+// the excess credit back for other addresses. New messages to the stuck address are refused until outcomes bring its usage
+// down to a quarter.
 //
 // For example, 900 messages of the default window of 1,000 wait for one address. After 2 s without an outcome, the link gets 650
-// credits back. The next 650 outcomes for that address return no credit. With 250 messages left, the address takes new messages
-// again.
+// credits back. The next 650 outcomes for that address return no credit. With 250 messages left, the limit is lifted.
 type windowShare struct {
 	outstanding  int       // messages without an outcome
 	refunded     int       // outstanding messages whose credit has been refunded
 	lastProgress time.Time // time of the last outcome, or of the first message
 	stuck        bool
 
-	waitsForFailover bool // the route's messages wait out a failover (route.policyWait)
+	waitsForFailover bool // during a failover, the route holds messages instead of rejecting them (route.policyWait)
 }
 
 // stuckTimeout is how long an address may produce no outcome before it counts as stuck. A subscriber that stops reading can delay

@@ -43,13 +43,12 @@ type route struct {
 	addressReleased bool
 	wasQueue        bool     // the link's target has been a queue; see rejectIfQueueRemoved
 	large           *message // a large message that is being stored; later messages wait
-	// The bytes charged for copying the head of that large message, that is, the sections that the store must parse.
+	// The bytes charged for copying the head of that large message.
 	largeHead int64
 	share     windowShare // the address's share of an anonymous link's credit window
 
-	// lastDirectRead identifies the socket read (message.read) that brought the previous message, if that message was admitted as
-	// store.Direct. Otherwise it is 0. Further messages from that read reuse the admission (isAdmitted). Owned by the reader
-	// goroutine.
+	// lastDirectRead lets the messages from one socket read share an admission; see isAdmitted. It is the previous message's
+	// message.read if that message was admitted as store.Direct, and otherwise 0. Owned by the reader goroutine.
 	lastDirectRead uint64
 
 	// The address's cached policy. Owned by the reader goroutine.
@@ -59,7 +58,7 @@ type route struct {
 	perMessagePriority bool
 	typed              bool             // the address is a topic or a queue (Manager.HasType)
 	wait               store.OutageWait // how long messages wait while the store is unavailable (policyWait)
-	policyVersion      uint64           // the count of policy changes (Manager.policies) when cached, plus 1
+	policyVersion      uint64           // Manager.policies when cached, plus 1
 }
 
 // delivered admits and sends a scanned message, or queues the message until admission.
@@ -90,7 +89,7 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	m.Priority = r.priorityOf(m)
 	m.OnEnqueue = !r.endToEnd
-	// A message in a transaction (m.posting is set) cannot go to an address whose publishers must wait for an external broker.
+	// A transaction cannot publish to an address whose publishers must wait for an external broker.
 	if m.posting != nil && r.p.manager.store.Brokered(r.address.Name) != "" {
 		m.Refuse(delivery.Rejected, errBrokerTransaction(r.address.Name), b)
 		return
@@ -156,8 +155,8 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 			p.noteRejection()
 			m.Refuse(delivery.Rejected, errNoMemory, b)
 		case !queued:
-			// The first message to wait registers the route with Manager.Run for retries. A later message need not: either the
-			// route is already registered, or a large message is being stored, and largeDone will register the route afterward.
+			// Only the first waiting message registers the route with Manager.Run for retries. If the message waits behind a
+			// large message, largeDone registers the route instead.
 			p.manager.metrics.blocked.Inc()
 			p.manager.block(r)
 		}
@@ -216,8 +215,8 @@ func (r *route) admit(m *message) store.Admission {
 		r.keepsReading = !r.outage.mayPauseReads()
 		return store.Admission{Kind: store.Wait}
 	}
-	// The store is unavailable or full, and not just busy, if it cannot reach the leader that it needs (Partitioned) or gives an
-	// error. A wait with a timeout also has an error.
+	// An error means that the store is unavailable or full, and not just busy. So does Partitioned, which says that the store
+	// cannot reach a leader. Note that a store.Wait with a timeout carries an error too.
 	r.keepsReading = a.Err != nil || a.Partitioned
 	if err := r.p.sender.refusal(&a); err != nil {
 		return store.Admission{Kind: store.Reject, Err: err}
@@ -417,8 +416,7 @@ func (r *route) storePublish(m *message, payload []byte) store.Publish {
 		Address: r.address.Name, Type: r.publishType(m), Payload: payload, Admitted: true, Wait: m.wait,
 		Key: m.key, Origin: m.origin, Client: m.client, User: m.user,
 	}
-	// Let the end of the link cancel the publish only if the sender will send the message again. That holds for an unsettled
-	// message, and for every message of a sender that redelivers.
+	// The end of the link may cancel the publish only if the sender will resend the message.
 	if r.p.sender.redelivers || !m.IsSettled() {
 		publish.Cancel = r.p.withdrawn
 	}
@@ -460,8 +458,8 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 		m.SkipPacing() // a wildcard subscriber must not slow the queue down
 	}
 	from := table.Source{Edge: m.exclude}
-	// Name the user only if this goroutine reads that user's own connection, because the name decides how much time the goroutine
-	// may spend on making copies. A nil b means a goroutine that all users share, such as the one that retries blocked messages.
+	// A goroutine may spend more time on copies for the user whose connection it reads. Leave Reader empty if the goroutine
+	// serves several users. That includes every call without a batch, such as a retry of blocked messages.
 	if b != nil && !r.p.sender.sharesLink && !m.posted {
 		from.Reader = r.p.access.actor.User
 	}

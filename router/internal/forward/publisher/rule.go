@@ -17,10 +17,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// ruleLink is the additional state of a publisher whose sender is a forwarding rule. The rule consumes a subscription (the rule's
-// backlog) in another cluster, the source cluster, and publishes the messages here on an anonymous link. Each message names its
-// address and its origin, by which the store detects duplicates. The rule also sends notices, which report the state of its
-// subscription, such as drops.
+// ruleLink is the extra state of a link on which a forwarding rule publishes. The rule consumes a subscription, called its
+// backlog, in another cluster, the source cluster. It publishes the messages here on an anonymous link. Each message names
+// its address and its origin. The store uses the origin to detect duplicates. The rule also sends notices, which report the
+// backlog's state, such as drops.
 //
 // The connection's reader goroutine owns the state. router/internal/bridge/DESIGN.md describes the protocol.
 type ruleLink struct {
@@ -34,13 +34,12 @@ type ruleLink struct {
 	permitted       []string // the parts of pattern that the user may forward to (model.Origin.Patterns)
 	reverseBacklogs []string
 
-	// A cache: the ID of the subscription that the last message came from, and the model.Origin.Source that was computed from
-	// that ID.
+	// The last message's subscription ID and model.Origin.Source, cached to avoid hashing for every message.
 	subscription uint64
 	source       model.Digest
 
-	// For each pattern in the field permitted, a function that reports whether a queue or durable subscription overlaps the
-	// pattern. Unlike the other fields, guarded by Publisher.mu.
+	// One function for each permitted pattern, which reports whether a queue or durable subscription overlaps the pattern.
+	// Guarded by Publisher.mu.
 	watches []func() bool
 }
 
@@ -125,8 +124,8 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 	return slices.Compact(narrowed)
 }
 
-// refusal takes the store's decision about a message, and returns an error if the message must be refused so that it stays in the
-// source cluster's backlog. If the result is nil, the message is treated like any other publish.
+// refusal returns an error if a message with this admission must stay in the source cluster's backlog. Otherwise the message is
+// treated like any other publish.
 func (l *ruleLink) refusal(a *store.Admission) *amqp.Error {
 	isDirect := a.Kind == store.Direct
 	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
@@ -191,8 +190,8 @@ func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 }
 
 // copiesAwaitStore reports whether non-durable subscribers get the message only after the store's result. A forwarding rule
-// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream (a message that is
-// forwarded while still arriving) is exempt, because its bytes are not kept until the store's result.
+// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream is exempt, because its
+// bytes are not kept until the store's result.
 func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStream() }
 
 // distributeStored gives subscribers their copies of a message that is about to be stored. If the copies must wait for the

@@ -25,9 +25,8 @@ type Sender struct {
 	tagsMessages bool
 	// validates says that the sender has already checked that the messages are well-formed.
 	validates bool
-	// mergesOutcomes says that the sender, an edge, also gives the message to receivers of its own. The sender combines their
-	// outcomes with this router's, so the sender decides which outcome the original publisher gets, and whether that publisher
-	// has timed out.
+	// mergesOutcomes says that the sender, an edge, has receivers of its own, and combines their outcomes with this router's. The
+	// edge therefore decides the original publisher's outcome, including timeouts.
 	mergesOutcomes bool
 	// acceptedElsewhere says that the messages were first published at another router or broker. They are exempt from the size
 	// limit on the head (the sections before the body), because the head may have grown since, for example when the message
@@ -101,8 +100,8 @@ func (s *Sender) detached(address string) {
 // sendsOneMessage reports whether the link was attached for a single large message.
 func (s *Sender) sendsOneMessage() bool { return s.edge != nil && s.edge.large }
 
-// followsAdmission reports whether the sender must be told the store's admission for the address, that is, whether messages are
-// stored, delivered directly, delayed or rejected. An edge needs the admission in order to apply it to its own clients.
+// followsAdmission reports whether the sender must be told the store's admission for the address. An edge applies that admission
+// to its own clients.
 func (s *Sender) followsAdmission() bool { return s.edge != nil }
 
 // reportAdmission sends the store's admission for an address to the sender, if followsAdmission. Publisher.mu must be held.

@@ -51,10 +51,9 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	}
 }
 
-// freeEdgeMemory is called once per tick, and aborts streams from each edge whose memory budget at this router has been exhausted
-// for two ticks in a row. The router does not read an edge's connection while that budget is exhausted, so one user's unfinished
-// messages could stop all users of the edge (G15). The user with the most unfinished messages keeps one message, and the links of
-// that user's other messages are detached.
+// freeEdgeMemory keeps one user's unfinished streams from stalling all users of an edge (G15). The router stops reading an edge's
+// connection while the edge's memory budget is exhausted. If that lasts for two ticks in a row, the user with the most unfinished
+// streams keeps only one, and the links of the rest are detached. It is called once per tick.
 func (s *incomingStreams) freeEdgeMemory() {
 	type edgeUser struct {
 		edge *endpoint.Budget

@@ -74,8 +74,8 @@ type Group struct {
 	lastJoined uint64
 	members    atomic.Pointer[[]*Subscriber] // the subscribers, in the order in which they joined
 	activity   Activity                      // when any member last took or settled a message
-	// lastWork is the work that a recent message caused for the group, as a time.Duration. A distributor records only a costly
-	// message (at least otherUserAllowance), and the worker records every message that it finishes.
+	// lastWork predicts the cost of the group's next message. It is the work of a recent message, as a time.Duration. The worker
+	// always updates it, and a distributor only for work of at least otherUserAllowance.
 	lastWork atomic.Int64
 	servedAt atomic.Int64  // Set.ticks when the worker last finished a message for the group
 	dropped  atomic.Uint64 // messages that the worker has dropped
@@ -84,7 +84,7 @@ type Group struct {
 	jobsByConn map[uint64]int // those jobs, counted by publishing connection; guarded by worker.mu
 }
 
-// membership is a subscriber's place in its group. The field joined is a serial number, which increases with each Group.Add.
+// membership is a subscriber's place in its group. Members are numbered in the order in which they joined.
 type membership struct {
 	group        *Group
 	joined       uint64
@@ -176,8 +176,8 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 	var offered, unselected bool
 	for left = all; len(left) > 0; left = left[1:] {
 		s := left[0]
-		// The cost of a selector is known only after evaluating it, and a single selector can far exceed unmeteredAllowance. So
-		// if no more than that is allowed, stop at the first subscriber with a selector.
+		// When the allowance is nearly used up, leave selectors to the worker. A selector's cost is known only afterward, and can
+		// far exceed unmeteredAllowance.
 		mayOverrun := s.HasSelector() && allowed <= unmeteredAllowance
 		if work >= allowed || mayOverrun {
 			break
@@ -192,8 +192,8 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 			unselected = true
 		}
 	}
-	// A message that is accepted on enqueue (d.OnEnqueue) counts as accepted once any subscriber has been offered a copy. Skip
-	// recording that if a subscriber has just taken the message, because Delivery.MarkTaken has then accepted it already.
+	// A message that is accepted on enqueue counts as accepted as soon as any subscriber is offered a copy. If a subscriber has
+	// just taken the message, Delivery.MarkTaken has recorded that already.
 	if justTaken := d.Taken() && !wasTaken; offered && d.OnEnqueue && !justTaken {
 		d.Record(delivery.Accepted, b)
 	}

@@ -22,7 +22,7 @@ import (
 //
 // The publisher is not detached, because the message may also go to the store and to other subscribers.
 
-// maxSlowTicks is for how many router ticks a slow stream may block other users: between 1.5 and 2 seconds.
+// maxSlowTicks is how long a slow stream may block other users: between 1.5 and 2 seconds.
 const maxSlowTicks = 4
 
 // slowStreams is a subscriber's record of the publishers whose streams arrive slowly.
@@ -47,8 +47,8 @@ func (s *Subscriber) checkLargeLocked(now time.Time) {
 	streams := s.writer.Streams()
 	waitsForPublisher := len(streams) > 0 && streams[0].Tap.Lag() == 0
 	if progressed || waitsForPublisher {
-		// Publishers wait only for an active subscriber, which is one that has taken a message within ActiveTicks. Reading one
-		// large message can take longer than that, so keep the subscriber active. Otherwise publishers would overflow the buffer.
+		// Keep the subscriber active, because reading one large message can take longer than ActiveTicks. Publishers do not wait
+		// for an idle subscriber, and would overflow the buffer.
 		s.touchLocked()
 	}
 	if progressed && len(streams) == 0 {

@@ -48,8 +48,8 @@ func (s *Subscriber) presettles(d *delivery.Delivery) bool {
 	return s.mode == amqp.SenderSettled || (s.mode == amqp.SenderMixed && d.Presettled)
 }
 
-// sendLocked sends a copy. done is false if the copy must wait. done is true if the copy was sent or dropped, or no longer needs
-// to be sent (delivery.Withdrawn). unsettled reports that an outcome will follow.
+// sendLocked tries to send a copy. done is false if the copy must wait, and true if it was sent, dropped or withdrawn. unsettled
+// reports that an outcome will follow.
 func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (done, unsettled bool) {
 	d := c.Delivery
 	if d.IsBundle() {
@@ -136,13 +136,12 @@ func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool
 // a client has been sent maxPrefetch unsettled copies since its last outcome, further copies count as taken only when settled.
 const maxPrefetch = 250
 
-// setCookieLocked chooses the cookie of an unsettled copy, which the link hands back to Subscriber.Outcome: the receipt, the
-// Delivery or nothing. A cookie keeps the Delivery in memory until the client settles, which may never happen, so the cookie is
-// charged to the client's memory budget (CookieSize).
+// setCookieLocked chooses what the link hands back to Subscriber.Outcome when the client settles the copy: the receipt, the
+// Delivery or nothing. This cookie keeps the Delivery in memory, and the client may never settle. So the cookie is charged to the
+// client's memory budget.
 func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Delivery, receipt Receipt) {
-	// Beyond maxPrefetch, a copy counts as taken when settled, so Outcome needs the Delivery as the cookie. Beyond 4*maxPrefetch
-	// copies without an outcome, the client is evidently not the fastest subscriber, which sets the pace, so that cookie is
-	// omitted.
+	// Beyond maxPrefetch, Outcome needs the Delivery in order to mark it as taken. Beyond four times that, we save the memory:
+	// such a client is evidently not the fastest subscriber, so it does not set the pace.
 	prefetches := s.sinceOutcome >= maxPrefetch && s.sinceOutcome < 4*maxPrefetch
 	switch {
 	case receipt != nil:

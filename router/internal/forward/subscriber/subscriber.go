@@ -102,8 +102,8 @@ func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
 	}
 	d := c.Delivery
 	active := s.set.IsActive(&s.activity)
-	// Only a message that is accepted on enqueue makes a subscriber active. So for an end-to-end message, whose publisher waits
-	// for the client's outcome, inactivity does not show that the client is idle.
+	// Sending an end-to-end message does not make a subscriber active. So for such a message, we cannot conclude that an inactive
+	// client is idle.
 	idle := !active && d.OnEnqueue
 	switch {
 	case idle && s.buffer.Memory.UnderPressure():
@@ -128,12 +128,12 @@ func (s *Subscriber) Flush(b *endpoint.Batch) {
 	s.flushLocked(b)
 }
 
-// unpaceWindowDivisor limits how far a subscriber lets publishers run ahead: to half of the buffer's window (its capacity).
+// unpaceWindowDivisor lets publishers run ahead of a subscriber by at most half of the buffer's window.
 //
-// A paced copy holds its publisher's credit, and does not count against the window. As the client consumes,
-// buffer.Buffer.UnpaceOldest moves paced copies into the window, which frees the credit. The other half of the window stays free
-// for the copies that stop being paced because another subscriber takes the message first. Even the fastest subscriber needs that
-// room, because a subscriber with a selector can be first for some messages.
+// A buffered copy either holds its publisher's credit (it is paced) or counts against the window. As the client consumes, paced
+// copies move into the window, which frees their credit. A copy also stops being paced when another subscriber takes the message
+// first, and the other half of the window is reserved for such copies. Even the fastest subscriber needs that reserve, because a
+// subscriber with a selector can be first for some messages.
 const unpaceWindowDivisor = 2
 
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {

@@ -42,8 +42,8 @@ type fanoutJob struct {
 }
 
 const (
-	// workerMemoryShare bounds one worker's backlog to an eighth of the router's memory budget. A message that holds its
-	// publisher's credit is queued until the backlog reaches twice that, a quarter.
+	// workerMemoryShare bounds one worker's backlog to an eighth of the router's memory budget. For a message that holds its
+	// publisher's credit, the bound is a quarter.
 	workerMemoryShare = 8
 	// jobOverhead is the bytes that a job holds besides the payload.
 	jobOverhead = delivery.BufferedOverhead + int64(unsafe.Sizeof(fanoutJob{}))
@@ -61,8 +61,8 @@ func (w *worker) hasJobFrom(g *Group, conn uint64) bool {
 	return g.jobsByConn[conn] > 0
 }
 
-// add queues a job that offers d to the members in the parameter left, which d's distributor has not served. work is the time
-// that the distributor has already spent. Only the distributor may call add.
+// add queues a job that offers d to the members that the distributor has left unserved. work is the time that the distributor has
+// already spent. Only the distributor may call add.
 func (w *worker) add(g *Group, left []*Subscriber, work time.Duration, d *delivery.Delivery, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,

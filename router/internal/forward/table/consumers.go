@@ -54,11 +54,11 @@ func (a *Address) count(s *subscriber.Subscriber, delta int) {
 	}
 }
 
-// A router normally announces the value 1 for a topic or pattern that has local receivers. It announces interestSelective instead
-// if a receiver may take only some messages, and publishers then form no bundles.
+// interestSelective tells other routers that a local receiver of a topic or pattern may take only some messages. It is announced
+// instead of the usual 1, and stops publishers from forming bundles.
 //
-// The reason is that a bundle holds its publisher's credit until all its messages are taken. A fast subscriber with a selector
-// takes only some of them, so the publisher, and with it that subscriber, would have to wait for a slow subscriber (G9).
+// A bundle holds its publisher's credit until all its messages are taken. If a fast subscriber selects only some of them, the
+// rest wait for a slow subscriber. That would slow down the publisher, and so the fast subscriber too (G9).
 const interestSelective = 2
 
 // hasSelectiveRouter reports whether another router has announced interestSelective for a topic or pattern. Table.mu is held.
@@ -148,7 +148,7 @@ func (t *Table) consumersChangedLocked(a *Address) {
 	}
 }
 
-// SetRemoteInterest records the value that another router has announced for an address. The parameter consumers is:
+// SetRemoteInterest records the value that another router has announced for an address:
 //   - 0 if the router no longer has consumers;
 //   - the result of anycastInterest, normally the approximate number of consumers, for a balanced or closest address;
 //   - 1 or interestSelective for any other address.

@@ -71,14 +71,14 @@ func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *end
 type Arrival struct {
 	Router string // the sending router; empty for this edge's interior router
 	Path   string // the routers that the copy must still reach, encoded as in wire.Label.Path
-	// The copy came on a link reserved for large messages. Such a link is not flushed when the path changes, so the copy is
-	// exempt from the check for late arrivals.
+	// Bulk is set if the copy came on a link for large messages. Normally a copy is dropped if a copy on a newer path has
+	// overtaken it. Bulk copies are exempt, because a path change does not wait for them.
 	Bulk bool
 }
 
-// DistributeCopy gives another router's copy to the local receivers, and forwards the copy along its path. Interior routers that
-// are not on the path get no copy from here, because the originating router reaches them by other paths, and they would get a
-// duplicate (G5). Like Distribute, DistributeCopy takes over the duty to call d.Distributed or d.Refuse.
+// DistributeCopy gives another router's copy to the local receivers, and forwards it along its path. Other interior routers get
+// no copy from here, because the originating router reaches them by other paths (G5). Like Distribute, DistributeCopy takes over
+// the duty to call d.Distributed or d.Refuse.
 func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.Batch) {
 	// Between interior routers, a copy without a path is for either an anycast (balanced or closest) address or a temporary
 	// address. This address is not temporary, so the copy goes to the balancer.
@@ -127,9 +127,8 @@ func (t *Table) localTargets(address string) *Targets {
 	return t.withMatches(address, noTargets)
 }
 
-// The method of returns the targets that apply to d. The result is t, unless d goes to a queue. A queue's consumers get d from
-// the store, so only wildcard subscribers get copies. A receiver of the exact address may be about to join the queue, and would
-// process the message twice if it got a copy too.
+// of narrows the targets to the wildcard subscribers if d goes to a queue. The queue's consumers get d from the store. A receiver
+// of the exact address gets no copy, because it may be about to join the queue, and would then process the message twice.
 func (t *Targets) of(d *delivery.Delivery) *Targets {
 	switch {
 	case !d.ToQueue:
@@ -149,7 +148,7 @@ func (t *Targets) TakesBundles() bool {
 	return isTopic && !t.avoidsBundles && len(t.Edges)+len(t.patterns()) == 0
 }
 
-// The method all yields t, and then the targets of each matching pattern.
+// all yields t, and then the targets of each matching pattern.
 func (t *Targets) all(yield func(*Targets) bool) {
 	if !yield(t) {
 		return

@@ -14,8 +14,8 @@ type parent struct {
 	since uint64 // the attach time, by the edge's clock
 }
 
-// SetParent records the claim of the interior router named node that edge is attached there. The parameter since is the attach
-// time, or 0 to remove the claim.
+// SetParent records an interior router's claim that an edge has been attached there since the given time. A time of 0 removes the
+// claim.
 func (t *Table) SetParent(edge, node string, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -35,9 +35,8 @@ func (t *Table) setParentLocked(edge, node string, since uint64) {
 	}
 }
 
-// SetEdgeLink records that an edge is attached to this router through link. The parameter since is the attach time, or 0 if the
-// edge has detached. A detach removes this router's claim, and also removes link unless a newer link has been registered for the
-// edge.
+// SetEdgeLink records that an edge has been attached to this router since the given time. A time of 0 means that the edge has
+// detached. This router's claim is then removed, and so is the link, unless a newer link has replaced it.
 func (t *Table) SetEdgeLink(edge string, link *neighbor.Link, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

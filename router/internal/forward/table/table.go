@@ -49,8 +49,8 @@ type Table struct {
 	// reason to stream only messages that are too large to hold in memory.
 	streamOrder sync.Mutex
 
-	// indexMu lets the message path read the fields Table.addresses and wildcards.patterns without waiting for mu, which every
-	// attach takes. A writer of either field holds mu, and takes indexMu only for the change itself.
+	// indexMu lets the message path read Table.addresses and wildcards.patterns without waiting for mu, which every attach takes.
+	// Writers hold mu, and take indexMu only for the change itself.
 	indexMu sync.RWMutex
 
 	mu        sync.Mutex
@@ -238,8 +238,7 @@ func (a *Address) usesPeerLinks() bool {
 }
 
 func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
-	// The router that created the address (the owner) is always a target. It is found from the address's name, and so announces
-	// no interest.
+	// The address's owner is always a target. The owner announces no interest, because its name is part of the address.
 	switch owner := t.linkLocked(a.TempOwner); {
 	case owner == nil:
 	case owner.Edge:

@@ -19,8 +19,9 @@ import (
 // proportional to the number of addresses. Matching does not take Table.mu, so a client that keeps attaching and detaching does
 // not delay the publishers of other addresses.
 
-// maxCachedMatches bounds the matching patterns that an address caches, or memory would grow with addresses times patterns. An
-// address with more matches is matched again for each message, which costs less than making the copies for so many patterns.
+// maxCachedMatches bounds the matching patterns that an address caches. Without a bound, the caches could hold every pair of
+// address and pattern. An address with more matches is matched again for each message, which costs less than making so many
+// copies.
 const maxCachedMatches = 16
 
 // wildcards indexes the patterns of a Table.
@@ -96,8 +97,8 @@ func (a *Address) Targets() *Targets {
 	return t
 }
 
-// withMatches returns the targets in the parameter exact, extended by the patterns that match address. The cost of matching
-// depends on the distinct shapes of the patterns (their lengths and wildcard positions), and not on the number of patterns.
+// withMatches adds the matching patterns to an address's exact targets. The cost depends on how many distinct shapes (lengths and
+// wildcard positions) the patterns have, and not on the number of patterns.
 func (t *Table) withMatches(address string, exact *Targets) *Targets {
 	// Read the version before matching. If a pattern changes meanwhile, the result then carries the old version, and
 	// Address.Targets matches again.
@@ -145,10 +146,9 @@ func (t *Table) match(found []*Address, address string) []*Address {
 	return found
 }
 
-// changesMatches reports whether the change of a pattern's targets from old to next invalidates the matches that addresses have
-// cached. The cache records only whether a pattern has local consumers, because the consumers themselves are looked up for each
-// message. So only the first local attach and the last local detach matter. old is nil for a new pattern, which has no consumers
-// yet.
+// changesMatches reports whether a change to a pattern's targets invalidates the addresses' cached matches. The caches do not
+// list a pattern's local consumers, so only the first local attach and the last local detach matter. old is nil for a new
+// pattern, which has no consumers yet.
 func changesMatches(old, next *Targets) bool {
 	if old == nil {
 		return false

@@ -29,13 +29,13 @@ import (
 // then starts its own goroutine (Queue.run).
 
 const (
-	// queueFactor is how many times more messages a queue buffers than a topic subscriber. The byte limit is the same.
+	// A queue buffers queueFactor times as many messages as a topic subscriber. The byte limit is the same.
 	queueFactor = 10
 	// maxInlineConsumers is how many consumers are served without the queue's own goroutine.
 	maxInlineConsumers = 16
-	// maxImmediateRetries is how often a message that a consumer gives back is redelivered at once, because applications expect a
-	// rollback to preserve the order. After that, the message waits for the next tick and moves to the end of the list, so that a
-	// poison message neither causes a busy loop nor blocks the queue.
+	// maxImmediateRetries is how many times a returned message is redelivered at once and in its original place, as applications
+	// expect after a rollback. After that, the message waits for the next tick and moves to the end of the list, so that a poison
+	// message neither causes a busy loop nor blocks the queue.
 	maxImmediateRetries = 5
 )
 
@@ -428,8 +428,8 @@ func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Bat
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
-		// The consumer does not want this message again. The queue usually has no other consumer, so the message is dropped
-		// (m.Settle does not report it as given back) instead of filling the queue.
+		// The consumer does not want this message again, and the queue usually has no other consumer. The message would only fill
+		// the queue, so it is dropped below.
 		q.countDroppedLocked(delivery.DropFailures)
 	}
 	switch givenBack := m.Settle(outcome); {

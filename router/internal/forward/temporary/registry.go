@@ -92,8 +92,8 @@ type entry struct {
 	// The address is deleted when its last link detaches, and not when the creating link does (AMQP 3.5.11, 3.5.13).
 	noLinks bool
 	links   map[endpoint.Link]struct{}
-	// The routers that have links to the address. The time is normally zero. MarkStale sets the time when a router's report can
-	// no longer be trusted, and the links are then "unconfirmed" until the router reports them again.
+	// The routers that have links to the address. The value is the time since which a router's links have been unconfirmed
+	// (MarkStale), and is normally zero.
 	nodes map[string]time.Time
 }
 
@@ -170,8 +170,8 @@ func (r *Registry) Exists(name string) bool {
 	return r.all[name] != nil
 }
 
-// Links returns the links that keep an address of this router alive. local is the number of local links. confirmed has an entry
-// for each other router with links, which is false after MarkStale until that router reports the links again.
+// Links reports what keeps an address of this router alive: the number of local links, and the other routers that have links. A
+// router maps to false while its links are unconfirmed (MarkStale).
 func (r *Registry) Links(name string) (local int, confirmed map[string]bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -264,8 +264,8 @@ func (r *Registry) Delete(name string) {
 // deleteLocked deletes an address if force is set, or if the address has no links left and belongs to no connection. It returns
 // the links that must be detached.
 func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.Link]struct{} {
-	// An address without links can be deleted whatever its lifetime policy (x.noLinks). A delete-on-close address never gets here
-	// without links unless force is set, because its creator counts as a link until Detach forces the deletion.
+	// There is no need to check the lifetime policy. A delete-on-close address always has a link, its creator, until Detach
+	// forces the deletion.
 	hasLinks := len(x.links)+len(x.nodes) > 0
 	ownedByConnection := x.creator != nil && naming.IsExclusive(name)
 	if !force && (hasLinks || ownedByConnection) {
@@ -309,8 +309,8 @@ func (r *Registry) SetRemoteLinked(node, name string, linked bool) {
 	detachDeleted(name, orphans)
 }
 
-// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. The parameter node can also name
-// this router, when notifyLinkedLocked reports this router's own links to the address of an attached edge.
+// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. A proxy also records this
+// router's own links, so node can be this router.
 func (r *Registry) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
 	x := r.all[name]
 	switch edge := naming.TemporaryOwner(name); {

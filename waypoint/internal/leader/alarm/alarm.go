@@ -116,9 +116,9 @@ func New(cfg Config) *Alarms {
 			return name, limit, used, cur.Limits.Overflow.String()
 		},
 	}
-	// The age alarm clears after a tenth of max-age without a drop, but no sooner than minAgeAlarmClearDelay. For example, it
-	// clears after 2.4 h if max-age is 24 h, and after 10 min if max-age is 1 h. The alarm does not clear as soon as the oldest
-	// message is young, because with little traffic that is so after every drop, even if every message is eventually dropped.
+	// The age alarm clears after a tenth of max-age without a drop, but no sooner than minAgeAlarmClearDelay: after 2.4 h if
+	// max-age is 24 h, and after 10 min if it is 1 h. The age of the oldest message would be a poor test. With little traffic,
+	// that message is young after each drop, even if every message is eventually dropped.
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
@@ -159,8 +159,7 @@ func (a *Alarms) LimitReached(sub uint64) {
 	}
 }
 
-// RaiseIfFull calls LimitReached if cur, which is a subscription of the feed t, is suspended or has no room for another message
-// of the feed's average size.
+// RaiseIfFull calls LimitReached if a subscription is suspended, or has no room for another message of its feed's average size.
 func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Feed) {
 	counted, isExact := a.cfg.Counted(cur)
 	over := shard.Excess(cur.SizeLimits(), counted.Add(t.AverageMessage()))

@@ -50,7 +50,7 @@ type DispatchState struct {
 // NewStalls returns a Stalls with no alarm raised.
 func NewStalls(cfg Config) *Stalls { return &Stalls{cfg: cfg} }
 
-// Tick emits the events that are due. It iterates over the parameter cursors only once per stallAlarmInterval.
+// Tick emits the events that are due. It examines the cursors only once per stallAlarmInterval.
 func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 	if !loop.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
 		return

@@ -62,8 +62,8 @@ func (c *Change) Drop(x shard.Range) {
 	c.Settled = c.Settled.Add(x.Totals())
 }
 
-// Exclude records that x is not in the backlog after the batch. Unlike Drop, Exclude does not add x to Settled, so
-// Batch.Remaining does not subtract x from the backlog.
+// Exclude keeps the batch from choosing x for a drop. Unlike Drop, it does not subtract x from the backlog, so it suits messages
+// that the backlog never counted, such as those that arrived during a suspension.
 func (c *Change) Exclude(x shard.Range) {
 	if n := len(c.Dropped); n > 0 && c.Dropped[n-1].From > x.From {
 		c.unsorted = true

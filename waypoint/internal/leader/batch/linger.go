@@ -71,8 +71,7 @@ func (l *Linger) Remaining(now time.Time) time.Duration {
 	if enoughArrived := 3*l.arrived > 2*l.answered; enoughArrived {
 		l.backoff = 0
 	} else {
-		// l.backoff starts at 0, so the first futile wait makes no batch skip its wait. A single futile wait means little,
-		// because a brief pause of one router can cause it.
+		// The first futile wait causes no skip, because a brief pause of one router may explain it.
 		l.skip = l.backoff
 		l.backoff = min(2*l.backoff+1, maxLingerBackoff)
 	}

@@ -46,7 +46,7 @@ type Budget struct {
 
 	mu       sync.Mutex
 	machines []*shard.Machine
-	tracked  int64 // The tracked bytes (see Terms) of all state machines, as of the last Refresh.
+	tracked  int64 // of all state machines, as of the last Refresh
 	entries  int64 // bytes of the entries of all cursors
 	users    map[string]userCharge
 }
@@ -163,9 +163,8 @@ func (b *Budget) Excess(c *Charge, payer string) int64 {
 	defer b.mu.Unlock()
 	share := b.shareLocked(b.users[payer])
 	if c.Tracked >= share/32 {
-		// A cursor with this many tracked bytes must not shed, because it could deadlock. The cursor's settled ranges alone could
-		// exceed the size at which the scan stops, so the scan would never return to the shed messages. But the ranges are freed
-		// only when the shed messages are settled.
+		// Shedding could deadlock this cursor. Its settled ranges are freed only after the shed messages are scanned again and
+		// settled. But the ranges alone may use enough memory to keep the scan stopped.
 		return 0
 	}
 	return c.Total - (share - share/8)

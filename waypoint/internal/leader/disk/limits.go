@@ -164,8 +164,7 @@ func (d *Limits) Collect(b *batch.Batch) {
 		case !ok:
 			continue
 		case cur.Status.DiskLimit != 0:
-			// Remove the limit. The method poll has already checked canRemoveLimit for every pending subscription that has a disk
-			// limit.
+			// poll has already checked that this limit can be removed.
 			b.EditStatus(&cur).DiskLimit = 0
 		case cur.DiskBytes >= d.survey.Threshold:
 			b.EditStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)

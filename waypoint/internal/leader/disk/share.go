@@ -8,9 +8,9 @@ import (
 
 // Share keeps the user who stores most of the messages from filling the remaining disk space (G15). It is immutable.
 //
-// Disk limits (see Limits) stop only the largest backlogs, so a user could still fill the disk by creating new backlogs. The
-// leader therefore refuses that user's publishes to the user's own backlogs beyond BacklogBytes. The alternative, a disk limit on
-// every backlog, would make small backlogs drop accepted messages.
+// Disk limits stop only the largest backlogs, so that user could still fill the disk by creating new backlogs. The leader
+// therefore refuses the user's publishes if they would take one of the user's own backlogs above BacklogBytes. Giving every
+// backlog a disk limit instead would make small backlogs drop accepted messages.
 type Share struct {
 	User string
 	// BacklogBytes is the size up to which User may still fill each of the user's backlogs that has no disk limit.

@@ -11,12 +11,10 @@ import (
 )
 
 const (
-	// TrimDelay is the usual time between two sweeps of a feed. A sweep is one pass that finds and deletes (trims) the messages
-	// that no subscription needs; see Trimmer. Waiting lets a sweep trim fewer and longer ranges.
+	// TrimDelay is the usual time between two sweeps of a feed. Waiting lets a sweep trim fewer and longer ranges.
 	TrimDelay = 2 * time.Second
-	// The delay grows beyond TrimDelay if a shard has many feeds to sweep, or if a feed's last sweep took many steps (the unit of
-	// a sweep's work). trimDelayPerFeed limits a shard to 5,000 timed sweeps per second. trimDelayPerStep limits the sweeps of
-	// one feed to a few percent of the loop's time.
+	// Two rules can lengthen the delay. trimDelayPerFeed limits a shard with many feeds to 5,000 timed sweeps per second.
+	// trimDelayPerStep keeps a feed with long sweeps to a few percent of the loop's time.
 	trimDelayPerFeed = 200 * time.Microsecond
 	trimDelayPerStep = 10 * time.Microsecond
 
@@ -225,8 +223,7 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	return steps
 }
 
-// shorten returns the part of x that ends at the seq given by the parameter through. The result may be empty. x must have no
-// holes.
+// shorten cuts x off after the given seq. The result may be empty. x must have no holes.
 func (t *Trimmer) shorten(feed uint64, x shard.Range, through uint64) (shard.Range, error) {
 	if x.From > through {
 		return shard.Range{}, nil

@@ -8,21 +8,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// UploadSpace compares the size of the uploads of all shards with the free disk space. An upload is the stored part of a large
-// message that is not published yet. An UploadSpace is immutable.
+// UploadSpace is the node's measurement of how much disk space uploads take, and how much is left. It is immutable.
 type UploadSpace struct {
-	Used uint64 // bytes of all uploads
-	Free uint64 // bytes that can still be written before publishers are throttled or refused
+	Used uint64 // bytes of the uploads in all shards of this node
+	Free uint64 // Free is the bytes left until publishers are throttled or, if they already are, until the disks count as full.
 }
 
-// UploadLimiter keeps uploads from filling the disk (G15). An upload belongs to no backlog yet, so no retention limit applies,
-// and a client may take hours to finish the upload.
+// UploadLimiter keeps unfinished large messages from filling the disk (G15). A large message is stored part by part, as an
+// upload, and joins a backlog only when it is complete. That may take hours, and no retention limit applies meanwhile.
 //
-// Uploads may grow until they are as large as the remaining free space, so they can take about half of the space. Beyond that
-// point, each user still has a small allowance in each shard, so that one user's uploads do not block the large messages of other
-// users. For example, with 3 GiB of uploads, 2 GiB free and 8 shards, the allowance is 128 MiB.
+// The limiter admits every part until UploadSpace.Used exceeds UploadSpace.Free. For example, with 10 GiB free and no other
+// writes, uploads can take 5 GiB, which leaves 5 GiB free.
 //
-// Only the leader knows the user of each upload. A new leader learns the user from the upload's next part.
+// Beyond that point, a part is admitted only if its user's uploads in this shard stay within a small allowance. This stops the
+// heavy users, while other users can still send large messages. With 4 GiB free and 8 shards, the allowance is 4 GiB / 2 / 8 =
+// 256 MiB.
 type UploadLimiter struct {
 	machine    *shard.Machine
 	shardCount uint32
@@ -31,7 +31,7 @@ type UploadLimiter struct {
 	users map[shard.UploadID]string
 
 	// Measure sets these fields for each batch.
-	space *UploadSpace  // nil if there is no bound
+	space *UploadSpace  // nil if uploads are not limited
 	held  account.Tally // by user, the bytes of the uploads in this shard
 }
 
@@ -40,7 +40,10 @@ func NewUploadLimiter(m *shard.Machine, shardCount uint32, survey func() *Upload
 	return &UploadLimiter{machine: m, shardCount: shardCount, survey: survey}
 }
 
-// Measure prepares Admit for a new batch, and forgets the uploads that have ended.
+// Measure refreshes the free space and each user's total. Call it once per batch, before Admit.
+//
+// The user of an upload is not replicated. After a failover, an upload counts toward its user's total only once another part has
+// been admitted.
 func (l *UploadLimiter) Measure() {
 	l.space = l.survey()
 	l.held = account.Tally{}
@@ -53,12 +56,12 @@ func (l *UploadLimiter) Measure() {
 	}
 }
 
-// smallAllowance returns the bytes that a user may always upload to this shard. Over all shards, that is half of the free space.
+// smallAllowance divides half of the free space among the shards. Each user may hold that many bytes of uploads in this shard.
 func (l *UploadLimiter) smallAllowance() uint64 {
 	return l.space.Free / 2 / uint64(max(l.shardCount, 1))
 }
 
-// Admit charges a user for a part of an upload, or returns a refusal.
+// Admit returns a refusal if there is no room for an upload's next part. Otherwise it adds the part's size to the user's total.
 func (l *UploadLimiter) Admit(id shard.UploadID, user string, size int) *pb.Refusal {
 	isSpaceLow := l.space != nil && l.space.Used > l.space.Free
 	if isSpaceLow && uint64(l.held.Held(user))+uint64(size) > l.smallAllowance() {

@@ -82,9 +82,8 @@ var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableExtents: math.MaxUi
 
 func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
-// Erase adds an operation to the batch that erases the messages named by an operator's request, if req.Erase is set. The result
-// earlier counts the named messages that were dropped before this request and are still recoverable. An error means that a read
-// has failed.
+// Erase makes the batch erase the messages that an operator's request names, if req.Erase is set. It returns how many of these
+// messages were already dropped and still recoverable. An error means that a read has failed.
 func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (earlier uint64, err error) {
 	if !req.Erase {
 		return 0, nil

@@ -13,11 +13,10 @@ import (
 )
 
 const (
-	// roundTimePerLog, multiplied by the number of drop logs, is the minimum time between two rounds (passes of the Pruner over
-	// all logs). With up to 800 logs, a round runs in every tick; with 10,000, every 2.5 s.
+	// roundTimePerLog spaces out the rounds when there are many drop logs. With up to 800 logs, a round runs in every tick; with
+	// 10,000, every 2.5 s.
 	roundTimePerLog = 250 * time.Microsecond
-	// Every roundsPerAgeCheck-th round also looks for messages that are too old. Not every round does, because the check takes a
-	// read for each log.
+	// Looking for messages that are too old takes a read for each log, so only one round in roundsPerAgeCheck does it.
 	roundsPerAgeCheck = 10
 	// warningInterval is how often the leader repeats the warning that a subscription's recoverable messages are erased early.
 	warningInterval = time.Minute
@@ -226,7 +225,7 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 				return ranges
 			}
 			if x.After != extent.After {
-				break // Part of this extent stays. The later extents of this tier (class of drops) are newer, so they stay too.
+				break // Part of this extent stays, so the newer extents of this tier stay too.
 			}
 		}
 	}

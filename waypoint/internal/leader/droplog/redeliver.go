@@ -34,7 +34,7 @@ type Redeliverer struct {
 	hadTurn  bool // The last call of Collect took a page, so that batch took no publishes.
 
 	allowance *Allowance // the latest allowance
-	// Redeliveries have split this many drop extents in two since the field allowance last changed; see splitsExtent.
+	// splits counts the extents that redeliveries have split since the latest allowance arrived; see splitsExtent.
 	splits uint64
 }
 
@@ -294,8 +294,8 @@ func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
 
 // copyOf returns the operation that copies a message. The copy gets the remainder of the original's TTL and delivery delay.
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
-	// The copy inherits the original's age, which must include downtime of the cluster that is not confirmed yet. A later
-	// confirmation ages only the messages that were stored before the downtime, so it would never be added to the copy.
+	// The copy inherits the original's age. Include any downtime of the cluster that is still unconfirmed, because confirming it
+	// later ages only the messages stored before the downtime, and the copy is stored after it.
 	age := r.cfg.Raft.Timeline().AssumeConfirmed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{
 		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,

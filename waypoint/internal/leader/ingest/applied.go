@@ -11,8 +11,7 @@ import (
 
 // publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
 func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
-	// Each session gets one acknowledgment, which covers all items (publishes and transaction parts) that the session has in the
-	// batch. The acknowledgment lists as exceptions the items that were refused, or unmatched (taken by no subscription).
+	// Each session gets one acknowledgment for all its items in the batch. Refused and unmatched items are listed as exceptions.
 	var payloads message.Arena
 	acks := map[*Stream]*rpc.PublishAck{}
 	var s *Stream
@@ -48,8 +47,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			if stored {
 				in.cacheStored(p, op, result, res.Time, &payloads)
 			}
-			// Being stored does not rule out being unmatched. A message from an external broker is both if, for example, only the
-			// address's replay history stores the message.
+			// A stored message can still be unmatched, for example if it comes from an external broker and only a history stores
+			// it.
 			if p.isUnmatched(stored) {
 				// An exception without a refusal means "unmatched". The router then lets its non-durable receivers determine the
 				// outcome.

@@ -25,7 +25,7 @@ type batchFeed struct {
 	offered        shard.Totals  // all publishes that match the feed, whether or not they are admitted
 	recordBytes    uint64        // the part of Added that is not payload
 	refusal        *pb.Refusal   // If set, a subscription has reached its limit, and the feed refuses publishes with this refusal.
-	// The bytes of the largest backlog to which Ingest.diskShare (the bound on one user while disk space is low) applies.
+	// shareUsed is the size in bytes of the feed's largest backlog that Ingest.diskShare applies to.
 	shareUsed uint64
 	hasShare  bool // Ingest.diskShare applies to some backlog of the feed
 	near      limiter.Near
@@ -43,8 +43,7 @@ type batchFeed struct {
 	withRoom *shard.Cursor
 
 	byName map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map
-	// By subscription with last-value, the room left for messages from broker rules and forwarding rules. The map is nil until
-	// hasRoom needs it.
+	// ruleQuotas tracks the room in each last-value subscription for broker rules and forwarding rules. hasRoom fills it lazily.
 	ruleQuotas map[uint64]*quota
 
 	// The remaining fields are used only in an address's unfiltered feed, which has no selector or pattern.
@@ -150,9 +149,9 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	t.quotas = append(t.quotas, withLastValue...)
 }
 
-// chargeLimits accounts for the work of visiting each feed's near-limit subscriptions. The work is charged to the first publisher
-// that the batch has for the feed, and shortens that publisher's turn (work.Turns). The work does not count toward the batch's
-// bound, work.MaxBatch, because a batch visits the subscriptions only once, regardless of the number of messages.
+// chargeLimits accounts for the work of visiting the subscriptions that are near a limit. A batch visits them once per feed,
+// however many messages it has, so this work does not count toward work.MaxBatch. Instead, it shortens the turn of the feed's
+// first publisher in the batch.
 func (in *Ingest) chargeLimits() {
 	visits := map[rpc.Publisher]int{}
 	for _, t := range in.proposedFeeds {

@@ -99,12 +99,11 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.Refusal()
 	case op.Upload != 0 && p.stream != nil:
-		// This is a large message whose remainder was uploaded ahead, in parts. admitPart checked the unfiltered feed at the
-		// first part, but could not evaluate selectors then. So check only the filtered feeds, which are the last elements of
-		// p.into.
+		// The message's tail was uploaded earlier, and admitPart checked the unfiltered feed then. That leaves the filtered
+		// feeds, which come last in p.into.
 		//
-		// A large message in a transaction (p.stream is nil) gets the full check below instead, because the first parts of the
-		// transaction's messages were admitted without counting each other.
+		// A large message in a transaction has no p.stream, and gets the full check below, because the transaction's uploads were
+		// admitted without counting each other.
 		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredFeeds):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
@@ -228,9 +227,8 @@ func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *p
 // subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
-		// t.refusal means that some subscription of the feed is full. A message that is for only some subscriptions may not be
-		// meant for the full subscription, so such a message is checked only against the quotas (the room left in each
-		// subscription).
+		// t.refusal means that some subscription of the feed is full. That subscription may not be among the recipients of a
+		// targeted message, so only the recipients' quotas can refuse such a message.
 		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
 		if t.refusal != nil && isForAll {
 			return t.refusal

@@ -71,8 +71,7 @@ func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	return t.scoped
 }
 
-// findKey looks up a key in one feed. If the key is new and must start a new page, newPage is the deduplication window for that
-// page, as given by the parameter window. Otherwise newPage is zero.
+// findKey looks up a key in one feed. If the key is new and must start a page, newPage equals window. Otherwise newPage is zero.
 func (in *Ingest) findKey(
 	b *batch.Batch, t *batchFeed, key *shard.DedupKey, window shard.DedupWindow,
 ) (newPage shard.DedupWindow, found bool) {
@@ -83,8 +82,7 @@ func (in *Ingest) findKey(
 		}
 	}
 	found, page := in.cfg.Machine.Dedup.Find(t.ID, key, window, in.cfg.Raft.Now(), b.Cmd.DeleteDedupPage)
-	// A new key starts a page only if it can join neither a stored page nor the page of an earlier key that the producer has in
-	// this batch.
+	// A new key starts a page unless it can join a stored page, or the page of the producer's earlier key in this batch.
 	if !found && page == 0 && producer == nil {
 		newPage = window
 	}

@@ -59,8 +59,8 @@ type Ingest struct {
 
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
-	// By subscription, when a forwarding rule first found the backlog full since the last acknowledgment; see
-	// isConsumerProgressing.
+	// foundFullAt records when a forwarding rule first found each subscription full. The subscription's next acknowledgment makes
+	// the entry obsolete; see isConsumerProgressing.
 	foundFullAt map[uint64]int64
 	overflows   overflowWatch
 	lastStored  time.Time // when a batch with publishes or parts was last applied
@@ -91,8 +91,7 @@ type Stream struct {
 	// The stream number up to which the router has acknowledged refusals, or 0 if no acknowledgment waits for a batch.
 	ackedThrough uint64
 	fragments    []byte // the start of the next item's payload
-	// If the first item of queue is a transaction's part, this is the decoded part, kept while the part waits for consumer links
-	// to attach.
+	// part caches the decoded transaction part at the front of the queue, while the part waits for consumer links to attach.
 	part  *batchPart
 	turns work.Turns
 
@@ -315,8 +314,8 @@ func (in *Ingest) welcome(s *Stream, stream shard.PublishStream) {
 	in.backpressure.SendRefusing(s.Send)
 }
 
-// ackRepeated acknowledges publishes that the router has sent again. The parameter from is the first repeated stream number. The
-// original results are read from the state machine.
+// ackRepeated acknowledges resent publishes again, starting at the given stream number. It reads the original results from the
+// state machine.
 func (in *Ingest) ackRepeated(s *Stream, from uint64) {
 	stream, ok := in.cfg.Machine.Stream(s.id)
 	if !ok || s.Closed {

@@ -61,9 +61,8 @@ func (in *Ingest) offerOrigin(p *publish) {
 	}
 	known := in.cfg.Machine.Sources.Find(o)
 	in.work += work.Times(known.Compared, checksumWork)
-	// The source's drops cause gaps in the subscriptions that match o.Patterns. Remove the patterns that the router's grant does
-	// not let it publish to, so that the router cannot cause gaps there. Edit a copy, because the router may still read the
-	// original.
+	// The source's drops cause gaps in the subscriptions that match o.Patterns, so keep only the patterns that the router may
+	// publish to. Edit a copy, because the router may still read the original.
 	if len(o.Patterns) > 0 {
 		o = new(*o)
 		p.item.Origin = o

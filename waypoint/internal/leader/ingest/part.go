@@ -95,8 +95,7 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
 		// The part exceeds work.MaxTransaction, but must be matched in full. A subscription has changed its address or selector
-		// (a rebind) since the prepare, so the feeds that the prepare recorded, which matchAsPrepared would use, may miss that
-		// subscription (G1).
+		// since the prepare. matchAsPrepared uses the feeds from the time of the prepare, and could miss that subscription (G1).
 		in.matchPart(s, part, feeds, math.MaxInt64)
 	case part.prepared != nil:
 		// Feeds that were created since the prepare have taken the part over work.MaxTransaction. The transaction has committed
@@ -240,8 +239,7 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 	b.Cmd.Publish = append(b.Cmd.Publish, op)
 	before := saveProjections(part.publishes, *lastSeq)
 	if refusal == nil {
-		// If a limit refuses a part that would not fit even into an empty backlog, report that instead, so that the client does
-		// not retry.
+		// A part that would not fit even into an empty backlog gets a final refusal, so that the client does not retry.
 		oversized := before.oversized(part.publishes)
 		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
 		// Use oversized only if a limit did refuse the part. oversized also counts duplicates, which are not stored, so the part
@@ -402,8 +400,8 @@ func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 	return list
 }
 
-// restore rolls the feeds back, and returns the saved last seq. If the parameter quotas is false, the feeds' quotas are not
-// rolled back, so the messages still count toward the subscriptions' limits.
+// restore rolls the feeds back, and returns the saved last seq. Rolling back the quotas is optional, because the messages of a
+// prepared part must still count toward the subscriptions' limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
 		t.FeedAppend = saved.FeedAppend
@@ -453,8 +451,7 @@ func (in *Ingest) partApplied(
 	}
 }
 
-// tooWideRefusal refuses a transaction that exceeds work.MaxTransaction. The parameter messages is the part's number of messages,
-// and fit is how many of them were within the bound.
+// tooWideRefusal refuses a transaction that exceeds work.MaxTransaction, and reports how many of the part's messages did fit.
 func tooWideRefusal(fit, messages int) *pb.Refusal {
 	return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
 }

@@ -19,7 +19,7 @@ type publish struct {
 	feed   *batchFeed   // the address's unfiltered feed
 	into   []*batchFeed // the feeds that store the message
 	payer  string       // the user that is charged for the publish
-	// The publish is refused for now, so that other publishers get a turn, and the router resends it. The field feed is nil.
+	// The publish is refused for now, so that other publishers get a turn. The router resends it. publish.feed is nil.
 	deferred bool
 	complete bool // false if the publish refers to an upload that is not completely stored
 	denied   bool // the router is not authorized to publish the message

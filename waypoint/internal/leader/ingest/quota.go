@@ -18,7 +18,7 @@ type quota struct {
 	backlog shard.Totals
 	reached bool // the quota has refused a publish, or the backlog is exactly at a limit
 
-	counted int // For hasRoom: how many of the batch's messages are already included in the field backlog.
+	counted int // For hasRoom: how many of the batch's messages quota.backlog already includes.
 
 	updates *lastvalue.Forecast // Predicts which older messages a publish replaces. It is nil unless the subscription has last-value.
 }
@@ -76,10 +76,9 @@ func (q quota) messagesLeft() uint64 {
 }
 func (q quota) bytesLeft() uint64 { return q.maxBytes() - min(q.backlog.Bytes, q.maxBytes()) }
 
-// splitQuotas picks the few quotas that each publish must be checked against (tight), so that a message need not visit the other
-// quotas (slack). All backlogs of a feed grow alike, so the quotas with the least room refuse first, and the quotas with the
-// lowest limits determine whether a transaction can ever fit. Both are picked for messages and for bytes, so even with 1,000
-// subscriptions, at most 4 quotas are tight.
+// splitQuotas saves checking every publish against every quota. All backlogs of a feed grow alike, so only the tightest quotas
+// matter. The quota with the least room refuses first, and the quota with the lowest limit decides whether a transaction can ever
+// fit. Picking both for messages and for bytes gives at most 4 tight quotas. The rest are slack.
 func splitQuotas(all []quota) (tight, slack []quota) {
 	measures := [...]func(quota) uint64{quota.messagesLeft, quota.bytesLeft, quota.maxMessages, quota.maxBytes}
 	if len(all) <= len(measures) {

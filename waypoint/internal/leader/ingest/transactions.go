@@ -20,10 +20,9 @@ import (
 )
 
 const (
-	// These timeouts apply to a transaction that spans several shards (see Transactions). A participant shard whose part has been
-	// prepared for PrepareTimeout asks the deciding shard for the result. PrepareTimeout is long enough to outlast a failover of
-	// the deciding shard. If the router that sent the part has no session, the participant asks sooner, after OrphanTimeout.
-	// Transactions.Stall reports a part to operators once the part is as old as OrphanTimeout.
+	// A participant whose part has been prepared for PrepareTimeout asks the decider for the result. That is long enough to
+	// outlast a failover of the decider. If the router that sent the part has no session, the participant asks after only
+	// OrphanTimeout. OrphanTimeout is also the age at which Transactions.Stall reports a part to operators.
 	PrepareTimeout = 10 * time.Second
 	OrphanTimeout  = time.Second
 
@@ -88,8 +87,8 @@ type preparedPart struct {
 	publishes []rpc.PublishItem
 	waiters   []replyFunc // pending requests to commit the part
 
-	// reservations is what the part currently adds to Transactions.reserved. The list starts as the reservations of the embedded
-	// PreparedPart, and Rebound replaces it when a subscription changes its address or selector (a rebind).
+	// reservations is what the part currently adds to Transactions.reserved. It differs from the embedded PreparedPart's list
+	// only after a rebind; see Rebound.
 	reservations []*pb.ShardReservation
 }
 

@@ -168,10 +168,9 @@ func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message
 
 // findInSubscription returns the state of a message in a subscription.
 //
-// Acknowledgments are not recorded, so a message counts as acknowledged if its seq is settled and is not in the drop log.
-// However, seqs are assigned per shard, so the ranges of settled or dropped seqs also span messages that were never in the
-// subscription's feed. Once a message is deleted, the two cases may be indistinguishable, and the finding is then marked
-// Conditional.
+// Acknowledgments are not recorded, so a message counts as acknowledged if its seq is settled and is not in the drop log. But a
+// settled or dropped range also covers the seqs of other feeds in the shard. Once a message is deleted, it may be impossible to
+// tell whether the subscription ever had it. The finding is then marked Conditional.
 func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
 	// Commands may be applied between the following reads. One command settles a message and logs the drop, and a later command
 	// deletes the message. The reads go in the opposite order (feed, settled state, drop log), so if one read sees a change, the

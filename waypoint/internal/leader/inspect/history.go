@@ -55,9 +55,8 @@ func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now 
 		sub, rank uint64
 		backlog   shard.Totals
 	}
-	// The slice best collects the maxHistories candidates with the highest rank. It is sorted and truncated only after every
-	// maxHistories additions. After the first sort, a candidate that does not outrank best[maxHistories-1] cannot be among the
-	// best, and is skipped.
+	// best collects the highest-ranked candidates. To save work, it is sorted and truncated only after every maxHistories
+	// additions. From the first sort on, a candidate must outrank best[maxHistories-1] to be added.
 	var best []candidate
 	trim := func() {
 		slices.SortFunc(best, func(a, b candidate) int { return cmp.Or(cmp.Compare(b.rank, a.rank), cmp.Compare(a.sub, b.sub)) })

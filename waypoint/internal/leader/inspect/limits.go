@@ -22,11 +22,11 @@ type Admission struct {
 	RoomNeeded shard.Totals // the size of the rejected publish, or zero
 }
 
-// LimitStalls returns the single stall (a reason why messages do not flow) that describes the effect of a subscription's limits:
-// the subscription is suspended, rejecting, dropping or full. The result is nil if the backlog is within the limits. Every report
-// on a subscription takes that state from LimitStalls, and shows it before any other stall.
+// LimitStalls reports whether a subscription's limits have left it suspended, rejecting, dropping or full. It returns one stall,
+// or nil if the backlog is within the limits. Every report on a subscription takes that state from LimitStalls, and shows it
+// before any other stall.
 //
-// The parameter counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted).
+// The limits are compared with counted, which comes from limiter.Limiter.Counted.
 func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, admission Admission) []*pb.Stall {
 	nearest, used, bound := cur.NearestSizeLimit(counted)
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
@@ -58,8 +58,8 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	return nil
 }
 
-// rejectingStall names the limit that the rejected publish, whose size is the parameter needed, would have exceeded. The size is
-// added to the backlog first, because the backlog alone may be nearer to a different limit.
+// rejectingStall names the limit that the rejected publish would have exceeded. It adds the publish's size to the backlog first,
+// because the backlog alone may be nearer to a different limit.
 func rejectingStall(cur *shard.Cursor, counted, needed shard.Totals) *pb.Stall {
 	limit, _, bound := cur.NearestSizeLimit(counted.Add(needed))
 	used := counted.Bytes
@@ -76,8 +76,8 @@ func IsRejecting(cur *shard.Cursor, isRefusing bool) bool {
 	return cur.Limits.Overflow == model.OverflowReject && (isRefusing || nothingFits)
 }
 
-// limitName returns the name of the limit that has caused a drop. If the cause does not name a limit, the result is the parameter
-// nearest, the size limit that the backlog is closest to, provided that the subscription has a size limit.
+// limitName names the limit behind a drop. CauseInFlight and CauseSuspended name no limit, so for these it uses the size limit
+// that the backlog is nearest to, if there is one.
 func limitName(cause, nearest model.Cause) string {
 	if cause == model.CauseInFlight || cause == model.CauseSuspended {
 		return cmp.Or(nearest, cause).String()

@@ -107,14 +107,13 @@ func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
 
 func pageSize(req *pb.PeekRequest) int { return int(min(max(req.Count, 1), rpc.MaxPeekMessages)) }
 
-// peeked describes a message of a subscription. The parameter shown is the part of the payload that goes into the response, and
-// is copied.
+// peeked describes a message of a subscription. The result holds a copy of the payload bytes to be shown.
 func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.PeekedMessage {
 	timeline := r.clock.Timeline()
 	stored := timeline.Wall(m.Time)
 	peeked := &pb.PeekedMessage{
 		Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(cur.Sub, m.Seq),
-		// The variable stored is a wall-clock time, so pass no timeline, and Deadline returns a wall-clock time too.
+		// Given a wall-clock time and no timeline, Deadline returns a wall-clock time.
 		Expires: m.Expiry.Deadline(stored, nil),
 		Payload: slices.Clone(shown), Address: cmp.Or(m.Address, cur.FirstAddress),
 	}

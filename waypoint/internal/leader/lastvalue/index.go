@@ -63,8 +63,8 @@ func (x *index) hasMemoryFor(key model.Digest) bool {
 	return isKnown && x.mayUpdate
 }
 
-// put records the message m. If the index has another message with the same key, the earlier of the two messages is superseded,
-// and put appends that message to the parameter older. It returns the extended slice.
+// put records m. If the index already has a message with the same key, the earlier of the two is superseded. put appends the
+// superseded message to the given slice, and returns the slice.
 func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry) []entry {
 	if !x.hasMemoryFor(key) {
 		x.unindexed++
@@ -102,13 +102,12 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	x.newest = unsettled
 }
 
-// updateCharge charges the budget for the index, and decides how the index may grow. The parameter ranges is the number of the
-// cursor's settled ranges, and holes is the number of deleted ranges within the feed. Both take memory in the state machine.
+// updateCharge charges the budget for the index, and decides how the index may grow. It takes the number of the cursor's settled
+// ranges and of the feed's holes (deleted ranges), which both use memory in the state machine.
 //
-// Dropping superseded messages can leave one settled range and one hole next to each message that stays. Each key is charged for
-// both in advance, so that a known key can still be updated when the budget has no memory for new keys (see hasMemoryFor).
-// Messages without a key can have such ranges too, but are not charged in advance. So while there is no memory for new keys,
-// updates also stop if there are more ranges than keys.
+// Updates of known keys should continue when there is no memory for new keys. But updates can leave a settled range and a hole
+// next to each remaining message, so every key pays for both in advance. Messages without a key do not pay in advance. If ranges
+// outnumber keys, updates therefore stop together with new keys; see hasMemoryFor.
 func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
 	keys := len(x.newest) + len(x.flagged)
 	expected := max(keys, ranges)

@@ -152,7 +152,7 @@ func (t *Table) IsSuperseded(sub, seq uint64) bool {
 }
 
 // Append makes the batch drop or flag the messages that a feed's new messages supersede. The new messages are not stored yet, and
-// have the positions that ingest has predicted. The callback enters reports whether a new message joins a subscription's backlog.
+// have the positions that ingest has predicted. The callback reports whether a new message joins a subscription's backlog.
 func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
 	var keyed []*message.Message
 	for i := range messages {

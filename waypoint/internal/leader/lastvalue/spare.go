@@ -2,13 +2,11 @@ package lastvalue
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// An update (a new message with a known key) drops the key's older message and joins the end of the backlog. A slow consumer
-// might therefore never reach a key that keeps changing (G14). To prevent that, once a key has missed its turn, the next update
-// spares the older message: that message is flagged as superseded, but stays in place and may still be sent, as if the consumer
-// had prefetched it.
+// An update drops the key's older message and joins the end of the backlog. A slow consumer might therefore never reach a key
+// that keeps changing (G14). To prevent that, once a key has missed its turn, the next update spares the older message: that
+// message is flagged as superseded, but stays in place and may still be sent, as if the consumer had prefetched it.
 //
-// A key has missed its turn if the subscription has sent a whole backlog's worth of other messages since the key began to wait.
-// With a backlog of 100 messages, that is 100 messages.
+// A key has missed its turn if, while the key waited, the subscription sent as many other messages as the backlog holds.
 //
 // The update cannot simply take the older message's place, because that would break the order of messages (G3).
 

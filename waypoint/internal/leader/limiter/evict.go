@@ -121,9 +121,9 @@ const maxCheckedRecords = 16 << 10
 
 // dropInDoubt drops x, a range of messages in doubt, with model.CauseInFlight.
 //
-// With priority delivery, some messages in x may never have been sent: they are in doubt only because a later message of a higher
-// priority was sent ahead of them. The cursor records, for each priority, the highest seq that may have been sent (the high-water
-// mark). A message above the mark of its own priority is dropped with the parameter cause instead.
+// With priority delivery, some messages are in doubt only because a later, more urgent message overtook them. The cursor records
+// the highest seq that may have been sent at each priority. A message above that mark was never sent, so it is dropped with the
+// given cause instead.
 func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
 	if cur := e.cursor; cur.PriorityMarks != nil && e.checked < maxCheckedRecords {
 		// The error can be ignored: after a failed read, the rest of x is dropped with CauseInFlight below.
@@ -177,8 +177,8 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	for !dropped.Covers(need) && e.free.front() != nil {
 		x := *e.free.front()
 		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
-			// A prefix of x may be enough. end is the feed's running total (its cumulative messages and bytes) at which enough
-			// has been dropped, so the first message that reaches end is the last message to drop.
+			// A prefix of x may be enough. Compute the feed's running total at which enough has been dropped. The first message
+			// that reaches this total is the last to drop.
 			end := shortfall(x.Before.Add(need), dropped)
 			m, ok := e.finder.First(x, message.Target{Messages: end.Messages, Bytes: end.Bytes})
 			if !ok {
@@ -197,8 +197,8 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	return e.dropInFlight(e.droppableOutRanges(isSent), dropped, need)
 }
 
-// dropInFlight drops the given messages in order, and adds each to the totals in the parameter dropped, until those totals reach
-// need. It returns the new totals.
+// dropInFlight continues an eviction from the totals dropped so far. It drops the given messages in order until the totals reach
+// need, and returns the new totals.
 func (e *eviction) dropInFlight(messages []shard.Range, dropped, need shard.Totals) shard.Totals {
 	for _, x := range messages {
 		if dropped.Covers(need) {
@@ -252,8 +252,8 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 	return e.dropInFlight(inFlight, dropped, need)
 }
 
-// takeUpTo passes the free messages to the callback take, one range at a time and oldest first. It stops before the first message
-// that meets the condition t. The callback must either remove the range from e.free and return true, or return false to stop.
+// takeUpTo passes ranges of free messages to the callback, oldest first, and stops before the first message that reaches t. The
+// callback must either remove the range from e.free and return true, or return false to stop.
 func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	first := e.free.front()
 	if first == nil {

@@ -166,7 +166,7 @@ func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			// A failed read says nothing about the range, so check again in a second.
 			return now + time.Second.Milliseconds()
 		case prefix.Last.Seq != 0:
-			// Only the start of x has expired, so shorten x. If none of this switch's cases applies, all of x has expired.
+			// Only the start of x has expired, so shorten x.
 			x.Through = prefix.Last.Seq
 			x.After = prefix.Last.After
 		case prefix.Next != 0:

@@ -20,7 +20,7 @@ type freeRanges struct {
 	taken   []shard.Range    // the ranges that are locked or dropped by the batch, sorted
 
 	list    []shard.Range  // computed and not yet consumed; no range is empty
-	at, end shard.Position // The method extend has yet to examine the backlog between these two positions.
+	at, end shard.Position // the part of the backlog that has yet to be examined
 
 	// nextOut is the next message that is out, as last returned by core.NextOut. It is cached because that call may have to walk
 	// over many waiting messages.

@@ -227,8 +227,8 @@ func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	return near
 }
 
-// shrink returns the drops that bring a backlog down to its size limits. The parameter end is the backlog's last position, and
-// appended holds the messages that the batch adds to the backlog, if any.
+// shrink returns the drops that bring a backlog down to its size limits. The backlog extends to end, and includes any messages
+// that the batch has appended.
 func (r *Limiter) shrink(
 	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
 ) (drops []shard.Drop) {
@@ -315,12 +315,10 @@ func (r *Limiter) recheckFeeds(b *batch.Batch) {
 	r.recheck = r.recheck[:0]
 }
 
-// recheckFeed brings the backlogs of a feed down to their limits. The parameter suspended lists the feed's suspended
-// subscriptions.
+// recheckFeed brings the backlogs of a feed down to their limits, including those of the given suspended subscriptions.
 //
-// If a subscription with overflow reject is at its limit, recheckFeed makes the feed refuse publishes. A new leader normally
-// restores such refusals from the alarms (the persisted records that a subscription has reached a limit), but the previous leader
-// may have failed before persisting the alarm.
+// If a subscription with overflow reject is at its limit, the feed starts refusing publishes instead. A new leader normally
+// restores such a refusal from the subscription's alarm, but the previous leader may have failed before persisting the alarm.
 func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 	feed, ok := r.cfg.Machine.Feed(id)
 	if !ok {
@@ -446,12 +444,12 @@ func (r *Limiter) suspendApplied(sub uint64) {
 		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}
-	r.MaybeResume(sub) // A large message can suspend a backlog that is already below the low mark, and so can resume without shrinking.
+	r.MaybeResume(sub) // A large message can suspend a backlog that is below the low mark. Such a backlog can resume at once.
 }
 
-// DropRequested returns the drops for an operator's skip or purge. The drops may include messages in flight. If a consumer later
-// settles such a message, the leader confirms the outcome to the router, but otherwise ignores it. The result missing is true if
-// the request names a single message that is not in the backlog.
+// DropRequested returns the drops for an operator's skip or purge, and whether the request names a single message that is missing
+// from the backlog. The drops may include messages in flight. If a consumer later settles such a message, the leader confirms the
+// outcome to the router, but otherwise ignores it.
 func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	feed, ok := r.cfg.Machine.Feed(cur.Feed)
 	if !ok {

@@ -34,8 +34,8 @@ func (m *Message) DeliveredAnnotations() (encoded []byte) {
 	return encoded
 }
 
-// MergeAnnotations merges two sets of encoded annotations. If both sets have a key, the value in the set newer is used. If the
-// result would exceed rpc.MaxOutcomeBytes, MergeAnnotations discards the set older.
+// MergeAnnotations merges two sets of encoded annotations. If both have a key, the newer value wins. If the result would exceed
+// rpc.MaxOutcomeBytes, only the newer set is returned.
 func MergeAnnotations(older, newer []byte) []byte {
 	merged := DecodeAnnotations(older)
 	if merged == nil {

@@ -64,9 +64,9 @@ func (d *Drops) IsReadable(m *shard.Message) bool {
 	return !hasExpired && !isOverAge
 }
 
-// ScanRecoverable calls fn for each recoverable message that the filter selects and whose seq is at least the parameter from. The
-// messages have no payloads. The scan stops when fn returns false, or when it has read maxSearchBytes of metadata. The result
-// next is the seq of the message at which the scan stopped, or 0 if the scan is complete.
+// ScanRecoverable calls fn for each recoverable message with seq >= from that the filter selects. The messages have no payloads.
+// The scan stops when fn returns false, or after maxSearchBytes of metadata. It returns the seq at which it stopped, or 0 if it
+// is complete.
 func (d *Drops) ScanRecoverable(from uint64, fn func(*shard.Message, *shard.DropExtent) bool) (next uint64, err error) {
 	it, err := d.machine.Messages(d.cur.Feed, from)
 	if err != nil {

@@ -72,8 +72,8 @@ func (f *Finder) First(x shard.Range, t Target) (Message, bool) {
 	return Message{}, false
 }
 
-// lastUncached returns the highest seq that has to be read from disk because f.Recent does not cover it. The result is at most
-// the parameter through.
+// lastUncached returns where the disk part of a search ends: at the last seq that f.Recent does not cover, or at the end of the
+// range.
 func (f *Finder) lastUncached(through uint64) uint64 {
 	if f.Recent == nil {
 		return through
@@ -150,8 +150,8 @@ func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 	return found, ok && !f.Failed
 }
 
-// scan reads from disk up to n messages with from <= seq <= through, and returns the first match. If there is no match, the
-// result next is the seq at which to continue, or 0 if the scan has reached the end of the range.
+// scan reads from disk up to n messages with from <= seq <= through, and returns the first match. Without a match, it returns the
+// seq at which to continue, or 0 at the end of the range.
 func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (found Message, ok bool, next uint64) {
 	it, err := f.Machine.Messages(f.Feed, from)
 	if err == nil {
@@ -188,9 +188,9 @@ type ExpiredPrefix struct {
 // finds them.
 const MaxExpiryScan = 4096
 
-// ExpiredPrefix finds the messages at the start of x whose TTL has expired. x must not extend into f.Appended. Unlike First, the
-// search cannot bisect, because TTLs differ among messages. The parameter now is the current time of clock, the Raft group's
-// clock. stopwatch is a local clock that is used to limit the duration of the search.
+// ExpiredPrefix finds the messages at the start of x whose TTL has expired at now, a time on the Raft group's clock. x must not
+// extend into f.Appended. The search cannot bisect, because TTLs differ among messages. stopwatch is a local clock that limits
+// the search's duration.
 func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
 	key := search{feed: f.Feed, from: x.From, through: x.Through}
 	if cached, ok := f.Cache.prefixes[key]; ok {
@@ -199,7 +199,7 @@ func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock
 	start := stopwatch()
 	steps := 0
 	var last Message
-	// The function ends reports whether the expired prefix stops just before m, and if so sets the result prefix.
+	// Report whether the expired prefix ends just before m, and if so record the result.
 	ends := func(m *Message) bool {
 		steps++
 		switch deadline := m.Expiry.Deadline(m.Time, clock.Timeline()); {

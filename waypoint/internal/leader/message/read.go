@@ -41,14 +41,13 @@ func ReadPayload(m *shard.Machine, msg *shard.Message) ([]byte, error) {
 	return found[0].Payload, nil
 }
 
-// ReadTail reads a piece of a large message's tail (the part after the first bytes, which is stored separately), starting at
-// offset. The result last is true if the piece ends the message.
+// ReadTail reads a piece of a large message's tail, starting at offset, and reports whether that piece ends the message.
 func ReadTail(m *shard.Machine, feed, seq, offset uint64) (chunk []byte, last bool, err error) {
 	return m.ReadTail(feed, seq, offset)
 }
 
-// ScanBacklog calls fn for each message of a backlog whose seq is at least the parameter from, until fn returns false. The
-// message has no payload, and is valid only during the call. atEnd reports that the scan has reached the end of the backlog.
+// ScanBacklog calls fn for each message of a backlog with seq >= from, until fn returns false. The message has no payload, and is
+// valid only during the call. atEnd reports that the scan has reached the end of the backlog.
 func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) bool) (atEnd bool, err error) {
 	it, err := m.Pending(sub, from)
 	if err != nil {
@@ -63,8 +62,8 @@ func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) boo
 	return true, it.Close()
 }
 
-// ReadPending reads up to n messages of a backlog, with the annotations that consumers have set on them. The parameter from is
-// the seq at which to start. The read stops early after ChunkBytes. atEnd reports that the backlog has no further messages.
+// ReadPending reads up to n messages of a backlog with seq >= from, with their annotations. The read stops early after
+// ChunkBytes. atEnd reports that the backlog has no further messages.
 func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message, atEnd bool, err error) {
 	c := NewChunk(m, sub)
 	defer c.Close()
@@ -76,8 +75,8 @@ func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message,
 	return messages, atEnd, err
 }
 
-// ReadAt reads the messages at seqs, which must be sorted, with their annotations. Once it has read ChunkBytes, it omits all
-// further messages, except the message whose seq is the parameter wanted. The result deleted lists the seqs that have no message.
+// ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes, it skips all further
+// messages except the wanted one. It also returns the seqs whose messages have been deleted.
 func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
 	found, err := m.MessagesAt(feed, seqs)
 	if err != nil {
@@ -87,7 +86,7 @@ func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (m
 	defer c.Close()
 	hasRoom := true
 	for _, seq := range seqs {
-		// The slice found has the messages that still exist, in the order of seqs.
+		// MessagesAt keeps the order of seqs, and omits deleted messages.
 		if len(found) == 0 || found[0].Seq != seq {
 			deleted = append(deleted, seq)
 			continue
@@ -196,7 +195,7 @@ type storedTail struct {
 	feed, seq uint64
 	offset    uint64 // the position of the next chunk in the tail
 	chunk     []byte // read from disk and not yet returned
-	last      bool   // the field chunk holds the last piece of the tail
+	last      bool   // the tail's last piece has been read from disk
 }
 
 // OpenTail returns a reader for the tail of a large message. The reader does no disk I/O until Read is called.

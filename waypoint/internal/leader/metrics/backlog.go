@@ -15,11 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// backlogCollector exports backlogs and stalls (the reasons why a subscription's messages do not flow) while this replica is the
-// leader. It exports totals for the shard, and separate Prometheus series for each subscription that seriesSelector chooses.
-//
-// A scrape visits every cursor once. A cursor that is caught up and gets no series is merely counted, which saves copying the
-// cursor's state.
+// backlogCollector exports the size of backlogs, and their stalls: the reasons why messages do not flow. It exports totals for
+// the shard, and separate series for the subscriptions that seriesSelector chooses. On a follower, the totals are zero and there
+// are no separate series.
 type backlogCollector struct {
 	machine  *shard.Machine
 	clock    clustertime.Clock
@@ -34,7 +32,7 @@ type backlogCollector struct {
 	subscriptionBlocked, subscriptionDropped                 *prometheus.Desc
 }
 
-// subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
+// subscriptionMetrics lists the metrics that have one series per subscription. A value function returns false to omit its series.
 var subscriptionMetrics = [...]struct {
 	name, help string
 	kind       prometheus.ValueType
@@ -133,9 +131,8 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			recoverable += u.DiskBytes
 		}
 		countWithoutSeries := func(sub uint64, hasAcked bool) bool {
-			// CursorsExcept calls this function for each caught-up subscription, and skips the subscription if the result is
-			// true. Do not skip the first IdleSeries subscriptions, which always get series, or a subscription whose stalls the
-			// leader has diagnosed. Count any other subscription as idle, and skip it.
+			// Copying a cursor is costly, so just count a caught-up subscription as idle, and return true to skip it. Two kinds
+			// still need the cursor: the first IdleSeries subscriptions, which always get series, and those with a diagnosis.
 			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
 			}
@@ -147,10 +144,10 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			return true
 		}
 		for cur := range b.machine.CursorsExcept(countWithoutSeries) {
-			// No metric needs the gap's ranges of dropped messages, which can take as much memory as the rest of the cursor.
+			// Save memory: no metric needs the list of dropped ranges.
 			cur.Gap.Ranges = nil
 			if cur.IsHistory() {
-				// This cursor only retains messages for replay and has no subscriber, so it does not count as a backlog.
+				// A history only retains messages for replay, so it is not a backlog.
 				retained = retained.Add(cur.Backlog)
 				continue
 			}
@@ -158,7 +155,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			for _, stall := range b.stallsOf(&cur) {
 				blocked[stall.Reason]++
 			}
-			if !cur.Status.Removed { // a deleted subscription must not raise alerts while it can still be restored
+			if !cur.Status.Removed { // deleted but still restorable subscriptions must not raise alerts
 				feed, _ := b.machine.Feed(cur.Feed)
 				all = append(all, backlog{Cursor: cur, pinnedBytes: inspect.PinnedBytes(feed, cur)})
 			}
@@ -209,8 +206,9 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	}
 }
 
-// stallsOf returns a subscription's stalls. The leader's inspector periodically diagnoses the stalls of busy subscriptions
-// (Metrics.SetStalls). For a subscription that the last diagnosis omitted, stallsOf derives the stalls from the state machine.
+// stallsOf returns the reasons why a subscription's messages do not flow. Some reasons are known only on the leader's loop, so
+// the leader periodically diagnoses its busy subscriptions and passes the results to Metrics.SetStalls. For all other
+// subscriptions, stallsOf uses the state machine.
 func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if cur.Status.Removed {
 		return nil
@@ -218,17 +216,16 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if list, ok := b.diagnosed(cur.Sub); ok {
 		return list
 	}
-	// The inspector diagnoses every subscription that has messages in flight or is refusing publishes. It omitted this
-	// subscription, so assume that the whole backlog is waiting and that no publishes are refused.
+	// A subscription with messages in flight, or one that refuses publishes, would have been diagnosed. So assume that the whole
+	// backlog is waiting and that nothing is refused.
 	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, inspect.Admission{})
 	if b.metrics.hasLink(cur.Sub) {
-		// A consumer is attached. The last diagnosis omitted the subscription because it was idle then.
 		return append(stalls, inspect.AttachedStalls(b.machine, cur, b.clock, 0)...)
 	}
 	return append(stalls, inspect.DetachedStalls(b.machine, cur, b.clock, 0)...)
 }
 
-// diagnosed returns the stalls from the inspector's last diagnosis, or false if that diagnosis omitted the subscription.
+// diagnosed returns a subscription's stalls from the last Metrics.SetStalls, or false if it was not included.
 func (b *backlogCollector) diagnosed(sub uint64) (stalls []*pb.Stall, ok bool) {
 	if all := b.metrics.stalls.Load(); all != nil {
 		stalls, ok = (*all)[sub]

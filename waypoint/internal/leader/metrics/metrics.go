@@ -28,8 +28,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Metrics holds a Leader's Prometheus metrics. Every label has a bounded number of values. In particular, only the subscriptions
-// that seriesSelector chooses get their own series.
+// Metrics holds a Leader's Prometheus metrics. Every label has a bounded number of values.
 type Metrics struct {
 	leading    atomic.Bool
 	stalls     atomic.Pointer[map[uint64][]*pb.Stall]

@@ -18,9 +18,8 @@ const (
 	IdleSeries = 100
 	// defaultMaxSeries is the default of Config.MaxSeries.
 	defaultMaxSeries = 1000
-	// recentLimitDrop is how long an empty backlog keeps its series after a retention limit has dropped messages (a limit drop).
-	// The period is longer than the time window of the Prometheus alert on such drops, so that the series does not vanish while
-	// the alert needs it.
+	// recentLimitDrop is how long an empty backlog keeps its series after a retention limit has dropped messages. It is longer
+	// than the window of the Prometheus alert on such drops, which needs the series.
 	recentLimitDrop = time.Hour
 )
 
@@ -65,9 +64,8 @@ type backlog struct {
 	timeToLimit time.Duration // valid if approaching is set
 }
 
-// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs that did not
-// fit into maxSeries. The parameter all must be sorted by subscription ID. The caller needs to set only the fields Cursor and
-// pinnedBytes of each element.
+// choose returns the subscriptions that get series, and the number of non-empty backlogs that did not fit into maxSeries. The
+// input must be sorted by subscription ID, and have Cursor and pinnedBytes set.
 func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

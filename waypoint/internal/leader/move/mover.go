@@ -30,8 +30,8 @@ type Mover interface {
 	DeadLetterAddress(address string, cause model.Cause) string
 	// IsDeadLetterAddress reports whether the policy sends dead letters to address. It must not block.
 	IsDeadLetterAddress(address string) bool
-	// CheckDeadLetter returns ErrDenied if the subscription cur must not move a message of the given address to the dead-letter
-	// address in the parameter to. Any other error means that the check cannot be made yet. CheckDeadLetter must not block.
+	// CheckDeadLetter returns ErrDenied if the subscription must not move a message of the given address to this dead-letter
+	// address. Any other error means that the check cannot be made yet. CheckDeadLetter must not block.
 	CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error
 	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
 	// block until ctx is done.

@@ -156,8 +156,8 @@ func (p *Backpressure) FeedRefusal(feed uint64) *pb.Refusal {
 	return t.refusal()
 }
 
-// LimitRefusal returns the refusal of a subscription that has reached a limit. The parameters limit and used are the limit and
-// the backlog's size, either both in messages or both in bytes.
+// LimitRefusal returns the refusal of a subscription that has reached a limit. The limit and the amount used must have the same
+// unit: messages or bytes.
 func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: rpc.OverLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),

@@ -58,8 +58,7 @@ type Finder struct {
 	pausedUntil time.Time
 }
 
-// level is the buffer of one priority. The field found holds every unsettled message of that priority with after < seq <=
-// through, and may also hold settled messages.
+// level buffers every unsettled message of one priority with after < seq <= through. It may also hold settled messages.
 type level struct {
 	after, through uint64
 	found          []message.Message
@@ -85,9 +84,9 @@ type Backlog struct {
 	Recent       *message.Recent
 }
 
-// Next returns the first message of priority p whose seq exceeds the parameter after. It skips the messages of message groups,
-// which must stay in order. m is valid until the next call. If m is nil, then either b has no such message and atEnd is true, or
-// the caller must call Begin to search the disk.
+// Next returns the first message of priority p with seq > after. It skips the messages of message groups, which must stay in
+// order. m is valid until the next call. If m is nil and atEnd is true, b has no such message. If m is nil otherwise, the caller
+// must call Begin to search the disk.
 func (f *Finder) Next(p shard.Priority, after uint64, b Backlog) (m *message.Message, atEnd bool) {
 	l := &f.levels[p.Level()]
 	if after < l.after {

@@ -39,7 +39,7 @@ func NewBackfill(m *shard.Machine, epoch *loop.Epoch, pacer *Pacer) *Backfill {
 	return &Backfill{machine: m, epoch: epoch, pacer: pacer}
 }
 
-// backfillRequest asks for one chunk of the messages that precede the start of the feed. Only seqs above after are wanted.
+// backfillRequest asks for one chunk of the messages before the start of a feed, with seq > after.
 type backfillRequest struct {
 	feed, after uint64
 	sources     []shard.HistorySource
@@ -50,11 +50,11 @@ type backfillRequest struct {
 // bounds the payloads that are read.
 const MaxBackfillMessages = 512
 
-// Extend extends the feed of t backward by one chunk, but only with messages whose seq exceeds the parameter after. It calls done
-// when the chunk has been applied, or has been ignored because the feed or a source changed after the chunk was read.
+// Extend prepends one chunk to the target's feed, using only messages with seq > after. It calls done when the chunk has been
+// applied, or has been ignored because the feed or a source changed since the read.
 func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
 	f.waiting.Push(t.cursor.Payer, &backfillRequest{t.feed.ID, after, t.history.Sources, done})
-	// Start reading only if no request is in progress. Otherwise Backfill.finish starts the next read when that request ends.
+	// If a request is in progress, Backfill.finish starts the next read.
 	if f.current == nil {
 		f.read()
 	}
@@ -177,9 +177,8 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 	return chunk, nil
 }
 
-// readSource reads up to n messages of a source, newest first, going back from the start of feed and stopping above the seq in
-// the parameter after. It returns the messages that match the feed's address and selector, and the seq above which the result is
-// complete.
+// readSource reads up to n messages of a source, newest first. They precede the start of the feed, and have seq > after. It
+// returns those that match the feed's address and selector, and the seq above which the result is complete.
 func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
 	messages, err := m.MessagesBefore(source.Feed, after, feed.Trimmed.Seq, n)
 	if err != nil {

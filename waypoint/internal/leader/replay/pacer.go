@@ -9,27 +9,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// While the shard has live traffic (new messages for subscribers that are caught up), reads of old messages are paced. All
-// replays (cursors that have been moved back by a seek) and the Backfill together get one small read, a turn, per replayInterval.
-// For example, a single replay reads 64 messages every 8 ms, or 8,000 per second. If two users replay, each gets 4,000 per
-// second.
+// These constants set the speed of paced reads. The Pacer allows one small read, called a turn, per replayInterval. All replays
+// of the shard and the Backfill share these turns. For example, a single replay reads 64 messages every 8 ms, or 8,000 per
+// second. If two users replay, each gets 4,000.
 //
-// The reads are not made smaller still, because each read has a fixed cost: it wakes the router and the subscriber, or commits a
-// command. At the same message rate, more frequent reads would delay live messages more. "go run ./test/bench replay" measures
-// that delay.
+// Smaller, more frequent reads would delay live messages more, because each read has a fixed cost: it wakes the router and the
+// subscriber, or commits a command. "go run ./test/bench replay" measures that delay.
 const (
 	replayInterval        = 8 * time.Millisecond
 	PacedReadMessages     = 64
-	pacedBackfillMessages = 96 // The records per backfill read. They also enlarge a command, which delays live publishes.
-	// LiveTrafficWindow is how long after its last live message a shard counts as having live traffic.
+	pacedBackfillMessages = 96 // Records per turn. They all go into one command, and a larger command delays live publishes.
+	// LiveTrafficWindow is how long pacing continues after the last live message.
 	LiveTrafficWindow = time.Second
 )
 
-// Pacer throttles replays to keep the latency of live subscribers low. An unpaced replay saturates the leader, the subscriber's
-// router and the connection between the two, and live messages queue behind the replay at each point.
+// Pacer slows down replays so that they do not delay live messages. A replay rereads old messages after a seek. A live message is
+// a new message for a subscriber that is caught up. At full speed, a replay saturates the leader, the subscriber's router and
+// their connection, and live messages queue behind it.
 //
-// Only the messages that were stored before a seek are paced. That set is finite, so a replay always ends, and a subscriber that
-// has merely fallen behind catches up at full speed.
+// Pacing applies only while live messages arrive, and only to messages that were stored before the seek. So a replay always ends,
+// and a subscriber that has merely fallen behind catches up at full speed.
 type Pacer struct {
 	epoch  *loop.Epoch
 	reader *message.Reader
@@ -46,8 +45,8 @@ type fairnessKey struct {
 	backfill bool
 }
 
-// A waiter is called on the leader's loop when its turn to read comes. It returns false if it no longer needs the turn, which
-// then goes to the next waiter. A waiter must not call the Pacer.
+// A waiter is a callback that is offered a turn, on the leader's loop. It returns false to pass the turn to the next waiter. It
+// must not call the Pacer.
 type waiter func() (taken bool)
 
 // NewPacer returns a pacer whose reads run on r.
@@ -55,21 +54,20 @@ func NewPacer(epoch *loop.Epoch, r *message.Reader) *Pacer {
 	return &Pacer{epoch: epoch, reader: r}
 }
 
-// RecordLiveTraffic records that a new message has arrived for a subscriber that was caught up. Replays are then paced for
-// LiveTrafficWindow.
+// RecordLiveTraffic records the arrival of a live message, which turns pacing on for LiveTrafficWindow.
 func (p *Pacer) RecordLiveTraffic() { p.liveUntil = p.epoch.Now().Add(LiveTrafficWindow) }
 
 // Active reports whether replays are paced now.
 func (p *Pacer) Active() bool { return p.epoch.Now().Before(p.liveUntil) }
 
-// Turn is one replay's place in the pacer's queue. The zero value is not queued.
+// Turn tracks whether one replay is waiting for a turn, or has been given one. The zero value means neither.
 type Turn struct {
 	queued bool
 	due    bool
 }
 
-// IsDue reports whether a replay of user may read now. If not, the Pacer queues t, and calls wake on the loop when the turn
-// comes. wake returns false if the replay has ended, so that the next waiter gets the turn.
+// IsDue reports whether the user's replay may read now. If not, the replay joins the queue, and the Pacer calls wake on the loop
+// when its turn comes. wake returns false to decline the turn.
 func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 	if !t.due && !t.queued {
 		t.queued = true
@@ -84,7 +82,7 @@ func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 // Use spends the turn when the replay starts a read. The replay's next read must wait for a new turn.
 func (t *Turn) Use() { t.due = false }
 
-// readForBackfill runs f off the loop: immediately, or in the backfill's next turn if paced is set.
+// readForBackfill runs f off the loop. A paced read first waits for a turn.
 func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 	if !paced {
 		p.reader.Do(message.NoUser, f)

@@ -51,9 +51,9 @@ type Target struct {
 	cursor   *shard.Cursor
 	feed     *shard.Feed
 	history  shard.History
-	retained bool // A history retains the cursor's messages. If not, the fields history, whole and parts are not valid.
-	// The field whole says since when the history has every message of the cursor. The field parts says the same for each address
-	// or pattern in the history that overlaps the cursor's addresses.
+	retained bool // A history retains the cursor's messages. The next two fields and Target.history are valid only if so.
+	// How far back the history is complete: for all of the cursor's addresses together (whole), and for each address or pattern
+	// of the history that overlaps them (parts).
 	whole shard.Coverage
 	parts []shard.Coverage
 
@@ -146,9 +146,8 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	}
 }
 
-// resolveTime converts the time in the parameter at to a position: it returns the seq just before the first message that was
-// stored at or after that time. It tries the backlog and then the history, and uses the first of the two that provably has every
-// message since that time.
+// resolveTime returns the seq just before the first message that was stored at or after the given time. It searches the backlog
+// if that provably has every message since then, and otherwise the history.
 func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 	timeline := t.clock.Timeline()
 	now := t.clock.Now()
@@ -189,7 +188,7 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 		return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
 	}
 	t.adjust(func(part shard.Coverage) bool { return cutoff < t.coveredSince(part) })
-	return max(after, t.earliest()), nil // The variable after holds the history's result, because the history is the last candidate.
+	return max(after, t.earliest()), nil // This position comes from the history, which was the last candidate.
 }
 
 // coveredSince returns the elapsed time after which the history has every message for part.Address.
@@ -198,9 +197,8 @@ func (t *Target) coveredSince(part shard.Coverage) int64 {
 	return t.completeSince(t.history.Sources[0].Feed, part.Floor, known)
 }
 
-// completeSince converts a bound on seqs to a bound on time. Given that a feed has every message with a seq above the parameter
-// after, it returns an elapsed time after which the feed has every message. The parameter known is such a time that the caller
-// already has, and is returned if it is earlier.
+// completeSince returns an elapsed time after which a feed has every message. The caller guarantees that the feed has every
+// message with seq > after, and every message stored later than known. The earlier of these two bounds wins.
 func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	if first, ok := t.first(feed, after, message.Target{}); ok {
 		return min(known, first.Time-1)
@@ -208,8 +206,7 @@ func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	return known
 }
 
-// first returns the feed's first message whose seq exceeds the parameter after, and that meets the condition want. If a read
-// fails, it sets t.readFailed.
+// first returns the feed's first message with seq > after that reaches the search target. A failed read sets t.readFailed.
 func (t *Target) first(feed, after uint64, want message.Target) (message.Message, bool) {
 	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: feed, Applied: t.machine.LastSeq()}
 	m, ok := f.First(shard.Range{From: after + 1, Through: f.Applied}, want)
@@ -274,8 +271,7 @@ func (t *Target) remedy() string {
 	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
 }
 
-// NeedsBackfill reports whether the position after the given seq precedes the start of the cursor's feed, and so is only in the
-// history.
+// NeedsBackfill reports whether a new backlog that starts after the given seq would begin before the cursor's feed does.
 func (t *Target) NeedsBackfill(after uint64) bool { return after < t.feed.Trimmed.Seq }
 
 // CheckBackfill returns an error if further backfill would be wasted, because the messages that the feed has so far already

@@ -121,8 +121,8 @@ func previewUserUpdate(ctx context.Context, env *command.Env, request admin.Upda
 	}
 }
 
-// previewRevocation returns the text of a confirmation prompt: the description in action, followed by the connections that would
-// be closed because they match the login in ended.
+// previewRevocation returns the text of a confirmation prompt. The text states the action, and then the connections that would
+// close because their login is revoked.
 func previewRevocation(ctx context.Context, env *command.Env, action string, ended loss.Login) (command.Preview, error) {
 	closed, err := loss.OfLogins(ctx, env.Admin, ended)
 	if len(closed) == 0 {

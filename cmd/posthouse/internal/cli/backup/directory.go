@@ -37,8 +37,8 @@ func (d directory) list(name *regexp.Regexp) (paths []string, err error) {
 	return paths, nil
 }
 
-// add writes a backup, and deletes the oldest backups so that their number does not exceed the parameter keep. An older backup is
-// deleted to make way for the new backup only after the write has succeeded.
+// add writes a backup, and keeps only the given number of newest backups. An older backup makes way for the new one only after
+// the write has succeeded.
 func (d directory) add(now time.Time, keep int, write func(io.Writer) error) error {
 	// A killed command leaves a partial file, which may occupy the space that this backup needs.
 	partial, err := d.list(partialName)
@@ -90,8 +90,8 @@ func nextName(now time.Time, earlier []string) (string, error) {
 	return now.UTC().Format(nameLayout), nil
 }
 
-// newest returns the path of the newest backup. It also writes the paths of all backups to the parameter log, because an operator
-// has no ls command in the container image.
+// newest returns the path of the newest backup. It also prints the paths of all backups, because the container image has no ls
+// command.
 func (d directory) newest(log io.Writer) (string, error) {
 	paths, err := d.list(completeName)
 	if err != nil {

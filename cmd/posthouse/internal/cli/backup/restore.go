@@ -107,8 +107,8 @@ func verifyForRestore(cmd *cobra.Command, in io.Reader, n offline.Node) (s backu
 	return s, node.CheckRestore(n.Config, s.Header, s.DataBytes)
 }
 
-// rereader lets a backup be read twice, first to verify it and then to restore it, even if it comes from a pipe. The first pass
-// uses Reader. The second pass uses file, which holds at least the bytes that Reader has returned.
+// rereader lets a backup be read twice, even if it comes from a pipe. Verification reads through the embedded Reader. The restore
+// then reads the same bytes from rereader.file.
 type rereader struct {
 	io.Reader
 	file  *os.File

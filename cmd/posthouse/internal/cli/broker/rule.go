@@ -36,9 +36,8 @@ func ruleLosses(change admin.BrokerRuleChange) []string {
 	return append(loss.OfBrokerRule(change), loss.OfUnmatched(change)...)
 }
 
-// warnOfLosses prints how a change that has been made can lose messages. The confirmation prompt says the same, but an operator
-// who passes --yes never sees the prompt. warnOfLosses also prints a note if the rule will wait before taking messages from the
-// broker.
+// warnOfLosses warns that an enabled rule can lose messages. It repeats the confirmation prompt, which an operator who passes
+// --yes never sees. It also prints a note if the rule will wait before taking messages from the broker.
 func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
 	if losses := ruleLosses(change); len(losses) > 0 {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: this command%s\n", command.ListLosses(losses))

@@ -71,7 +71,7 @@ type Invocation struct {
 	Want []string
 }
 
-// Check runs a command line, and checks the exit code and the output. The arguments in the parameter first precede i.Args.
+// Check runs a command line, and checks the exit code and the output. Any extra arguments go before i.Args.
 func (i Invocation) Check(t *testing.T, c CLI, first ...string) (stdout string) {
 	t.Helper()
 	code, out, stderr := c.Run(append(first, i.Args...)...)
@@ -114,8 +114,8 @@ func FakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 	return s.URL, &requests
 }
 
-// FakeNode starts a fake admin API, and returns its URL. The parameter readiness is the HTTP status with which the readiness
-// check responds. The handler serve gets all other requests.
+// FakeNode starts a fake admin API, and returns its URL. The readiness check responds with the given HTTP status, and the handler
+// gets all other requests.
 func FakeNode(t *testing.T, readiness int, serve http.HandlerFunc) string {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != admin.PathReady {

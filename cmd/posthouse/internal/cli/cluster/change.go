@@ -129,9 +129,8 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	return r.print(result, r.change.describe(true)+"; "+toleranceText(view))
 }
 
-// addFirst handles the replacement of a cluster's only member. It adds the new node, without removing the old node, and waits
-// until the new node is ready. This is a separate step so that the watcher learns the new node's admin API before the old node,
-// which is at --api, exits.
+// addFirst is the first step of replacing a cluster's only member: it adds the new node, and waits until that node is ready. The
+// watcher can then poll the new node when the old node is removed and exits.
 func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error) {
 	add := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: r.change.Add}}
 	change, err := r.watcher.client().ChangeMembers(ctx, add.ChangeMembersRequest)

@@ -33,8 +33,8 @@ func (e changeEffect) String() string {
 	return b.String()
 }
 
-// moves returns the replica moves that the command waits for: the moves in the dry run's result, or nil for a change that cannot
-// move replicas, such as a drain.
+// moves returns the planned replica moves, which the command waits for. It returns nil for a change that cannot move replicas,
+// such as a drain.
 func (e changeEffect) moves() []admin.ReplicaMove {
 	if !e.change.placesShards() {
 		return nil
@@ -77,7 +77,7 @@ func (e changeEffect) warnings() (warnings []string) {
 // command does not ask again.
 func (e changeEffect) losses() (losses []string) {
 	if slices.ContainsFunc(e.before.Nodes, e.removesOrMoves) {
-		// The loss need not mention a lower failure tolerance, because changeEffect.String shows the tolerance above the prompt.
+		// A lower failure tolerance needs no entry, because the text above the prompt already shows it.
 		return []string{"removes or moves a member"}
 	}
 	before := copies(e.before.Replicas, len(e.after.Nodes))

@@ -34,7 +34,7 @@ const (
 
 const caValidity = 3650 * 24 * time.Hour
 
-// clusterFiles describes the result of cluster init.
+// clusterFiles is the output of cluster init.
 type clusterFiles struct {
 	Name         string    `json:"name"`
 	Dir          string    `json:"dir"`

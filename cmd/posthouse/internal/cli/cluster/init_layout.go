@@ -70,8 +70,8 @@ func (m *member) node() config.Node {
 	return config.Node{Name: m.Name, Raft: m.address(m.Host, portRaft), Router: m.address(m.Host, portRouter)}
 }
 
-// place parses the NAME=HOST values of the named flag, and returns the new nodes with their ports, data directories and zones.
-// Each new node gets ports that no other node on its host uses.
+// place parses NAME=HOST values, and returns the new nodes with their ports, data directories and zones. Nodes on the same host
+// get different ports. Errors mention the given flag.
 func (l *layout) place(flag string, nodes []string, existing []member) ([]member, error) {
 	all, err := parseMembers(flag, nodes, existing)
 	if err := cmp.Or(err, command.AtLeast("port-offset", l.portOffset, 0)); err != nil {
@@ -103,7 +103,7 @@ func (l *layout) place(flag string, nodes []string, existing []member) ([]member
 	return added, assignZones(added, l.zones)
 }
 
-// parseMembers returns the existing nodes, followed by the nodes parsed from the NAME=HOST values of the named flag.
+// parseMembers parses NAME=HOST values, and returns the existing nodes followed by the new nodes.
 func parseMembers(flag string, nodes []string, existing []member) ([]member, error) {
 	example := "for example " + flag + " a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
 	if len(nodes) == 0 {

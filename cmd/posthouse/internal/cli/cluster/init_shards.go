@@ -14,8 +14,8 @@ import (
 const (
 	maxMembers = 7
 
-	// The defaults for a cluster that is meant to grow. Twelve shards divide evenly among 3, 4 and 6 members, and among the one
-	// to three members of a zone. More shards would use more CPU when idle, and leave each shard less memory.
+	// The defaults for a cluster that is meant to grow. Twelve shards divide evenly among 3, 4 or 6 members, and also within a
+	// zone of 1, 2 or 3 members. More shards would use more CPU when idle, and leave each shard less memory.
 	growingShards   = 12
 	growingReplicas = 3
 )

@@ -41,8 +41,7 @@ func assignZones(members []member, zones []string) error {
 	return nil
 }
 
-// warnOfZones warns if the loss of one zone can stop the cluster. zones lists each node's zone, with "" for a node without a
-// zone.
+// warnOfZones warns if the loss of one zone can stop the cluster. The list has each node's zone, or "" if the node has none.
 func warnOfZones(stderr io.Writer, zones []string, plan shardPlan) {
 	inZone := map[string]int{}
 	for _, zone := range zones {

@@ -92,8 +92,8 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	shown := map[string]bool{} // Each reason is shown only once, because a member that is down blocks many moves for the same reason.
 	for i, m := range view.Moves {
 		if slices.ContainsFunc(p.notYetLive, func(name string) bool { return isMovingTo(view, m.Shard, name) }) {
-			// Do not report the move as blocked. Its destination is a new member, which appears to be down until it is first
-			// polled, and pendingArrival already reports that the command is waiting for that member.
+			// A newly added member looks down until it is first polled, so do not call a move to that member blocked.
+			// pendingArrival already reports the wait.
 			m.Blocked = ""
 		}
 		hasNewObstacle := m.Blocked != "" && !shown[m.Blocked]
@@ -105,9 +105,8 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	return lines
 }
 
-// unreported describes the moves that have finished, but that view.Groups does not reflect yet. The command waits for these moves
-// too, because a member that does not store a shard learns the shard's new voters a moment late. Until then, the member's view
-// understates how many failures the cluster tolerates.
+// unreported describes the finished moves that view.Groups does not show yet. If the polled member does not store a shard, it
+// learns the shard's new voters a moment late. The command waits for that, or it would print too low a failure tolerance.
 func (p *moveProgress) unreported(view admin.Cluster) (lines []string) {
 	for _, m := range p.planned {
 		if slices.ContainsFunc(view.Moves, func(left admin.ReplicaMove) bool { return left.Shard == m.Shard }) {

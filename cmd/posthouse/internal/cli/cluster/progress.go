@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// pending returns a line of text for each part of the change that is still unfinished according to view, the cluster's status. It
-// returns an error if a later change has undone this change.
+// pending returns a line for each part of the change that the view shows as unfinished. It returns an error if a later change has
+// undone this change.
 func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	for _, name := range m.arriving() {
 		member, ok := view.Member(name)
@@ -50,7 +50,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	return lines, nil
 }
 
-// handoversLeft returns the number of groups whose leadership a drained member still has and can transfer.
+// handoversLeft returns how many groups a drained member still leads, not counting groups that no other voter can take over.
 func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int {
 	left := member.LeaderCount
 	for _, g := range view.Groups {
@@ -61,9 +61,8 @@ func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int
 	return left
 }
 
-// canHandOver reports whether the group has a voter that can take over the leadership: a voter that is live, and is not drained
-// after the change. For a group that every member stores (Placement is nil), the cluster itself ensures that there is such a
-// voter.
+// canHandOver reports whether the group has a voter that can become its leader. That voter must be live, and not drained after
+// the change. If every member stores the group (Placement is nil), the cluster itself ensures that there is such a voter.
 func (m memberChange) canHandOver(view admin.Cluster, g admin.Group) bool {
 	return g.Placement == nil || slices.ContainsFunc(g.Voters, func(name string) bool {
 		member, _ := view.Member(name)

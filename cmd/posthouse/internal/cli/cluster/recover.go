@@ -221,9 +221,9 @@ func printRecovered(w io.Writer, r recoveryResult) {
 // recoveryProgress shows the step that a recovery is working on.
 type recoveryProgress struct {
 	w       io.Writer
-	step    string            // the step whose progress the field bytes shows
-	bytes   *offline.Progress // the progress display; nil unless the current step counts bytes
-	printed time.Time         // when the method applying was first called, or last printed a line
+	step    string            // the current step, if it counts bytes
+	bytes   *offline.Progress // the progress display of that step, or nil
+	printed time.Time         // when applying the logs began, or was last reported
 }
 
 func (p *recoveryProgress) set(step string, done, total int64) {

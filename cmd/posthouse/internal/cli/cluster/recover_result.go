@@ -48,7 +48,7 @@ type recoveryGroup struct {
 	Holders   []string  `json:"storedOn"`
 	LastIndex uint64    `json:"lastIndex"`
 	LastWrite time.Time `json:"lastWrite,omitzero"`
-	// Missing is the number of entries after LastIndex that the member MissingOn is known to have committed. More may be missing.
+	// Missing is a lower bound on the log entries that this copy lacks. It comes from the commit index of the member MissingOn.
 	Missing   uint64 `json:"knownMissing"`
 	MissingOn string `json:"knownMissingOn,omitempty"`
 }
@@ -120,13 +120,13 @@ func (r *recoveryResult) checkFlags(flags recoveryFlags) string {
 	return ""
 }
 
-// checkExports refuses the recovery if a member that is neither imported nor named in --lost may have a better copy of a group.
-// It lists these members in r.needExport.
+// checkExports refuses the recovery if another member may have a better copy of a group, and lists such members in r.needExport.
+// The operator must import their exports, or name them in --lost.
 func (r *recoveryResult) checkExports(p node.RecoveryPreview) string {
 	var groupProblems []string
 	for i, a := range p.Replicas {
-		// Only --lost excuses a member from exporting. Running with an empty directory does not, because the member's data may be
-		// on a volume that is merely unmounted.
+		// A member that is running with an empty directory must still export, unless --lost names it. Its data may be on a volume
+		// that is merely unmounted.
 		needExport := slices.DeleteFunc(slices.Clone(a.Unchecked), func(name string) bool { return r.memberState(name) == "lost" })
 		if len(needExport) == 0 {
 			continue

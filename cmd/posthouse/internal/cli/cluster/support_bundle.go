@@ -24,9 +24,9 @@ import (
 // cpuProfileTime is how long a node records its CPU profile before it answers.
 const cpuProfileTime = 2 * time.Second
 
-// bundleSources lists the files that the support bundle, a zip archive, contains for each node, with the admin API path that
-// supplies each file. Every node is asked for cluster.json, because the nodes disagree about the cluster's status during an
-// outage. The profiles reveal no secrets, because they contain call stacks, not the contents of memory.
+// bundleSources maps each file that the support bundle contains for a node to the admin API path that supplies the file. Every
+// node is asked for cluster.json, because nodes disagree about the cluster's status during an outage. The profiles reveal no
+// secrets: they contain call stacks, not the contents of memory.
 var bundleSources = map[string]string{
 	"node.json":      admin.PathNode,
 	"cluster.json":   admin.PathCluster + "?details=true",
@@ -134,9 +134,9 @@ func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
 	return urls
 }
 
-// fetch requests and stores the files of the nodes in urls, whose keys are provisional node names. It returns the responses by
-// the name that each node reports. All requests run concurrently, because a node whose status request hangs may still return the
-// profile that explains the hang.
+// fetch requests and stores the files of several nodes. urls maps a provisional name to each node's URL, while the result is
+// keyed by the name that the node itself reports. All requests run concurrently, because a node whose status request hangs may
+// still return the profile that explains the hang.
 func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*nodeResponses {
 	asked := map[string]*nodeResponses{}
 	var wg sync.WaitGroup

@@ -72,7 +72,7 @@ func (w *clusterWatcher) learn(view admin.Cluster) {
 		if address == "" {
 			continue
 		}
-		// Skip the member if PeerURL fails, which means that the address is not trusted with the user's credentials.
+		// PeerURL refuses an address that is not trusted with the user's credentials.
 		if peerURL, err := w.Env.Target.PeerURL(address); err == nil {
 			client := *w.Env.Admin
 			client.URL = peerURL
@@ -98,9 +98,10 @@ func adminAddress(m admin.Member) string {
 
 func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
 
-// avoid stops polling the members that are about to be removed. If the node at --api is among them, avoid switches to a member
-// that stays, and returns an error if no such member responds. The exception is that none of the members that stay is running
-// yet. The watcher then keeps polling the node at --api, and learns the new members' addresses from that node.
+// avoid stops polling the members that are about to be removed. If the node at --api is among them, the watcher switches to a
+// member that stays, and fails if none responds.
+//
+// If no member that stays is running yet, the watcher keeps polling the node at --api, to learn the new members' addresses.
 func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
 	for _, m := range view.Nodes {
 		// Also avoid a member that was already leaving, because this change may let its removal finish.
@@ -144,9 +145,9 @@ func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
 	return view, err
 }
 
-// watch polls until a view has at least the given version of the member list, and the function pending, which describes the
-// unfinished work, returns no lines for that view. Until then, watch shows the lines as progress. If limit is not 0, watch
-// returns errUnfinished after that time.
+// watch polls until the work is finished, and shows the progress. For each view, the callback returns lines that describe the
+// unfinished work. The work is finished when there are no lines. Views whose member list is older than the given version do not
+// count. If limit is not 0, watch returns errUnfinished after that time.
 func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version uint64,
 	pending func(admin.Cluster) ([]string, error)) (admin.Cluster, error) {
 	defer w.clear()

@@ -38,7 +38,7 @@ type Preview struct {
 	// Print prints the result of --dry-run.
 	Print func() error
 
-	// Drops is the number of messages that Losses says are dropped. Recount, if set, recomputes that number after the user has
+	// Drops is the number of dropped messages that the prompt shows. Recount, if set, counts them again after the user has
 	// confirmed. A command sets both fields if its request cannot limit the number of drops.
 	Drops   uint64
 	Recount func() (uint64, error)
@@ -136,8 +136,8 @@ func (env *Env) PreviewLosses(losses ...string) Preview {
 	return env.PreviewOf(dryRunResult{DryRun: true, Losses: append([]string{}, losses...)}, losses...)
 }
 
-// NewRemove makes cmd a command that takes a name, asks for confirmation and calls remove. The parameters loss and done are
-// format strings, each with one placeholder for the name. The prompt shows loss, and done is printed after the removal.
+// NewRemove makes cmd remove one named object, after confirmation. It takes two format strings, each with a placeholder for the
+// name: loss for the prompt, and done for the final message.
 func NewRemove(env *Env, cmd *cobra.Command, loss, done string,
 	remove func(context.Context, admin.DeleteRequest) (any, error)) *cobra.Command {
 	confirm := NewConfirmation(cmd)

@@ -97,8 +97,8 @@ func ParseValidity(s string) (time.Duration, error) {
 // validName matches the names of contexts, clusters and nodes.
 var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
 
-// CheckName returns a usage error unless name is valid for a context, a cluster or a node. The error starts with the parameter
-// what, such as "--name".
+// CheckName returns a usage error unless name is valid for a context, a cluster or a node. The first argument, such as "--name",
+// is the error's prefix.
 func CheckName(what, name string) error {
 	if !validName.MatchString(name) {
 		return exit.Usagef("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)

@@ -1,6 +1,5 @@
-// Package command provides what all families of commands share (a family is the commands of one package): the global flags and
-// the [Env] that holds their values, the help, common flag types, and the [Confirmation] of destructive commands. [Assemble]
-// builds a root command, and [Main] runs it.
+// Package command provides what all commands share: the global flags and the [Env] that holds their values, the help, common flag
+// types, and the [Confirmation] of destructive commands. [Assemble] builds a root command, and [Main] runs it.
 //
 // A root command can be run only once, because the flags and the Env keep their values afterwards.
 package command
@@ -133,10 +132,11 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 	return exit.Report(stderr, err)
 }
 
-// takeHiddenGlobalFlags handles global flags that the command shadows with a flag of the same name. For example, --user is the
-// login, but in `connection ls` it is a filter. Cobra ignores the position of a flag, so `posthouse --user admin connection ls`
-// would list the connections of admin instead of logging in as that user. If a shadowed flag precedes the command's name, this
-// function therefore sets the global flag, and removes the flag from the returned arguments.
+// takeHiddenGlobalFlags makes a flag that precedes the command's name global, even if the command has its own flag of that name.
+// It sets such flags itself, and returns the remaining arguments.
+//
+// For example, --user is the login, but in `connection ls` it is a filter. Cobra ignores a flag's position, so it would treat
+// `posthouse --user admin connection ls` as a filter instead of logging in as admin.
 func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, err error) {
 	cmd, _, err := root.Find(args)
 	if err != nil {

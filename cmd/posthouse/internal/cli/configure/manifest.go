@@ -259,9 +259,8 @@ func (in *input) preview(ctx context.Context) (result admin.ApplyResult, closed 
 	return result, closed, err
 }
 
-// send adds the manifest to req, and sends req. If manifest.Read has found problems in the file, req is sent only as a dry run,
-// so that the cluster can add the problems that it finds. If there is any problem, nothing is changed, and the error lists all
-// problems.
+// send sends req with the manifest. A file that is already known to be invalid is sent as a dry run, so that one error can list
+// the cluster's objections too. If the manifest has any problem, nothing is changed.
 func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
 	req.Manifest = in.file.Manifest
 	req.Prune = in.prune
@@ -271,16 +270,16 @@ func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyR
 		return result, in.invalid(problems, in.env.Target.ExplainAPI(err))
 	}
 	if _, isRefusal := errors.AsType[*admin.Error](err); err != nil && !isRefusal && !req.DryRun {
-		// Return a new error instead of wrapping err. Env.UseAdminAPI passes every command's error through ExplainAPI, which
-		// would recognize a wrapped err and replace the whole text, including the advice added here.
+		// Do not wrap err. Env.UseAdminAPI calls ExplainAPI on every command's error, and ExplainAPI could recognize the wrapped
+		// error and discard the advice added here.
 		return result, errors.New(in.env.Target.ExplainAPI(err).Error() +
 			"\nthe file may have been applied, in whole or in part; it is safe to apply it again")
 	}
 	return result, err
 }
 
-// invalid returns the error for a manifest with problems, and also prints the problems if the output is JSON. unchecked is the
-// error that kept the cluster from validating the manifest, or nil.
+// invalid returns the error for a manifest with problems, and also prints the problems if the output is JSON. If the cluster
+// could not validate the manifest, unchecked says why.
 func (in *input) invalid(problems []manifest.Problem, unchecked error) error {
 	var text strings.Builder
 	fmt.Fprintf(&text, "the manifest has %s; nothing was changed", human.Plural(len(problems), "problem"))

@@ -47,8 +47,8 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 	fmt.Fprintln(w, text)
 }
 
-// printPendingDeadLetters lists the subscriptions whose dead-letter address the new policy changes while messages are still
-// waiting to move to that address.
+// printPendingDeadLetters lists the subscriptions that still have messages to move to a dead-letter address that the new policy
+// changes.
 func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) {
 	if len(change.DeadLetters) == 0 {
 		return

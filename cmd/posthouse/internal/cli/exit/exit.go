@@ -10,7 +10,7 @@ const (
 	Usage  = 2  // the command line is invalid
 	Unsent = 3  // pub: some messages were not accepted
 	Fatal  = 4  // serve and offline commands: the disk has failed or its data is damaged
-	Full   = 5  // cluster status: messages cannot be stored, but a node may be stopped
+	Full   = 5  // cluster status: messages cannot be stored, but the cluster is not degraded, so it is safe to stop a node
 	Newer  = 65 // serve: the data or the cluster needs a newer version; EX_DATAERR in sysexits.h
 	Config = 78 // serve and offline commands: invalid configuration, or a removed node; EX_CONFIG in sysexits.h
 )

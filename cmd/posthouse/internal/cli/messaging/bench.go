@@ -72,7 +72,7 @@ Exits with 1 if a message is refused, missing or duplicated.`,
 	return cmd
 }
 
-// configure checks the flags, and completes b.cfg from them.
+// configure checks the flags, and completes b.cfg.
 func (b *benchmark) configure() error {
 	cfg := &b.cfg
 	err := cmp.Or(command.AtLeast("pairs", cfg.Pairs, 1), command.AtLeast("window", cfg.Window, 1),
@@ -144,8 +144,8 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 		return []string{fmt.Sprintf("can flood a wildcard subscription, forwarding rule or history that matches %s/*, "+
 			"and push out its messages; another --prefix avoids that", b.cfg.Prefix)}
 	case !checked && cmd.Flags().Changed("prefix"):
-		// The check has failed, so ask for confirmation: unlike the default prefix, a prefix that the user chose probably
-		// overlaps an application's addresses.
+		// The check was not possible. Ask for confirmation, because a prefix that the user chose probably overlaps an
+		// application's addresses.
 		return []string{fmt.Sprintf("can push out the messages of any wildcard subscription, forwarding rule or history that matches %s/*; "+
 			"checking for those needs a reachable --api and the monitor role", b.cfg.Prefix)}
 	case !checked:

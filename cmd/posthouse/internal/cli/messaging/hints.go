@@ -16,24 +16,24 @@ import (
 )
 
 const (
-	// hintConnectTime is the minimum time that the admin API gets to accept a connection, counted from startHints. A hint is an
-	// optional warning from that API, so the command does not wait long.
+	// hintConnectTime is how long the admin API gets at least to accept a connection, counted from startHints. It is short
+	// because hints are optional.
 	hintConnectTime = 50 * time.Millisecond
 	// hintTimeout limits the wait for a hint once the admin API has accepted the connection.
 	hintTimeout = 500 * time.Millisecond
 )
 
-// hints asks the admin API about likely mistakes that AMQP does not report, such as a misspelled address. Because pub and sub
-// must work without that API, hints logs in concurrently with the command's own work, and any failure only means that no hint is
-// shown. A nil *hints is valid, and gives no hints.
+// hints asks the admin API about likely mistakes that AMQP does not report, such as a misspelled address. pub and sub must work
+// without that API, so the login runs in the background, and a failure only means that no hint is shown. A nil *hints is valid,
+// and gives no hints.
 type hints struct {
 	reached context.Context    // done once a connection to the admin API is open, or the login has failed
 	giveUp  time.Time          // when to stop waiting for that connection
 	api     chan *admin.Client // yields the result of openAsMonitor, and is then closed
 }
 
-// startHints logs in to t in the background, for at most timeout. The result can answer only one query, because the admin client
-// is received from hints.api only once.
+// startHints logs in to t in the background, for at most timeout. The result is good for only one hint, because hints.api yields
+// the client once.
 func startHints(ctx context.Context, t *target.Target, timeout time.Duration) *hints {
 	reached, markReached := context.WithCancel(ctx)
 	h := &hints{reached: reached, giveUp: time.Now().Add(hintConnectTime), api: make(chan *admin.Client, 1)}

@@ -31,7 +31,7 @@ type connector struct {
 	hints  *hints    // optional warnings from the admin API; set by connect, and may be nil
 }
 
-// connect connects to the selected nodes. name is both the container-id and the producer name; if empty, a random name is used.
+// connect connects to the selected nodes. The name is the container-id and the producer name, and is random if empty.
 func (c *connector) connect(cmd *cobra.Command, name string, wantsHints bool) (*client.Client, error) {
 	if err := c.prepare(cmd); err != nil {
 		return nil, err

@@ -98,9 +98,8 @@ func hasExpired(encoded []byte) bool {
 	return expiry != 0 && expiry <= time.Now().UnixMilli()
 }
 
-// checkExpiry returns an error if the import has read expired messages. The import counts these messages itself, because the drop
-// counters of the receiving backlogs would show the loss too late: a backlog first stores an expired message, and drops it a
-// little later.
+// checkExpiry returns an error if the import has read expired messages. The backlogs' drop counters would show this loss too
+// late, because a backlog first stores an expired message, and drops it a little later.
 func (p *pub) checkExpiry() error {
 	if p.expired == 0 {
 		return nil
@@ -109,8 +108,8 @@ func (p *pub) checkExpiry() error {
 		"they are dropped, unless the destination has dead-letter-expired: true", human.Plural(p.expired, "message"))
 }
 
-// explainStop adds the line number to the error of an import that has failed, and returns advice on how to continue.
-// inputErr is the reason why the next line was not published, or nil.
+// explainStop adds the line number to the error of a failed import, and returns advice on how to continue. inputErr is set if the
+// import stopped at unreadable input or an interrupt.
 func (p *pub) explainStop(r *pubResult, inputErr error) string {
 	if r.Error == "" && inputErr == nil {
 		return ""

@@ -30,11 +30,11 @@ type destination struct {
 	before  map[uint64]admin.Subscription // the queue and durable subscriptions before the import, by ID
 }
 
-// inspectDestination records the state of address before an import. The publisher with containerID must already be attached,
-// because finding its link proves that the admin API describes the right cluster and address.
+// inspectDestination records the state of address before an import. The import's publisher must already be attached, because
+// finding its link proves that the admin API describes the right cluster and address.
 //
-// It returns an error unless address is known to have a backlog or a subscriber. As an exception, it returns nil, nil if the
-// admin API cannot be used but address has the form /queues/NAME, which creates the queue if necessary.
+// It returns an error unless the address is known to have a receiver. An address of the form /queues/NAME always has one, because
+// the queue is created if necessary. For such an address, an unusable admin API gives nil, nil.
 func (p *pub) inspectDestination(ctx context.Context, address, containerID string) (*destination, error) {
 	encodedName, isQueue := strings.CutPrefix(address, "/queues/")
 	if isQueue {
@@ -142,7 +142,8 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 	if len(d.before)+len(after) == 0 {
 		return fmt.Sprintf("warning: %q has no queue or durable subscription, so the messages were not stored\n", d.address), nil
 	}
-	// The sum and the maximum of the newly stored messages, over the backlogs that have dropped nothing.
+	// These count only the backlogs whose limits dropped nothing. storedInAll is the sum of their new messages, and storedInOne
+	// is the most that one backlog got.
 	var storedInAll, storedInOne uint64
 	var drops []string
 	for id, backlog := range after {

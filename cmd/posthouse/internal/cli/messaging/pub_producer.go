@@ -14,10 +14,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// withMessageIDs implements --producer. It wraps the function next, which yields the messages, so that the messages before --from
-// are skipped, and each message gets an ID made of its number and a hash of its content. A rerun repeats the same IDs, so the
-// node discards the duplicates. The number keeps two equal lines apart, and the hash gives a line a new ID if it was edited
-// between runs.
+// withMessageIDs implements --producer. It wraps a source of messages, skips the messages before --from, and gives each remaining
+// message an ID. A rerun repeats the same IDs, so the node discards the duplicates.
+//
+// An ID is the message's number and a hash of its content. The number keeps two equal lines apart, and the hash gives an edited
+// line a new ID.
 func (p *pub) withMessageIDs(next func() (client.Message, error)) (func() (client.Message, error), error) {
 	switch {
 	case p.producer == "":
@@ -74,8 +75,7 @@ func (p *dedupTracker) outsideWindow() bool {
 	return p.messages > p.window.Messages || time.Since(p.start) >= p.window.Time
 }
 
-// advice returns text that tells the user how to safely publish the messages that were not accepted. The parameter from is the
-// value of --from.
+// advice tells the user how to safely publish the messages that were not accepted. It takes the value of --from.
 func (p *dedupTracker) advice(from int, r *pubResult) string {
 	switch {
 	case p.window == (client.DedupWindow{}):

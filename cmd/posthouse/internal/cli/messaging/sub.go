@@ -184,9 +184,9 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 // countHint is for users who know --max-messages from Kafka's console consumer, where the flag means --count.
 const countHint = "to read only N messages, use --count N"
 
-// subscribe attaches the consumer, and asks for confirmation if the attach would lower a limit of an existing subscription. The
-// command cannot look up the current limits, because the user may have no access to the admin API. Instead, the first attach asks
-// the node to refuse lower limits. If the node does refuse, subscribe prompts the user, and attaches again without that request.
+// subscribe attaches the consumer, and asks for confirmation before lowering a limit of an existing subscription. The user may
+// have no access to the admin API, so the command cannot look up the current limits. Instead, it first attaches with
+// RefuseLowerLimits. If the node refuses, the command prompts, and attaches again without that option.
 func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (*client.Consumer, error) {
 	subscription := client.Subscription{
 		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
@@ -309,8 +309,9 @@ func (s *sub) printMessage(view output.MessageView, out, stderr io.Writer) error
 	return err
 }
 
-// printGap reports the messages lost before a delivery. Messages can also bypass a subscription, at nodes that were partitioned
-// when the subscription was created. Their number is only an upper bound and may not be known yet, so it is reported separately.
+// printGap reports the messages lost before a delivery. A node that was partitioned when the subscription was created may have
+// accepted messages without storing them. That loss gets separate lines, because its size is only an upper bound, or is not known
+// yet.
 func printGap(w io.Writer, g *client.Gap) {
 	partitioned := g.Causes[client.CausePartitioned]
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {

@@ -40,8 +40,7 @@ func limitProperties(l model.Limits) (list []property) {
 	return list
 }
 
-// clientField returns the name of f's field in client.Limits, and the factor that converts a value from model.Limits to that
-// field.
+// clientField returns the name of a limit's field in client.Limits, and the factor that converts from the unit of model.Limits.
 func clientField(f model.LimitField) (name string, unit int64) {
 	name = strings.ToUpper(f.Name[:1]) + f.JSONName()[1:]
 	if f.Unit == model.Millis {

@@ -57,8 +57,8 @@ func listAll[Row any](l *listing, getPage func(admin.ListConnectionsRequest) (pa
 	}
 }
 
-// listWithRates calls list twice, --rate apart, and returns the rows of the first listing. A row whose key is in both listings is
-// replaced by the result of withRates. The second call is skipped if --rate is 0 or ctx is canceled.
+// listWithRates measures rates by listing twice, --rate apart. It returns the rows of the first listing. A row that is in both
+// listings has the newer values and the rates. There is no second listing if --rate is 0 or ctx is canceled.
 func listWithRates[Row any, Key comparable](ctx context.Context, l *listing, list func(context.Context) (page[Row], error),
 	key func(Row) Key, withRates func(now, before Row, seconds float64) Row) (page[Row], error) {
 	began := time.Now()

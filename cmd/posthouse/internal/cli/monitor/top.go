@@ -65,8 +65,8 @@ The exit code is 1 if part of the report is unavailable.`,
 }
 
 // top holds the latest data for each part of the screen: the cluster, the subscriptions and the links, or with --traffic only the
-// traffic. Each part is polled by its own goroutine. When a Raft group has no leader, another part's request may hang, but the
-// cluster part still updates and shows the cause.
+// traffic. Each part has its own polling goroutine, because a request may hang while a Raft group has no leader. The cluster part
+// then still updates, and shows the cause.
 type top struct {
 	*command.Env
 	interval     time.Duration

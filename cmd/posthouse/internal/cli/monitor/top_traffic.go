@@ -93,7 +93,7 @@ func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 	return r
 }
 
-// previousSample returns the entry of x's node in the previous sample, or nil if the node has no entry or has restarted since.
+// previousSample returns a node's earlier counters, or nil if the node is new or has restarted since.
 func previousSample(before *admin.NetworkTraffic, x *admin.NodeTraffic) *admin.NodeTraffic {
 	i := slices.IndexFunc(before.Nodes, func(o admin.NodeTraffic) bool { return o.Node == x.Node && o.Started.Equal(x.Started) })
 	if i < 0 {

@@ -9,7 +9,7 @@ import (
 )
 
 // lines renders top --traffic. The table of nodes comes first and is never shortened. The tables of neighbors and addresses share
-// what remains of height rows.
+// the remaining rows.
 func (r *networkRates) lines(width, height int) []string {
 	out := []string{fmt.Sprintf("%s  network %s, seen from node %s; rates per second", r.Time.Local().Format(time.TimeOnly), r.ID, r.Node), ""}
 	out = append(out, r.nodeLines(width)...)

@@ -36,7 +36,7 @@ func NewProgress(w io.Writer, label string, total int64) *Progress {
 // Add records that n more bytes are done.
 func (p *Progress) Add(n int) {
 	p.done += int64(n)
-	// The total may be too low an estimate. Keep it above p.done, because the bar disappears once it is full.
+	// The total may be an underestimate. Keep it above p.done, because a full bar disappears.
 	p.total = max(p.total, p.done+1)
 	if p.bar != nil {
 		if p.bar.GetMax64() != p.total {

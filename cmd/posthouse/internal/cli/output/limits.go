@@ -30,8 +30,8 @@ func WarnIgnoredLimits(w io.Writer, requested, got model.Limits) {
 	}
 }
 
-// LimitLines returns a line with the main limits (max-messages, max-bytes, max-age and overflow), and a line for each other limit
-// that is set. If the parameter all is true, the limits that are not set are included too.
+// LimitLines returns one line with the main limits (max-messages, max-bytes, max-age and overflow), and then a line for each
+// other limit. Other limits that are unset appear only if the last argument is true.
 func LimitLines(l model.Limits, expiresOnlyIfEmpty, all bool) []string {
 	var main, others []string
 	for _, limit := range human.Limits(l) {

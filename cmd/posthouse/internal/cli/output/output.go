@@ -21,8 +21,8 @@ type Printer struct {
 	Stdout io.Writer
 }
 
-// Print prints v as JSON or with printText, as --output selects. printText need not check for write errors. Control characters in
-// the output are escaped, because most results contain text that a client chose.
+// Print prints v as JSON or with printText, as --output selects, and escapes control characters. printText need not check for
+// write errors.
 func Print[T any](p Printer, v T, printText func(io.Writer, T)) error {
 	if p.Format == "json" {
 		return JSON(p.Stdout, v)

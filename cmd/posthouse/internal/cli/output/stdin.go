@@ -25,7 +25,7 @@ func (i interruptible) Read(b []byte) (int, error) {
 	if err := i.ctx.Err(); err != nil {
 		return 0, err
 	}
-	// Do not read directly into b, because after an interrupt the goroutine may still write to its buffer when Read has returned.
+	// The goroutine needs its own buffer, because after an interrupt it outlives this call, and must not write to b.
 	buf := make([]byte, len(b))
 	var n int
 	done := make(chan error, 1)

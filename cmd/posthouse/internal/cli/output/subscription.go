@@ -19,9 +19,8 @@ func AttachmentText(s *admin.Subscription) string {
 	return s.AttachedNode
 }
 
-// IsIdle reports whether reason, which says why a subscription is delivering no messages, only means that there is nothing to
-// deliver. unmatched is the number of messages that did not match the subscription's selector. If messages were published but
-// none has matched, the selector is probably wrong, so that case is not idle.
+// IsIdle reports whether a blocked reason only means that there is nothing to deliver. A subscription whose selector has refused
+// every message so far (unmatched > 0) is not idle, because the selector is probably wrong.
 func IsIdle(reason string, unmatched uint64) bool {
 	return reason == "empty" || (reason == "no-messages-yet" && unmatched == 0)
 }

@@ -34,9 +34,10 @@ you can omit ADDRESS if there is only one dead-letter queue.`,
 	}, newDeadLettersList(env), newDeadLettersShow(env), newDeadLettersRequeue(env), newDeadLettersPurge(env))
 }
 
-// deadLetterAddress returns the dead-letter queue that args name, or the only dead-letter queue if args is empty. If the queue
-// has not been created yet, the function prints a note (or emptyResult as JSON) and returns "". If anyQueue is set, args may also
-// name a queue that the policy no longer uses for dead letters.
+// deadLetterAddress returns the dead-letter queue named on the command line, or else the only one. If anyQueue is set, it also
+// accepts a queue that the policy does not use for dead letters.
+//
+// If the queue has not been created yet, the function prints a note (or emptyResult as JSON) and returns "".
 func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQueue bool,
 	emptyResult func(address string) any) (address string, err error) {
 	all, err := env.Admin.DeadLetterQueues(cmd.Context())

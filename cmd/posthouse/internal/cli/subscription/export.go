@@ -71,8 +71,8 @@ func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out,
 				return exported, nil
 			}
 			if part.Offset == 0 {
-				// A large message arrives in several parts, and this part starts a new message. Discard any incomplete message in
-				// the buffer, which has left the backlog since the previous page.
+				// This part starts a new message. The buffer may hold the start of a large message that left the backlog before
+				// its remaining parts were read, so discard the buffer.
 				encoded = nil
 			}
 			if encoded, err = base64.StdEncoding.AppendDecode(encoded, []byte(part.Data)); err != nil {

@@ -112,8 +112,8 @@ func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.Subscription
 func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep bool, confirm *command.Confirmation) error {
 	s, err := env.Admin.Subscription(cmd.Context(), ref)
 	if errors.Is(err, admin.ErrForbidden) {
-		// Report the error of a dry-run purge instead of err. err names the role needed to read the subscription, which would
-		// mislead the user, because that role is not enough to purge.
+		// err names the role needed to read the subscription, but that role is not enough to purge. Try a dry-run purge, whose
+		// error names the right role.
 		_, refusal := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
 		return cmp.Or(refusal, err)
 	}
@@ -142,8 +142,7 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 	return env.Out.Printf(done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
 }
 
-// erasedText returns a suffix for the description of a purge, or "". A purge can also erase messages that were dropped earlier
-// and were still recoverable, and the suffix counts those messages.
+// erasedText describes the recoverable messages from earlier drops that a purge erases, as a suffix, or returns "".
 func erasedText(verb string, r admin.DropResult) string {
 	if r.Erased == 0 {
 		return ""

@@ -75,8 +75,7 @@ func pauseRequest(until string) (*admin.PauseRequest, error) {
 	return nil, exit.Usagef("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
 }
 
-// printPauseState returns a function that prints the state of a subscription's pause. The parameter otherwise is the text to
-// print if the subscription is not paused.
+// printPauseState returns a function that describes a subscription's pause, or prints the given text if there is no pause.
 func printPauseState(otherwise string) func(io.Writer, admin.Subscription) {
 	return func(w io.Writer, s admin.Subscription) {
 		text := otherwise

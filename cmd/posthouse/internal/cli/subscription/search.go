@@ -20,7 +20,7 @@ type search struct {
 
 	subscription string // only for dead letters: the originating subscription
 
-	dropped bool // The fields dropped and filter select dropped messages instead of the backlog. Only peek uses them.
+	dropped bool // Only peek searches the dropped messages, with the filter below.
 	filter  admin.DropFilter
 }
 

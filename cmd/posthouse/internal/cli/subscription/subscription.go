@@ -129,8 +129,8 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t.Flush()
 }
 
-// addressText returns the cell for ADDRESS. A queue's address is its name, which is not repeated because that would widen the
-// table.
+// addressText returns the cell for ADDRESS. To keep the table narrow, it does not repeat a queue's name, which is also its
+// address.
 func addressText(s *admin.Subscription) string {
 	if s.Queue {
 		return "(queue)"
@@ -455,8 +455,8 @@ func overflowText(s *admin.Subscription) string {
 	return text
 }
 
-// lossText summarizes a subscription's losses: its dropped messages, plus the upper bound on its partition loss (the messages
-// that were published at nodes that were partitioned when the subscription was created).
+// lossText returns a subscription's number of dropped messages, and adds any loss whose exact size is unknown, as in "12 + at
+// most 3" or "12 + unknown".
 func lossText(s *admin.Subscription) string {
 	text := human.Count(s.Dropped)
 	switch i := s.PartitionLoss; {

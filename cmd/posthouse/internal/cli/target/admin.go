@@ -19,8 +19,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// CheckUserFilter handles commands whose own --user flag is a filter that shadows the global --user. It returns a usage error if
-// a password is given without a login name, because the user probably mistook the filter for the login.
+// CheckUserFilter catches users who mistake a command's own --user flag, which is a filter, for the login. It returns a usage
+// error if that filter and a password are given, but no login name.
 func (f *Flags) CheckUserFilter(cmd *cobra.Command) error {
 	env := fromEnvironment()
 	switch filter := cmd.LocalNonPersistentFlags().Lookup("user"); {
@@ -66,9 +66,11 @@ func HasLevel(user admin.Identity, wanted auth.Level) bool {
 // Nodes returns the URLs of the target's nodes, without a login. The caller must not modify the result.
 func (t *Target) Nodes() []*url.URL { return t.nodes }
 
-// PeerURL returns the URL of a peer, which is a node whose HOST:PORT another node has reported. The user did not choose that
-// address, so it must not receive the user's credentials unchecked. If the target has a login, PeerURL therefore returns an error
-// unless a CA that the user configured will verify the peer, or the peer and all of the target's nodes are on loopback addresses.
+// PeerURL returns the URL for a HOST:PORT that another node has reported. The user did not choose that address, so it may not be
+// safe to send credentials there. If the target has a login, PeerURL fails unless one of these holds:
+//
+//   - The user has configured a CA that will verify the peer.
+//   - The peer and all of the target's nodes are on loopback addresses.
 func (t *Target) PeerURL(address string) (string, error) {
 	peer := &url.URL{Scheme: t.URL.Scheme, Host: address}
 	staysLocal := !isRemote(peer) && !slices.ContainsFunc(t.nodes, isRemote)

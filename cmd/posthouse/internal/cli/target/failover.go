@@ -28,8 +28,8 @@ const (
 	probeStagger = 200 * time.Millisecond
 )
 
-// chooseNode returns a ready node, preferring the nodes early in the list. If no node is ready, it returns the first node that
-// responds, because that node can still explain the outage, or else nil. The probes use the login of client.
+// chooseNode returns a ready node, preferring the nodes early in the list. If none is ready, it returns the first node that
+// responds, which can still explain the outage. If none responds, it returns nil. The probes use the client's login.
 func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url.URL {
 	ctx, cancel := context.WithTimeout(ctx, nodeTimeout+time.Duration(len(nodes))*probeStagger)
 	defer cancel()

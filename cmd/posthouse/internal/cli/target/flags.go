@@ -101,7 +101,7 @@ type Settings struct {
 	User     string `yaml:"user,omitempty" json:"user,omitempty"`
 	Password Secret `yaml:"password,omitempty" json:"-"`
 	Token    Secret `yaml:"token,omitempty" json:"-"`
-	// TokenFile replaces Token for an issuer's token (a JWT), which is short-lived and must be reread from its file.
+	// TokenFile is set instead of Token for an issuer's token (a JWT), which is short-lived and must be reread.
 	TokenFile      string `yaml:"token-file,omitempty" json:"tokenFile,omitempty"`
 	AllowPlaintext bool   `yaml:"allow-plaintext,omitempty" json:"allowPlaintext,omitempty"`
 
@@ -176,8 +176,8 @@ func (f *Flags) SelectedContext(file *ContextsFile) string {
 	return cmp.Or(f.contextName, os.Getenv("POSTHOUSE_CONTEXT"), file.Current)
 }
 
-// sources returns the sources in order of precedence. The result saved points to the selected context's entry in that list. The
-// entry is empty if no context is selected.
+// sources returns the sources in order of precedence. It also returns the context's entry in that list, which is empty if no
+// context is selected.
 func (f *Flags) sources() (all []*Settings, saved *Settings, err error) {
 	flags, err := f.Read()
 	if err != nil {

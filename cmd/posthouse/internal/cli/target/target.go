@@ -24,9 +24,8 @@ type Target struct {
 	URL           *url.URL   // the node in use, which OpenAdmin chooses from nodes
 	TLS           bool
 	CA, Cert, Key string // PEM files
-	// hasOwnCA means that the field CA is set, and is the context's CA if a context applies. PeerURL then allows sending the
-	// login to other nodes that this CA has signed. The system's CAs are not enough for that, because they also sign the
-	// certificates of unrelated hosts.
+	// hasOwnCA lets PeerURL send the login to any node that Target.CA has signed. It is true if the user has configured a CA. If
+	// a context applies, that must be the context's CA. The system's CAs do not count, because they also sign unrelated hosts.
 	hasOwnCA       bool
 	tlsConfig      *tls.Config // set by Select
 	User, Password string
@@ -70,9 +69,9 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	return t, nil
 }
 
-// AdminTargetFor lets a command that uses AMQP also use the admin API. The parameter node is the command's AMQP target, from
-// Select. The result is the admin API that is configured together with that target. It reuses the AMQP login, so there is never a
-// prompt. The result is nil if there is no such API, or if a request would expose the login.
+// AdminTargetFor lets a command that uses AMQP also use the admin API. Given the AMQP target from Select, it returns the admin
+// API that is configured with that target. It reuses the AMQP login, so it never prompts. It returns nil if there is no such API,
+// or if a request would expose the login.
 func (f *Flags) AdminTargetFor(node *Target) *Target {
 	flags := *f
 	// Do not read the secret files again, because they may be pipes that Select has consumed.
