@@ -274,10 +274,7 @@ func TestPowerLossPreservesCompletedWrites(t *testing.T) {
 		"commit.before", "commit.done", "flush.before", "flush.done", "record.committed", "record.durable",
 		"reseed.marked", "reseed.discarded", "reseed.done",
 	}
-	seeds := 3
-	if testing.Short() {
-		seeds = 1
-	}
+	const seeds = 3
 	for _, point := range points {
 		for seed := range testenv.Seeds(seeds) {
 			t.Run(fmt.Sprintf("%s/%d", point, seed), func(t *testing.T) {

@@ -759,7 +759,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/marks.go", `through = c.maybeSeen //`, `through = 0 //`}},
+		edits: []edit{{"waypoint/internal/leader/marks.go", `through = c.maybeSeen`, `through = 0`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04RouterDeathRaisesDeliveryCount",
 		assertion: `delivery counts \[0 0\], want \[1 1\]`,
 	},
@@ -792,10 +792,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "refused-but-delivered", guarantee: "G6",
-		edits: []edit{{"router/internal/forward/publisher/route.go", `p.noteRejection() // before the outcome returns its credit
-		m.Refuse(delivery.Rejected, admission.Err, b)`, `p.noteRejection()
-		r.distribute(m, b)`}},
-		pkg: "./router/internal/forward", test: "TestG06RejectedPublishIsNotDelivered",
+		edits: []edit{{"router/internal/forward/publisher/route.go", `m.Refuse(delivery.Rejected, admission.Err, b)`, `r.distribute(m, b)`}},
+		pkg:   "./router/internal/forward", test: "TestG06RejectedPublishIsNotDelivered",
 		assertion: `want only the message that was not rejected`,
 	},
 	{
@@ -1050,7 +1048,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "seeks-stop-publishes", guarantee: "G15",
-		edits: []edit{{"waypoint/internal/leader/seek.go", `s.hadTurn && publishesWait`, `false`}},
+		edits: []edit{{"waypoint/internal/leader/seek.go", `s.mustYield && publishesWait`, `false`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15SeeksTakeTurnsWithPublishes",
 		assertion: `alice's publish waited`,
 	},
@@ -1085,7 +1083,7 @@ var mutants = []mutant{
 		name: "system-binding-replaces-the-others", guarantee: "G02",
 		edits: []edit{{"router/common/model/exchange.go", `if element != "" && !IsUnbound(element) {`, `if element == "" && false {`}},
 		pkg:   systemPkg, test: systemTest,
-		assertion: `G1: |G16: a message was refused`,
+		assertion: `G1: |G16: a message was refused|-bound\.\d+ does not get a new message.*/\$unbound `,
 	},
 	{
 		name: "system-exclusive-queue-outlives-its-connection", guarantee: "G07",

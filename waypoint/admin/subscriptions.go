@@ -60,8 +60,8 @@ type Subscription struct {
 	ActiveNodes   []string   `json:"activeNodes,omitempty" doc:"With max-active-consumers: the nodes that have an active consumer."`
 	Standby       uint64     `json:"standby,omitempty" doc:"With max-active-consumers: the number of consumers that stand by."`
 
-	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + superseded + messages."`
-	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`
+	Enqueued     uint64            `json:"enqueued" doc:"Messages added: acknowledged + dropped + superseded + messages."`
+	Acknowledged uint64            `json:"acknowledged" doc:"Messages acknowledged since the creation or the last seek."`
 	Dropped      uint64            `json:"dropped" doc:"Messages dropped since the creation or the last seek."`
 	Superseded   uint64            `json:"superseded,omitempty" doc:"Messages that last-value has replaced with newer ones."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`

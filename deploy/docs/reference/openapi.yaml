@@ -4114,7 +4114,7 @@ components:
     Subscription:
       properties:
         acknowledged:
-          description: Messages ever acknowledged.
+          description: Messages acknowledged since the creation or the last seek.
           format: int64
           minimum: 0
           type: integer
@@ -4196,7 +4196,7 @@ components:
           description: A durable subscription's pattern that matches this undeclared queue.
           type: string
         enqueued:
-          description: "Messages ever added: acknowledged + dropped + superseded + messages."
+          description: "Messages added: acknowledged + dropped + superseded + messages."
           format: int64
           minimum: 0
           type: integer

@@ -186,7 +186,7 @@ func TestG13RemovalOutranksTheRemovedMember(t *testing.T) {
 			g.LearnMembers(m)
 		}
 		if got := *g.Members(); got.Version != tc.want.Version || g.MustDiscardCache() != tc.mustDiscardCache {
-			t.Errorf("%s: wrong list %+v, misled: %t", name, got, g.MustDiscardCache())
+			t.Errorf("%s: wrong list %+v, must discard the cache: %t", name, got, g.MustDiscardCache())
 		}
 	}
 }

@@ -115,7 +115,7 @@ func TestG14SuspectsDelayABatchConsumerOnlyOnce(t *testing.T) {
 		}
 		w.commit()
 		if left := w.cursor.Len(); left > 0 {
-			t.Errorf("flushesEachSecond=%v: %d messages are left after one trial", flushesEachSecond, left)
+			t.Errorf("flushesEachSecond=%v: %d messages are left after one isolation", flushesEachSecond, left)
 		}
 	}
 }

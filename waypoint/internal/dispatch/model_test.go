@@ -296,7 +296,7 @@ func (h *history) checkProgress() {
 	}
 }
 
-// window returns how many deliveries a client may have now. A trial must have a cause, and a timer for its end.
+// window returns how many deliveries a client may have now. An isolation must have a cause, and a timer for its end.
 func (h *history) window(c *client) uint64 {
 	t := c.consumer.isolation
 	if !t.isOn() || h.Paused {
@@ -304,7 +304,7 @@ func (h *history) window(c *client) uint64 {
 	}
 	hasCause := slices.ContainsFunc(h.messages, func(m *stored) bool { return m.crashes >= suspectLosses })
 	if wakeAt := h.cursor.Step().WakeAt; !hasCause || wakeAt <= h.Now || wakeAt > t.began+t.length {
-		h.t.Fatalf("at %d, %s is in the trial %+v, and the cursor wakes at %d", h.Now, c.name, t, wakeAt)
+		h.t.Fatalf("at %d, %s is in the isolation %+v, and the cursor wakes at %d", h.Now, c.name, t, wakeAt)
 	}
 	return 1
 }

@@ -115,7 +115,7 @@ func TestMaxAgeAlarmIsRaisedOnceAndClearsWhenDropsEnd(t *testing.T) {
 		want(30*time.Minute, "s1 dropped 1 of 2 map[max-age:1]")
 		ts.restart()
 		if got := ts.connect("r2", 1).receive(); strings.Contains(got, "refusing") {
-			t.Fatalf("a topic that was never full refuses publishes: %s", got)
+			t.Fatalf("a feed that was never full refuses publishes: %s", got)
 		}
 		ts.request(&pb.DropMessagesRequest{Sub: sub, Through: ts.machine.LastSeq()}, nil)
 		want(20*time.Second, "s1 dropped 93 of 95 map[operator:93]")

@@ -120,7 +120,7 @@ func TestRemovedSubscriptionEndsItsLinkAndCanBeRestored(t *testing.T) {
 			ts.wait()
 		}
 		update(true, 10, "s1")
-		c.want("ended 1.1 amqp:resource-deleted", "topics cleared news")
+		c.want("ended 1.1 amqp:resource-deleted", "addresses cleared news")
 		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		c.want("committed 1.1 1") // the client settled it before the link ended
 		c.attach(attachment{sub: sub, gen: 1, credit: 9})

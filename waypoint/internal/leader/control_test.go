@@ -98,7 +98,7 @@ func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 		}
 		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		skip(1, 0, true) // acknowledged
-		skip(4, 0, true) // in another topic
+		skip(4, 0, true) // in another feed
 		skip(9, 0, true) // not yet published
 		skip(2, 1, false)
 		skip(2, 1, true) // the request is idempotent

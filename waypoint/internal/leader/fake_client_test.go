@@ -260,7 +260,7 @@ func show(m rpc.Message) string {
 		}
 		return s
 	case *pb.AddressStatus:
-		s := "topics"
+		s := "addresses"
 		for _, f := range m.Refusing {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Address, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
 		}

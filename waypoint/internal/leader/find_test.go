@@ -60,7 +60,7 @@ func TestG17FindReportsEachSubscription(t *testing.T) {
 		c.accept(onLink{sub: consumed, gen: 1}, wantSeqs(t, c, "1 2")[0])
 		ts.wantFindings(findColor("blue"), "2 s1 in-flight", "2 s2 waiting", "2 s3 waiting", "2 s4 waiting", "2 s5 not-for-it")
 
-		// Once its topic is trimmed, only the selector tells that s4 did not get the red message.
+		// Once its feed is trimmed, only the selector tells that s4 did not get the red message.
 		c.attach(attachment{sub: blue, gen: 1, credit: 1})
 		c.accept(onLink{sub: blue, gen: 1}, wantSeqs(t, c, "2")...)
 		ts.sleep(10 * time.Second)
@@ -150,7 +150,7 @@ func TestFindListsManySubscriptionsInPages(t *testing.T) {
 	})
 }
 
-// A search reads each topic in batches, and must merge them without skipping or repeating a message.
+// A search reads each feed in batches, and must merge them without skipping or repeating a message.
 func TestG07FindMergesManySelectorsInBatches(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const selectors = 100

@@ -101,7 +101,7 @@ func TestG04DuplicateIsDetectedAcrossALeaderChange(t *testing.T) {
 	}
 }
 
-// A refused message is not remembered. A duplicate of a stored one is acknowledged even while the topic refuses.
+// A refused message is not remembered. A duplicate of a stored one is acknowledged even while the feed refuses.
 func TestRefusedMessageIsNotRemembered(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})

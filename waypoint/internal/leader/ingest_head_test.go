@@ -36,7 +36,7 @@ func TestIngestStoresTheGroupAndTheDeliveryTime(t *testing.T) {
 	})
 }
 
-// A message is refused if max-age would drop it before it is due, in its queue or in every subscription of its topic.
+// A message is refused if max-age would drop it before it is due, in its queue or in every subscription of its feed.
 func TestDelayBeyondMaxAgeIsRefused(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		minute := model.Limits{MaxAgeMS: 60_000}

@@ -71,7 +71,7 @@ func TestG06PatternLimitsAreExact(t *testing.T) {
 	})
 }
 
-// A message ID is unique only within its address, although the addresses share the pattern's topic.
+// A message ID is unique only within its address, although the addresses share the pattern's feed.
 func TestG01PatternDeduplicatesPerAddress(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("n.*", model.Limits{})

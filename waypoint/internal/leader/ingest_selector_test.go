@@ -92,7 +92,7 @@ func TestFullSubscriptionRefusesOnlyWhatItSelects(t *testing.T) {
 	})
 }
 
-// A duplicate is recognized as long as any topic that stored it exists.
+// A duplicate is recognized as long as any feed that stored it exists.
 func TestG04DuplicateIsDetectedWhileAnyOfItsFeedsExists(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		all, red := ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{})
@@ -120,7 +120,7 @@ func TestG04DuplicateIsDetectedWhileAnyOfItsFeedsExists(t *testing.T) {
 	})
 }
 
-// A payload that several topics store is written once, and each of them delivers it in one piece.
+// A payload that several feeds store is written once, and each of them delivers it in one piece.
 func TestSelectorsSharePayload(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{}),

@@ -162,15 +162,15 @@ func TestRefusalsAreRemembered(t *testing.T) {
 		a := ts.connect("r1", 1)
 		a.publish("news", "1", "2", "3")
 		a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 4, Canceled: true}}})
-		a.want("welcome stream 1 last 0", "ack through 3 refused 3(limit s1 2/2)", "topics refusing news(s1 2/2)",
+		a.want("welcome stream 1 last 0", "ack through 3 refused 3(limit s1 2/2)", "addresses refusing news(s1 2/2)",
 			"ack through 4 refused 4(canceled)")
 		ts.restart()
 		b := ts.reconnect(a)
-		b.want("welcome stream 1 last 4 refused 3(limit) refused 4(canceled)", "topics refusing news(s1 2/2)")
+		b.want("welcome stream 1 last 4 refused 3(limit) refused 4(canceled)", "addresses refusing news(s1 2/2)")
 		b.send(&pb.AckRefusals{Through: 3})
 		b.disconnect()
 		c := ts.reconnect(b)
-		c.want("welcome stream 1 last 4 refused 4(canceled)", "topics refusing news(s1 2/2)")
+		c.want("welcome stream 1 last 4 refused 4(canceled)", "addresses refusing news(s1 2/2)")
 	})
 }
 
@@ -391,7 +391,7 @@ func TestMalformedRequestsAreRefused(t *testing.T) {
 			t.Fatalf("got refusals %+v, want one", out.Refused)
 		}
 		if _, ok := ts.machine.FindFeed(shard.Unfiltered("other")); ok {
-			t.Error("a refused cursor created a topic")
+			t.Error("a refused cursor created a feed")
 		}
 	})
 }

@@ -126,7 +126,7 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
 		p.receive()
 		p.publish("news", "small")
-		p.want("ack through 1", "topics refusing news(s1 1/1)")
+		p.want("ack through 1", "addresses refusing news(s1 1/1)")
 		p.sendPart(uploadPart{upload: 2, offset: 0, size: 100})
 		p.sendPart(uploadPart{upload: 2, offset: 100, size: 100}) // sent before the refusal arrived
 		p.want("upload 2 refused(limit)", "upload 2 refused(canceled)")
@@ -136,7 +136,7 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		set(rpc.LevelFull, model.ReasonMemory)
 		p.sendPart(uploadPart{upload: 3, offset: 0, size: 100})
 		p.sendPart(uploadPart{upload: 1, offset: 100, size: 100})
-		p.want("topics pressure full(memory, 1000 ms)", "upload 3 refused(memory)", "upload 1 stored 200")
+		p.want("addresses pressure full(memory, 1000 ms)", "upload 3 refused(memory)", "upload 1 stored 200")
 		p.publishHead(uploadHead{upload: 1, tailSize: 200, body: "head"})
 		p.want("ack through 2")
 		set(rpc.LevelOK, 0)
@@ -144,17 +144,17 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		// Only a full disk aborts an admitted upload, which frees its space.
 		p.receive()
 		p.send(&rpc.UploadPart{Upload: 4, Address: "other", Payload: make([]byte, 100)})
-		p.want("topics", "upload 4 stored 100")
+		p.want("addresses", "upload 4 stored 100")
 		set(rpc.LevelFull, model.ReasonDisk)
 		p.sendPart(uploadPart{upload: 4, offset: 100, size: 100})
-		p.want("topics pressure full(disk, 1000 ms)", "upload 4 refused(disk)")
+		p.want("addresses pressure full(disk, 1000 ms)", "upload 4 refused(disk)")
 		if n, bytes := ts.machine.UploadUsage(); n != 0 {
 			t.Errorf("%d uploads of %d bytes remain, want none", n, bytes)
 		}
 	})
 }
 
-// A first part that does not fit is refused. It makes the topic refuse, unless it could never fit.
+// A first part that does not fit is refused. It makes the feed refuse, unless it could never fit.
 func TestFirstPartReachesLimit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
@@ -164,7 +164,7 @@ func TestFirstPartReachesLimit(t *testing.T) {
 		p.sendPart(uploadPart{upload: 1, offset: 0, size: 1000})
 		p.want("upload 1 refused(size)")
 		p.sendPart(uploadPart{upload: 2, offset: 0, size: 500})
-		p.want("topics refusing news(s1 994/1000)", "upload 2 refused(limit)")
+		p.want("addresses refusing news(s1 994/1000)", "upload 2 refused(limit)")
 		if n := ts.raft.count(); ts.cursor(1).Backlog.Messages != 1 || len(ts.raft.all()[n-1].Part) != 0 {
 			t.Error("the refused part was stored")
 		}

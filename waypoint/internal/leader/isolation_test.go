@@ -264,7 +264,7 @@ func TestG15PublisherHasACooldownAfterALongCommand(t *testing.T) {
 	})
 }
 
-// A pattern's topic stores the address with each message, so a long one counts toward its limits, and those of no other.
+// A pattern's feed stores the address with each message, so a long one counts toward its limits, and those of no other.
 func TestG15LongAddressesCountInPatterns(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		address := "n." + strings.Repeat("x", 998)

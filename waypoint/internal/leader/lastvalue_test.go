@@ -163,7 +163,7 @@ func TestG14DiskFollowsTheNumberOfKeys(t *testing.T) {
 		}
 		ts.sleep(5 * time.Second)
 		if feed, _ := ts.machine.Feed(ts.cursor(sub).Feed); feed.Stored.Messages != 30 {
-			t.Errorf("the topic stores %d messages for 30 keys", feed.Stored.Messages)
+			t.Errorf("the feed stores %d messages for 30 keys", feed.Stored.Messages)
 		}
 	})
 }

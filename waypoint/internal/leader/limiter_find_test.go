@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Searches for random targets in a topic with sparse seqs, in the cache and on disk, compared with a linear scan.
+// Searches for random targets in a feed with sparse seqs, in the cache and on disk, compared with a linear scan.
 func TestFinderAgreesWithALinearScan(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 100 * message.Overhead }, func(t *testing.T, ts *testShard) {
 		rnd := testenv.Rand(6)

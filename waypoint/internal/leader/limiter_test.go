@@ -78,7 +78,7 @@ func TestG06MaxAgeDropsMessagesOnTimeWithoutTraffic(t *testing.T) {
 	}
 }
 
-// A topic refuses until the backlog has fallen to 90% of the limit.
+// A feed refuses until the backlog has fallen to 90% of the limit.
 func TestFullFeedRefusesUntilTheLowMark(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
@@ -92,8 +92,8 @@ func TestFullFeedRefusesUntilTheLowMark(t *testing.T) {
 		p.want("ack through 121 refused 121(limit s1 91/100)")
 		c.accept(onLink{sub: sub, gen: 1}, d[9])
 		p.publishN("news", bodySet{count: 11, size: 2})
-		p.want("topics cleared news", "ack through 132 refused 132(limit s1 100/100)", "topics refusing news(s1 100/100)")
-		// A message that alone exceeds max-bytes does not make the topic refuse others.
+		p.want("addresses cleared news", "ack through 132 refused 132(limit s1 100/100)", "addresses refusing news(s1 100/100)")
+		// A message that alone exceeds max-bytes does not make the feed refuse others.
 		one := ts.subscribe("big", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
 		p.receive()
 		p.publishN("big", bodySet{count: 1, size: 2000})
@@ -103,7 +103,7 @@ func TestFullFeedRefusesUntilTheLowMark(t *testing.T) {
 		p.publishN("big", bodySet{count: 10, size: 100})
 		p.receive()
 		ts.unsubscribe(one)
-		p.want("topics cleared big")
+		p.want("addresses cleared big")
 	})
 }
 

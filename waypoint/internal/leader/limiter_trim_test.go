@@ -23,12 +23,12 @@ func (ts *testShard) feedOf(address string) shard.Feed {
 	ts.t.Helper()
 	feed, ok := ts.machine.FindFeed(shard.Unfiltered(address))
 	if !ok {
-		ts.t.Fatalf("no topic %s", address)
+		ts.t.Fatalf("no feed %s", address)
 	}
 	return feed
 }
 
-// Acknowledged messages are trimmed in large ranges under load, and completely when the topic is idle.
+// Acknowledged messages are trimmed in large ranges under load, and completely when the feed is idle.
 func TestTrimsAreLargeUnderLoadAndCompleteWhenIdle(t *testing.T) {
 	withShard(t, func(c *Config) { c.TrimBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})

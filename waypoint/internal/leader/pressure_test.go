@@ -23,17 +23,17 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		// The warn and low levels refuse nothing.
 		set(rpc.LevelWarn)
 		a.publish("news", "one")
-		a.want("topics pressure warn(disk, 1000 ms)", "ack through 1")
-		c.want("topics pressure warn(disk, 1000 ms)", "deliver 1.1 #1 one")
+		a.want("addresses pressure warn(disk, 1000 ms)", "ack through 1")
+		c.want("addresses pressure warn(disk, 1000 ms)", "deliver 1.1 #1 one")
 		set(rpc.LevelLow)
 		a.publish("news", "two")
-		a.want("topics pressure low(disk, 1000 ms)", "ack through 2")
-		c.want("topics pressure low(disk, 1000 ms)", "deliver 1.1 #2 two")
+		a.want("addresses pressure low(disk, 1000 ms)", "ack through 2")
+		c.want("addresses pressure low(disk, 1000 ms)", "deliver 1.1 #2 two")
 		set(rpc.LevelFull)
 		// A publish that was already on its way is stored.
 		a.publish("news", "three")
-		a.want("topics pressure full(disk, 1000 ms)", "ack through 3")
-		c.want("topics pressure full(disk, 1000 ms)", "deliver 1.1 #3 three")
+		a.want("addresses pressure full(disk, 1000 ms)", "ack through 3")
+		c.want("addresses pressure full(disk, 1000 ms)", "deliver 1.1 #3 three")
 		time.Sleep(time.Second) // on the fake clock
 		a.publish("news", "four")
 		a.publish("other", "five")
@@ -46,8 +46,8 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		// The end of the pressure is broadcast even without publishes.
 		set(rpc.LevelOK)
 		waitForTick(t, ts)
-		a.want("topics")
-		c.want("topics")
+		a.want("addresses")
+		c.want("addresses")
 		a.publish("news", "six")
 		a.want("ack through 6")
 	})
@@ -78,13 +78,13 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 			a.publish("news", strings.Repeat("x", 1000)) // the first is in flight and the others are queued
 		}
 		waitForTick(t, ts)
-		a.want("topics pressure low(memory, 1000 ms)")
+		a.want("addresses pressure low(memory, 1000 ms)")
 		if n := ts.memory.Used(); n < 6*1000 || n > 8*1000 {
 			t.Errorf("unexpected queue size of %d bytes", n)
 		}
 		ts.memory.Add(5000) // queued at another leader
 		waitForTick(t, ts)
-		a.want("topics pressure full(memory, 1000 ms)")
+		a.want("addresses pressure full(memory, 1000 ms)")
 		ts.raft.release()
 		ts.wait()
 		if got := a.receive(); !strings.Contains(got, "ack through 7 refused 2(memory)") || !strings.Contains(got, "7(memory)") {
@@ -95,7 +95,7 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		if n := ts.memory.Used(); n != 0 {
 			t.Errorf("unexpected queue size of %d bytes", n)
 		}
-		if got := a.receive(); !strings.HasSuffix(got, "topics") {
+		if got := a.receive(); !strings.HasSuffix(got, "addresses") {
 			t.Error(got)
 		}
 		a.publish("news", "y")

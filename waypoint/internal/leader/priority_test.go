@@ -53,7 +53,7 @@ func TestPriorityDeliverySortsAnExistingBacklog(t *testing.T) {
 				t.Fatalf("got %v, want %v", got, want)
 			}
 
-			// New messages are sorted too, also after the subscription has moved to another topic.
+			// New messages are sorted too, also after the subscription has moved to another feed.
 			a.publishPriorities(1, 4, 4, 9)
 			a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4*times + 2})
 			wantSeqs(t, a, "1603 1601")

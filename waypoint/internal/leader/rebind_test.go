@@ -57,8 +57,8 @@ func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
 // atNewestLevel configures a shard whose cluster has finished its upgrade.
 func atNewestLevel(c *Config) { c.FeatureLevel = func() uint32 { return pb.FeatureLevel } }
 
-// The first of two subscriptions on one topic moves to a fork when it is edited. It must still recognize a resent message
-// once the original topic no longer does.
+// The first of two subscriptions on one feed moves to a fork when it is edited. It must still recognize a resent message
+// once the original feed no longer does.
 func TestG04RebindKeepsDeduplicationKeys(t *testing.T) {
 	for name, leave := range map[string]func(ts *testShard, other uint64){
 		"the other subscription is edited":  func(ts *testShard, other uint64) { ts.rebind(other, "shop.refunds", "") },

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// 10,000 subscriptions with different limits share a topic, and a hundred reach each kind of limit. Their backlogs and
+// 10,000 subscriptions with different limits share a feed, and a hundred reach each kind of limit. Their backlogs and
 // drops are exact, and the others cost nothing.
 func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
 	testenv.Slow(t)
@@ -99,7 +99,7 @@ func (ts *testShard) wantCounts(sub uint64, counts backlogCounts, cause model.Ca
 	}
 }
 
-// rejectAmongMany gives n subscriptions overflow reject, with limits that they reach one after another. The topic must
+// rejectAmongMany gives n subscriptions overflow reject, with limits that they reach one after another. The feed must
 // refuse exactly at each limit and accept again at that subscription's low mark.
 func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, published uint64) {
 	t.Helper()
@@ -113,14 +113,14 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 		sub := from + i + 1
 		p.publishN("news", bodySet{count: 3, size: 100}) // only two fit
 		reached := fmt.Sprintf("s%d %[2]d/%[2]d", sub, limit(i))
-		p.want(fmt.Sprintf("ack through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("topics refusing news(%s)", reached))
+		p.want(fmt.Sprintf("ack through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("addresses refusing news(%s)", reached))
 		acked := limit(i) - shard.LowMark(limit(i))
 		c.attach(attachment{sub: sub, gen: 1, credit: acked})
 		d := c.deliveries()
 		c.accept(onLink{sub: sub, gen: 1}, d[:acked-1]...)
 		p.want() // one message above the low mark
 		c.accept(onLink{sub: sub, gen: 1}, d[acked-1])
-		p.want("topics cleared news")
+		p.want("addresses cleared news")
 	}
 	for i := range n {
 		cur := ts.cursor(from + i + 1)

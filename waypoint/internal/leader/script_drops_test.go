@@ -13,7 +13,7 @@ import (
 //
 //	drops [sub=NAME] FILTER       the groups of the drop log
 //	kept [sub=NAME] FILTER        the dropped messages that can be read
-//	on-disk [sub=NAME]            the messages that its topic stores
+//	on-disk [sub=NAME]            the messages that its feed stores
 //	redeliver [sub=NAME] FILTER [from=SEQ] [through=SEQ] [group=G] [leave-room] [dry-run]
 //	discard [sub=NAME] [seq=SEQ | through=SEQ] [erase]      a skip or a purge
 //	allow [bytes=N] [runs=N] [closed=N] [spare=N] [tight] [quota=N]      replaces the bounds that the node sets

@@ -203,7 +203,7 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 	})
 }
 
-// A subscription to the new pattern has left a hole in the topic, so the older history has to stay until that is gone.
+// A subscription to the new pattern has left a hole in the feed, so the older history has to stay until that is gone.
 func TestHistoryDoesNotInheritAcrossAHole(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("news.eu", model.Limits{})

@@ -98,7 +98,7 @@ func TestLongListsAreSplit(t *testing.T) {
 				}
 			}
 			if v.largest > rpc.MaxPacketBytes/2 || len(refusals) != refused || len(addresses) != refusing {
-				t.Errorf("the largest message has %d bytes; got %d refusals and %d topics, want %d and %d",
+				t.Errorf("the largest message has %d bytes; got %d refusals and %d feeds, want %d and %d",
 					v.largest, len(refusals), len(addresses), refused, refusing)
 			}
 		}

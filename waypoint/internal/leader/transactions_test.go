@@ -408,7 +408,7 @@ func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
 	})
 }
 
-// An edit moves a subscription that shares its topic to a fork. The room that a prepared part has reserved stays reserved
+// An edit moves a subscription that shares its feed to a fork. The room that a prepared part has reserved stays reserved
 // there, also for a new leader, until the part ends.
 func TestG06RebindKeepsReservations(t *testing.T) {
 	for _, commits := range []bool{true, false} {

@@ -31,6 +31,9 @@ func TestG12NewLimitNeedsAFeatureLevel(t *testing.T) {
 				if level <= storage.BaseFeatureLevel || level > storage.FeatureLevel {
 					t.Fatalf(`the limit %s has no valid feature level in laterLimits; see "A limit" in ARCHITECTURE.md`, field.Name)
 				}
+				if field.Default != model.Unlimited && field.Default != model.Off {
+					t.Errorf("the built-in default would set the limit at any level; use Unlimited or Off")
+				}
 				useLimit(t, field, level-1, func(request string, err error) {
 					if want := fmt.Sprint("feature level ", level); err == nil || !strings.Contains(err.Error(), want) {
 						t.Errorf("at level %d, %s returned the error %v, want one that names %s", level-1, request, err, want)
@@ -46,7 +49,7 @@ func TestG12NewLimitNeedsAFeatureLevel(t *testing.T) {
 	}
 }
 
-// useLimit starts a cluster at a feature level, sends each kind of request that can set the limit, and passes the results to check.
+// useLimit starts a cluster at a feature level, sets the limit in several kinds of request, and passes the results to check.
 func useLimit(t *testing.T, field model.LimitField, level uint32, check func(request string, err error)) {
 	var limits model.Limits
 	*field.At(&limits) = map[model.Unit]uint64{model.Count: 10, model.Bytes: 1 << 20, model.Millis: 60_000, model.Switch: model.On}[field.Unit]
@@ -69,8 +72,13 @@ func useLimit(t *testing.T, field model.LimitField, level uint32, check func(req
 		_, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: plain.Id}, Limits: limits.Encode()})
 		check("a change of limits", err)
 
-		policy := model.Policy{Default: model.Rule{Defaults: limits}}
-		_, err = c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: policy.Encode()})
-		check("a policy", err)
+		setPolicy := func(policy model.Policy) error {
+			_, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: policy.Encode()})
+			return err
+		}
+		check("a policy's default", setPolicy(model.Policy{Default: model.Rule{Defaults: limits}}))
+		if field.HasCap() {
+			check("a policy's cap", setPolicy(model.Policy{Default: model.Rule{Caps: limits}}))
+		}
 	})
 }

@@ -277,11 +277,11 @@ func BenchmarkRestore(b *testing.B) {
 	}
 }
 
-// Each round stores 1,000 messages, keeps every tenth, trims the others and starts a read. With several topics, the seqs
+// Each round stores 1,000 messages, keeps every tenth, trims the others and starts a read. With several feeds, the seqs
 // of each have gaps.
 func BenchmarkTrimInterleaved(b *testing.B) {
 	for _, feeds := range []int{1, 10} {
-		b.Run(fmt.Sprintf("topics=%d", feeds), func(b *testing.B) {
+		b.Run(fmt.Sprintf("feeds=%d", feeds), func(b *testing.B) {
 			r := newReplica(b, openStoreWith(b, storage.Config{Dir: b.TempDir()}), 1)
 			stream := r.openStream()
 			var addresses []string

@@ -34,7 +34,7 @@ func TestOutOfOrderAcksMerge(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
-	r.createCursor(2, "b", model.Limits{}) // so that the seqs of topic a are not consecutive
+	r.createCursor(2, "b", model.Limits{}) // so that the seqs of feed a are not consecutive
 	var m []Range
 	for range 6 {
 		m = append(m, r.publish(stream, "a", 5)...)
@@ -340,7 +340,7 @@ func TestSettlingDeletesAnnotations(t *testing.T) {
 	}
 }
 
-// Apply cannot tell that a seq belongs to another topic. Its counts are deleted like any others.
+// Apply cannot tell that a seq belongs to another feed. Its counts are deleted like any others.
 func TestDeliveryCountsOfForeignSeqsAreDeleted(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
@@ -379,7 +379,7 @@ func TestCursorIsCreatedOnceAndDeletedWithoutATrace(t *testing.T) {
 	if c := r.cursor(7); c.Backlog.Messages != 4 || c.Limits.MaxMessages != 3 {
 		t.Errorf("cursor %+v", c)
 	}
-	// A second cursor starts at the head of the topic.
+	// A second cursor starts at the head of the feed.
 	r.createCursor(8, "a", model.Limits{})
 	if c := r.cursor(8); c.Start.Seq != m[3].From || c.Backlog.Messages != 0 {
 		t.Errorf("cursor %+v", c)

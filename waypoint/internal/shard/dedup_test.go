@@ -92,7 +92,7 @@ func TestRecentBytesLeaveOutTheOlderIDsOfABusyProducer(t *testing.T) {
 	}
 }
 
-// Remembered IDs outlive their messages, and are deleted with the topic.
+// Remembered IDs outlive their messages, and are deleted with the feed.
 func TestDedupStateIsDeletedWithFeed(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
@@ -325,10 +325,10 @@ type modelPage struct {
 	ids      map[model.Digest]uint64 // seq by ID
 }
 
-// keySet returns the ID of the topic that created the set of keys that t uses.
+// keySet returns the ID of the feed that created the set of keys that t uses.
 func (t *modelFeed) keySet() uint64 { return cmp.Or(t.forkOf, t.id) }
 
-// feedsUsing returns the topics that use a set of keys.
+// feedsUsing returns the feeds that use a set of keys.
 func (m *reference) feedsUsing(keySet uint64) []*modelFeed {
 	return slices.DeleteFunc(slices.Collect(maps.Values(m.feeds)), func(t *modelFeed) bool { return t.keySet() != keySet })
 }
@@ -342,7 +342,7 @@ func (m *reference) remember(t *modelFeed, k *DedupKey, window DedupWindow, now 
 		if page := m.pages[number]; page.keySet == t.keySet() && page.producer == k.Producer {
 			into = page
 			if number > m.pageBefore && len(m.feedsUsing(page.keySet)) > 1 {
-				window = DedupWindow{} // topics that share their keys start one page per command
+				window = DedupWindow{} // feeds that share their keys start one page per command
 			}
 		}
 	}

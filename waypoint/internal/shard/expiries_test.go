@@ -124,7 +124,7 @@ func TestExpiryIsCheckedOnlyWhenABacklogMayExpire(t *testing.T) {
 		t.Errorf("Due() = %v", got)
 	}
 	r.publishWithTTL(stream, "b", 1000)
-	r.mustApply(Command{DeleteCursor: []uint64{3}}) // deleted while its topic is awake
+	r.mustApply(Command{DeleteCursor: []uint64{3}}) // deleted while its feed is awake
 	if got := r.dueForTTL(r.now + 1_000_000); len(got) != 0 {
 		t.Errorf("Due() = %v", got)
 	}

@@ -64,7 +64,7 @@ func (r *replica) checkDropLogs() {
 
 func garbage(rng *rand.Rand, a *replica) Command {
 	num := func() uint64 { return rng.Uint64N(7) * rng.Uint64N(4) }
-	// Mostly valid totals, if topic a has every seq and its messages are empty.
+	// Mostly valid totals, if feed a has every seq and its messages are empty.
 	amount := func(n uint64) Totals {
 		if rng.IntN(8) == 0 {
 			n += rng.Uint64N(3) - min(n, 1)

@@ -240,7 +240,7 @@ func (r *replica) openStream() uint64 {
 	return r.mustApply(Command{OpenStream: []*OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
 }
 
-// feedID returns the ID of an address's unfiltered topic, or 0.
+// feedID returns the ID of an address's unfiltered feed, or 0.
 func (r *replica) feedID(address string) uint64 {
 	t, _ := r.FindFeed(Unfiltered(address))
 	return t.ID
@@ -343,7 +343,7 @@ func over(a, b Range) Range {
 
 func totals(messages, bytes uint64) Totals { return Totals{Messages: messages, Bytes: bytes} }
 
-// SingleRange returns the range of one message, given its seq, the topic's totals including it, and its length in
+// SingleRange returns the range of one message, given its seq, the feed's totals including it, and its length in
 // bytes.
 func SingleRange(seq uint64, at Totals, bytes int) Range {
 	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), After: at}
@@ -357,7 +357,7 @@ func trimmable(m *Machine, feed uint64) (found []Range) {
 	return found
 }
 
-// front returns the range up to a topic's lowest floor, including any holes, or false if it is empty.
+// front returns the range up to a feed's lowest floor, including any holes, or false if it is empty.
 func (r *replica) front(feed uint64) (Range, bool) {
 	t, _ := r.Feed(feed)
 	x := between(t.Trimmed, t.Floor)

@@ -210,7 +210,7 @@ func TestParkedCursorsCanBeDeletedAndChanged(t *testing.T) {
 	r.expired(1)
 	r.now += 1_000
 	r.expired(1, 3)
-	// Deleting a topic removes its parked cursors.
+	// Deleting a feed removes its parked cursors.
 	r.mustApply(Command{DeleteCursor: []uint64{1, 3, 4}})
 	if _, ok := r.Expiries.Next(); ok {
 		t.Error("got a deadline for deleted cursors")

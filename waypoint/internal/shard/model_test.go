@@ -26,10 +26,10 @@ type reference struct {
 
 type modelFeed struct {
 	id       uint64
-	forkOf   uint64 // the topic that this one was forked from, or 0
+	forkOf   uint64 // the feed that this one was forked from, or 0
 	view     View
-	created  uint64 // the shard's last seq when the topic was created
-	begin    uint64 // created, or the seq to which the topic was extended backward
+	created  uint64 // the shard's last seq when the feed was created
+	begin    uint64 // created, or the seq to which the feed was extended backward
 	base     Totals // the totals at begin
 	messages []modelMessage
 }
@@ -41,7 +41,7 @@ type modelMessage struct {
 	size    int
 	payload []byte
 	shared  bool
-	address string       // in the topic of a pattern
+	address string       // in the feed of a pattern
 	parts   *modelUpload // the tail, if any
 	copy    Copy
 	at      Totals
@@ -56,7 +56,7 @@ type modelCursor struct {
 	holders      []Holder
 	shared       bool
 	mark         uint64
-	start        int // number of the topic's messages before the cursor was created
+	start        int // number of the feed's messages before the cursor was created
 	settled      map[uint64]model.Cause
 	failed       map[uint64]uint32
 	annotations  map[uint64]modelAnnotations
@@ -317,7 +317,7 @@ func (m *reference) deleteCursor(sub uint64) {
 	}
 }
 
-// cursorsOf returns a topic's cursors, sorted by ID.
+// cursorsOf returns a feed's cursors, sorted by ID.
 func (m *reference) cursorsOf(t *modelFeed) []*modelCursor {
 	var list []*modelCursor
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
@@ -468,7 +468,7 @@ type modelTarget struct {
 	page DedupWindow
 }
 
-// targets returns the topics that store a publish, in order.
+// targets returns the feeds that store a publish, in order.
 func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 	if t := m.feeds[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
 		list = append(list, modelTarget{feed: t})
@@ -494,7 +494,7 @@ func (t *modelFeed) total() Totals {
 	return t.messages[len(t.messages)-1].at
 }
 
-// head returns the seq of the last message, or the topic's start.
+// head returns the seq of the last message, or the feed's start.
 func (t *modelFeed) head() uint64 {
 	if len(t.messages) == 0 {
 		return t.created

@@ -69,7 +69,7 @@ func (r collectedReplica) copies(class storagetest.Class, b []byte) (n int) {
 	return n
 }
 
-// A payload and a tail that many selectors match are on disk once, and stay until the last topic is trimmed.
+// A payload and a tail that many selectors match are on disk once, and stay until the last feed is trimmed.
 func TestFilteredFeedsSharePayload(t *testing.T) {
 	withCollectedReplica(t, func(t *testing.T, r collectedReplica) {
 		const selectors = 20

@@ -65,7 +65,7 @@ func (p *Projection) feed(view View) *projectedFeed {
 }
 
 // Append reports that the command stores a message of the given length, including its tail. It returns the message's
-// position, or false if the view has no topic.
+// position, or false if the view has no feed.
 func (p *Projection) Append(view View, bytes int) (Position, bool) {
 	t := p.feed(view)
 	if t.cursors == 0 {
@@ -76,7 +76,7 @@ func (p *Projection) Append(view View, bytes int) (Position, bool) {
 	return t.head, true
 }
 
-// Head returns the projected head of the view's topic, or false if there is no such topic.
+// Head returns the projected head of the view's feed, or false if there is no such feed.
 func (p *Projection) Head(view View) (Position, bool) {
 	t := p.feed(view)
 	return t.head, t.cursors > 0

@@ -174,7 +174,7 @@ func (h *history) pattern() string {
 
 func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
 
-// addFilteredFeeds adds matching selector topics to p, and sometimes an invalid one.
+// addFilteredFeeds adds matching selector feeds to p, and sometimes an invalid one.
 func (h *history) addFilteredFeeds(p *StreamPublish) {
 	feeds, _ := h.a.FilteredFeeds(p.Address)
 	for _, t := range feeds {
@@ -187,7 +187,7 @@ func (h *history) addFilteredFeeds(p *StreamPublish) {
 	}
 }
 
-// spans picks unordered ranges of a subscription's topic, mostly single messages near its floor.
+// spans picks unordered ranges of a subscription's feed, mostly single messages near its floor.
 func (h *history) spans(sub uint64) []Range {
 	k := h.model.cursors[sub]
 	if k == nil || len(k.feed.messages) == k.start {
@@ -345,7 +345,7 @@ func (h *history) publish(c *Command) {
 			before := f.seq
 			for _, v := range views {
 				if f.feed(v).cursors > 0 {
-					f.seq = before // all topics use the same seq
+					f.seq = before // all feeds use the same seq
 					at, _ := f.Append(v, size)
 					stored[v] = append(stored[v], SingleRange(at.Seq, at.Totals, size))
 				}

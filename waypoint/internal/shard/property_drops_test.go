@@ -237,7 +237,7 @@ func (h *history) compareFolded(k *modelCursor, folded []FoldedDrops) (all Total
 	return all
 }
 
-// compareDropUsage checks that the cursors of a topic are together charged at least for the disk that their drops take.
+// compareDropUsage checks that the cursors of a feed are together charged at least for the disk that their drops take.
 func (h *history) compareDropUsage(t *modelFeed) {
 	cursors := h.model.cursorsOf(t)
 	var onDisk, charged uint64

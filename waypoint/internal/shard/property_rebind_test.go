@@ -38,7 +38,7 @@ func (h *history) rebind() {
 	}
 }
 
-// moveInModel applies a Rebind to the model. It takes only the ID, the beginning and AllAddresses from the cursor's actual topic.
+// moveInModel applies a Rebind to the model. It takes only the ID, the beginning and AllAddresses from the cursor's actual feed.
 func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Feed) {
 	old := k.feed.view
 	if len(h.model.cursorsOf(k.feed)) == 1 {
@@ -77,7 +77,7 @@ func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Feed) {
 	h.model.feeds[k.feed.view] = k.feed
 }
 
-// compareRecordOwners checks that no message record has outlived its topic or fork.
+// compareRecordOwners checks that no message record has outlived its feed or fork.
 func (h *history) compareRecordOwners() {
 	owners := map[uint64]bool{}
 	for id, t := range h.a.feedsByID {

@@ -29,7 +29,7 @@ func (m *reference) histories(view View) (list []*modelCursor) {
 	return list
 }
 
-// retained returns the totals with which a new topic starts.
+// retained returns the totals with which a new feed starts.
 func (m *reference) retained() (sum Totals) {
 	for _, k := range m.cursors {
 		for _, x := range k.feed.messages {
@@ -131,7 +131,7 @@ func (h *history) replay(c *Command) {
 	c.SuspendCursor = slices.DeleteFunc(c.SuspendCursor, func(x SuspendCursor) bool { return x.Sub == k.sub })
 }
 
-// prepend extends a topic that has never been trimmed with some messages of one of its histories.
+// prepend extends a feed that has never been trimmed with some messages of one of its histories.
 func (h *history) prepend(c *Command, t *modelFeed) {
 	histories := h.model.histories(t.view)
 	if feed, _ := h.a.Feed(t.id); len(histories) == 0 || feed.Trimmed.Seq != t.begin {

@@ -15,7 +15,7 @@ func TestListingDoesNotBlockApply(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	const all = 3*readChunkSize + 10
 	for sub := uint64(1); sub <= all; sub++ {
-		r.createCursor(sub, fmt.Sprint("topic", sub%700), model.Limits{})
+		r.createCursor(sub, fmt.Sprint("feed", sub%700), model.Limits{})
 	}
 	var deleter sync.WaitGroup
 	seen := 0

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// stored returns the seqs of a topic's stored messages.
+// stored returns the seqs of a feed's stored messages.
 func (r *replica) stored(view View) []uint64 {
 	r.t.Helper()
 	feed, _ := r.FindFeed(view)
@@ -187,7 +187,7 @@ func TestInconsistentTrimsAreFaults(t *testing.T) {
 			t.Errorf("%s changed the state:\n%s", name, difference(before, got))
 		}
 	}
-	r.mustApply(Command{Trim: []Trim{{Feed: 99, Range: m[1]}}}) // a deleted topic is not a fault
+	r.mustApply(Command{Trim: []Trim{{Feed: 99, Range: m[1]}}}) // a deleted feed is not a fault
 }
 
 func TestIteratorIsSnapshot(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// messages returns the range of the messages from through through, in a topic without holes whose messages have 10 bytes.
+// messages returns the range of the messages from through through, in a feed without holes whose messages have 10 bytes.
 func messages(from, through uint64) shard.Range {
 	upTo := func(seq uint64) shard.Totals { return shard.Totals{Messages: seq, Bytes: 10 * seq} }
 	return shard.Range{From: from, Through: through, Before: upTo(from - 1), After: upTo(through)}

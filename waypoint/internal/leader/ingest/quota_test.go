@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// However many subscriptions a topic has, a message visits only those that would refuse first.
+// However many subscriptions a feed has, a message visits only those that would refuse first.
 func TestOnlyTheTightestQuotasDecide(t *testing.T) {
 	var all []quota
 	add := func(limits model.Limits, backlog shard.Totals) {

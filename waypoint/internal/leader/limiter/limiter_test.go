@@ -11,7 +11,7 @@ import (
 )
 
 func TestG06SuspensionBeginsBeforeTheFirstMessageThatDoesNotFit(t *testing.T) {
-	// The batch appends the messages 1 to 5, of 10 bytes each, to an empty topic.
+	// The batch appends the messages 1 to 5, of 10 bytes each, to an empty feed.
 	var appended FeedAppend
 	for seq := uint64(1); seq <= 5; seq++ {
 		before := appended.Added

@@ -2,7 +2,7 @@ package message
 
 import "testing"
 
-// The cache stays within its limit over all topics, and covers reports what it has evicted.
+// The cache stays within its limit over all feeds, and covers reports what it has evicted.
 func TestCacheEvictsOldestFirst(t *testing.T) {
 	h := Cache{limit: 10 * (Overhead + 100)}
 	var a, b Recent

@@ -39,7 +39,7 @@ func TestG15CooldownLastsTwiceAsLongAsTheCommandTook(t *testing.T) {
 		cooldowns.Applied(start.Add(took))
 		cooldowns.StartBatch(start.Add(took))
 		if got := cooldowns.Remaining(bob); got != want {
-			t.Errorf("after a command of %v, bob rests for %v, want %v", took, got, want)
+			t.Errorf("after a command of %v, the cooldown of bob lasts %v, want %v", took, got, want)
 		}
 	}
 }
