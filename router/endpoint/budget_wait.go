@@ -160,7 +160,9 @@ func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan s
 func (l *waitList) add(w *waiter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	i, _ := slices.BinarySearchFunc(l.all, w.frame.firstWaitedAt, func(other *waiter, place time.Time) int { return other.frame.firstWaitedAt.Compare(place) })
+	i, _ := slices.BinarySearchFunc(l.all, w.frame.firstWaitedAt, func(other *waiter, at time.Time) int {
+		return other.frame.firstWaitedAt.Compare(at)
+	})
 	l.all = slices.Insert(l.all, i, w)
 	if !l.polling {
 		l.polling = true

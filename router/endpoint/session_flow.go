@@ -78,6 +78,7 @@ func (c *Conn) UnlimitWindows() {
 	c.cfg.WidenWindow = false
 }
 
+// Throttle pauses or resumes the peer's transfers.
 // Throttle(true) stops renewing the session's incoming window until a matching Throttle(false). Calls nest. The peer may still
 // use the window that was already granted.
 func (s *Session) Throttle(on bool) {

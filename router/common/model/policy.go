@@ -144,7 +144,7 @@ const (
 // Priority overrides the header priority of messages in transit between nodes. It is "0" to "9", or PriorityOwn.
 type Priority string
 
-// PriorityOwn, the default, uses the priority in each message's header.
+// PriorityOwn uses the priority in each message's header. It is the default.
 const PriorityOwn Priority = "own"
 
 // Number returns the priority that p imposes on all messages. ok is false if each message keeps its own priority.

@@ -227,6 +227,7 @@ func (srv *Server) setLeaving(leaving bool) {
 	srv.peers.SetDraining(leaving)
 }
 
+// SetDrained takes the server out of service, or returns it to service.
 // SetDrained(true) refuses new connections and starts a drain in the background. SetDrained(false) cancels the drain and accepts
 // connections again. SetDrained does not block.
 func (srv *Server) SetDrained(drained bool) {

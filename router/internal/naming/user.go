@@ -13,5 +13,5 @@ func UserOf(c *endpoint.Conn) string {
 	return auth.Anonymous
 }
 
-// EdgeUserPrefix, followed by an edge's name, is the user that is charged for the messages from that edge.
+// EdgeUserPrefix and an edge's name together form the user that is charged for the messages from that edge.
 const EdgeUserPrefix = "edge "
