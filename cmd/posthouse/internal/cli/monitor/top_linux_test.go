@@ -33,12 +33,9 @@ func TestTopFitsTheTerminalAndRestoresIt(t *testing.T) {
 		go func() {
 			ended <- command.Main(t.Context(), root, []string{"top", "--interval", "1ms", "--api", url}, os.Stderr)
 		}()
-		x.Await(t, "post-2/18")
-		seen := x.Await(t, "post-1/17")
-		for _, picture := range strings.Split(seen, toTop)[1:] {
-			if n := strings.Count(picture, "\r\n"); n > 23 {
-				t.Fatalf("%d lines on a terminal with 24: %q", n+1, picture)
-			}
+		// The cluster, the subscriptions and the links arrive in any order. These texts fit on the screen once all have arrived.
+		for _, text := range []string{"NO LEADER", "billing-8-", "post-2/18"} {
+			x.Await(t, text)
 		}
 		if _, err := x.User.WriteString(key); err != nil {
 			t.Fatal(err)
@@ -46,8 +43,14 @@ func TestTopFitsTheTerminalAndRestoresIt(t *testing.T) {
 		if code := <-ended; code != 0 {
 			t.Errorf("exit %d", code)
 		}
-		if seen := x.Await(t, leaveScreen); !strings.HasPrefix(seen, enterScreen) || !strings.HasSuffix(seen, leaveScreen) {
+		seen := x.Await(t, leaveScreen)
+		if !strings.HasPrefix(seen, enterScreen) || !strings.HasSuffix(seen, leaveScreen) {
 			t.Errorf("drawn: %q", seen)
+		}
+		for _, picture := range strings.Split(seen, toTop)[1:] {
+			if n := strings.Count(picture, "\r\n"); n > 23 {
+				t.Fatalf("%d lines on a terminal with 24: %q", n+1, picture)
+			}
 		}
 		after, err := unix.IoctlGetTermios(int(x.Program.Fd()), unix.TCGETS)
 		if err != nil || *after != *before {
