@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -105,8 +106,9 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	}
 	if len(suspended) > 0 {
 		c := subscriptionsCondition(admin.Dropping, suspended, "reached a limit, and new messages are dropped")
+		first := firstByName(suspended)
 		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
-			"if the overflow mode is suspend, also run `posthouse subscription resume NAME`"))
+			"if the overflow mode is suspend, also run `%s`", model.HintCommand("resume", first.Name, first.Owner)))
 	}
 	if len(rejecting) > 0 {
 		conditions = append(conditions, subscriptionsCondition(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
@@ -119,16 +121,27 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	return conditions
 }
 
-// subscriptionsCondition returns a condition that reads "the subscription NAME has EVENT", or its plural.
+// subscriptionsCondition returns a condition that reads "the subscription NAME of user OWNER has EVENT" or "the queue NAME has
+// EVENT". If there are several subscriptions or queues, the condition counts them and names the first.
 func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
-	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int { return cmp.Compare(a.Name, b.Name) })
-	if len(subs) > 1 {
-		return kind.Newf("%d subscriptions, such as %.100q, have %s", len(subs), first.Name, event)
+	first := firstByName(subs)
+	subject := fmt.Sprintf("the subscription %.100q of user %.100q", first.Name, first.Owner)
+	if first.Owner == model.QueueOwner {
+		subject = fmt.Sprintf("the queue %.100q", first.Name)
 	}
-	c := kind.Newf("the subscription %.100q has %s", first.Name, event)
+	if len(subs) > 1 {
+		return kind.Newf("%d backlogs, such as %s, have %s", len(subs), subject, event)
+	}
+	c := kind.Newf("%s has %s", subject, event)
 	c.Subscription = first.Name
 	c.SubscriptionID = first.ID
 	return c
+}
+
+func firstByName(subs []leader.NamedSubscription) leader.NamedSubscription {
+	return slices.MinFunc(subs, func(a, b leader.NamedSubscription) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
 }
 
 // lacksLeaderSession reports whether this node is unready because its store client has no session with the shard's leader.

@@ -105,7 +105,7 @@ var ConditionKinds = []Condition{
 	{Kind: MemoryLow, Severity: SeverityWarning, Remedy: "look for stalled clients with `posthouse link ls --stalled`, or raise the setting memory"},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
-	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check the consumers and limits; `posthouse top` lists the fullest subscriptions"},
+	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check the consumers and limits; `posthouse top` lists the fullest backlogs"},
 	{Kind: Rejecting, Severity: SeverityWarning, Remedy: "consume the backlog or raise the limits; see `posthouse subscription ls --risk`"},
 	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
 	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},

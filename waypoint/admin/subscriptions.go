@@ -97,6 +97,14 @@ func (s *Subscription) Source() string {
 	return s.Address
 }
 
+// HintCommand returns the CLI command that applies verb to s, such as "posthouse subscription resume billing --owner alice".
+func (s *Subscription) HintCommand(verb string) string {
+	if s.Bound { // A user may own a bound queue, but the queue's other consumers can select it only as a queue.
+		return model.HintCommand(verb, s.Name, QueueOwner)
+	}
+	return model.HintCommand(verb, s.Name, s.Owner)
+}
+
 // Used returns the largest fraction of max-messages, max-bytes, max-age or DiskLimit that the backlog has reached. A result of 1
 // means that the backlog is at a limit.
 func (s *Subscription) Used() (share float64) {

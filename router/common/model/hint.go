@@ -14,3 +14,17 @@ func HintArgument(value, placeholder string) string {
 	}
 	return placeholder
 }
+
+// HintCommand returns a suggested command for one subscription or queue, such as "posthouse subscription resume billing --owner
+// alice" or "posthouse queue resume jobs". The command names the owner, because several users may have a subscription with the
+// same name. Pass an empty owner only if the name is known to be unique.
+func HintCommand(verb, name, owner string) string {
+	if owner == QueueOwner {
+		return "posthouse queue " + verb + " " + HintArgument(name, "ADDRESS")
+	}
+	command := "posthouse subscription " + verb + " " + HintArgument(name, "NAME")
+	if owner != "" {
+		command += " --owner " + HintArgument(owner, "OWNER")
+	}
+	return command
+}

@@ -81,7 +81,8 @@ func TestPausedSubscriberGetsNothingUntilResumed(t *testing.T) {
 	witness.Attach(others[1])
 	s.Publish("before", others[0], orders, actor.Load{Count: 100}).Wait()
 	sub.Until(100)
-	command(t, others[1], "paused by an operator until it is resumed (`posthouse subscription resume "+sub.Name()+"`)", "subscription", "pause", sub.Name())
+	command(t, others[1], "paused by an operator until it is resumed (`posthouse subscription resume "+sub.Name()+" --owner ",
+		"subscription", "pause", sub.Name())
 	paused := func(want bool) {
 		t.Helper()
 		s.Eventually(func() bool { return sub.State()["posthouse:paused"] == want }, func() string { return fmt.Sprintf("the flow properties are %v", sub.State()) })

@@ -9,11 +9,13 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // Leader leads one shard while its replica is the Raft leader. It is safe for concurrent use.
@@ -65,10 +67,19 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 // Lead reports a change of leadership, and never blocks. Pass Lead to raft.Group.Watch.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
-// NamedSubscription identifies a subscription in a warning.
+// NamedSubscription identifies a subscription or queue in a warning.
 type NamedSubscription struct {
-	ID   uint64
-	Name string
+	ID    uint64
+	Name  string
+	Owner string // model.QueueOwner for every queue, even for a bound queue that a user owns
+}
+
+func namedSubscription(cur *shard.Cursor) NamedSubscription {
+	named := NamedSubscription{ID: cur.Sub, Name: cur.Name, Owner: cur.Owner}
+	if cur.BoundQueue != "" {
+		named.Owner = model.QueueOwner
+	}
+	return named
 }
 
 // Dropping returns the subscriptions that lose messages at a limit, including under earlier leaders. Suspended subscriptions,
@@ -84,9 +95,9 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 		switch {
 		case !exists || !alarm.Reportable(&cur):
 		case drop.Suspended:
-			suspended = append(suspended, NamedSubscription{cur.Sub, cur.Name})
+			suspended = append(suspended, namedSubscription(&cur))
 		default:
-			recent = append(recent, NamedSubscription{cur.Sub, cur.Name})
+			recent = append(recent, namedSubscription(&cur))
 		}
 	}
 	return recent, suspended
@@ -100,7 +111,7 @@ func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
-			subs = append(subs, NamedSubscription{cur.Sub, cur.Name})
+			subs = append(subs, namedSubscription(&cur))
 		}
 	}
 	return subs

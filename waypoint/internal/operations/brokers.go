@@ -357,7 +357,8 @@ func backlogLeftBy(r *model.BrokerRule) string {
 		return fmt.Sprintf("%s keeps filling at the broker %s: if it is a queue, consume or delete it there; if it is a topic or an "+
 			"exchange, delete the rule's durable subscription or queue (client ID and link name posthouse-%s-in)", r.BrokerAddress, r.Broker, r.Name)
 	case r.Subscription != "":
-		return fmt.Sprintf("without another consumer, its subscription keeps filling until you run `posthouse subscription rm %s`", r.Subscription)
+		return fmt.Sprintf("without another consumer, its subscription keeps filling until you run `%s`",
+			model.HintCommand("rm", r.Subscription, r.Owner))
 	case r.Queue:
 		return fmt.Sprintf("without another consumer, the queue %s keeps filling", r.Address)
 	}

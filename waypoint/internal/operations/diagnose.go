@@ -124,7 +124,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	}
 	for _, s := range i.Stats.GetStalls() {
 		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
-		r.Command = stallCommand(i.Name, s)
+		r.Command = stallCommand(i, s)
 		if s.Reason == rpc.StallNoMessagesYet {
 			r.Unmatched = s.Count
 		}
@@ -140,7 +140,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	}
 	if i.QueueDisabled {
 		list = insertRootCause(list, admin.BlockedReason{
-			Reason: rpc.StallNotQueue, Command: "posthouse subscription rm --now",
+			Reason: rpc.StallNotQueue, Command: model.HintCommand("rm", i.Name, model.QueueOwner),
 			Text: fmt.Sprintf("%q is no longer a queue: make it one again in the policy, or delete its backlog", i.Address),
 		})
 	}
@@ -156,20 +156,19 @@ func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []ad
 	return slices.Insert(list, 0, cause)
 }
 
-// stallCommand returns the CLI command that remedies a stall (the shard's reason why messages are not delivered), or "". name is
-// the subscription's name.
-func stallCommand(name string, s *pb.Stall) string {
-	name = model.HintArgument(name, "NAME")
+// stallCommand returns the CLI command that remedies a stall (the shard's reason why messages are not delivered), or "".
+func stallCommand(i *pb.SubscriptionInfo, s *pb.Stall) string {
+	sub := admin.Subscription{Name: i.Name, Owner: i.Owner, Bound: i.Bound}
 	switch s.Reason {
 	case rpc.StallPoison, rpc.StallHeld, rpc.StallTooLarge:
-		return "posthouse subscription skip"
+		return sub.HintCommand("skip") + " SEQ"
 	case rpc.StallSlowConsumer:
 		return "posthouse link ls --stalled"
 	case rpc.StallSuspended:
-		return "posthouse subscription resume " + name
+		return sub.HintCommand("resume")
 	case rpc.StallPaused:
 		if s.Until == rpc.UntilResumed {
-			return "posthouse subscription resume " + name
+			return sub.HintCommand("resume")
 		}
 	}
 	return ""

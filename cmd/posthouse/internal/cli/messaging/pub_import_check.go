@@ -19,7 +19,6 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -149,8 +148,8 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 	for id, backlog := range after {
 		before := d.before[id]
 		if limitDrops(backlog) > limitDrops(before) {
-			drops = append(drops, fmt.Sprintf("a limit of %q dropped %s during the import; see `posthouse subscription drops %s`",
-				backlog.Name, human.Plural(limitDrops(backlog)-limitDrops(before), "message"), model.HintArgument(backlog.Name, "NAME")))
+			drops = append(drops, fmt.Sprintf("a limit of %q dropped %s during the import; see `%s`", backlog.Name,
+				human.Plural(limitDrops(backlog)-limitDrops(before), "message"), backlog.HintCommand("drops")))
 		} else if backlog.Enqueued > before.Enqueued {
 			storedInAll += backlog.Enqueued - before.Enqueued
 			storedInOne = max(storedInOne, backlog.Enqueued-before.Enqueued)

@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -90,12 +89,8 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 		fmt.Fprintf(w, "warning: less is kept than the limits allow, because the %s is short\n", d.Shortage)
 	}
 	if d.Total.Recoverable.Messages > 0 {
-		name := model.HintArgument(req.Name, "NAME")
-		if req.Owner != "" {
-			name += " --owner " + model.HintArgument(req.Owner, "OWNER")
-		}
-		fmt.Fprintf(w, "read them with `posthouse subscription peek %s --dropped`\n", name)
-		fmt.Fprintf(w, "get them back with `posthouse subscription redeliver %s`\n", name)
+		fmt.Fprintf(w, "read them with `%s --dropped`\n", followUpCommand("peek", req.SubscriptionRef))
+		fmt.Fprintf(w, "get them back with `%s`\n", followUpCommand("redeliver", req.SubscriptionRef))
 		if req.DropFilter != (admin.DropFilter{}) {
 			fmt.Fprintln(w, "add the same filters, or these commands apply to all drops")
 		}

@@ -81,7 +81,7 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 			fmt.Fprintf(w, "searched %s; continue with --at %d\n", searched, found.Next)
 		}
 		if truncated {
-			fmt.Fprintf(w, "`posthouse subscription message NAME SEQ%s` shows a whole message\n", flag)
+			fmt.Fprintf(w, "`%s SEQ%s` shows a whole message\n", followUpCommand("message", ref), flag)
 		}
 	})
 }

@@ -67,6 +67,15 @@ func (s *selection) ref(name string) admin.SubscriptionRef {
 	return admin.SubscriptionRef{Name: name, Owner: s.owner, ID: s.id}
 }
 
+// followUpCommand returns a suggested command that selects a subscription or queue in the same way as the user's command did.
+func followUpCommand(verb string, ref admin.SubscriptionRef) string {
+	text := model.HintCommand(verb, ref.Name, ref.Owner)
+	if ref.ID != 0 && ref.Owner != admin.QueueOwner { // The queue commands have no --id.
+		text += fmt.Sprint(" --id ", ref.ID)
+	}
+	return text
+}
+
 func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 	deleted, risk, idleFlag := false, false, ""
 	cmd := &cobra.Command{
@@ -411,8 +420,8 @@ func addCounterRows(t *output.Table, s *admin.Subscription) {
 	}
 	t.Row("  dropped", droppedText(s))
 	if s.DroppedThrough != 0 {
-		t.Row("  dropped range", fmt.Sprintf("sequence numbers %d-%d; see `posthouse subscription drops %s`",
-			s.DroppedFrom, s.DroppedThrough, model.HintArgument(s.Name, "NAME")))
+		t.Row("  dropped range", fmt.Sprintf("sequence numbers %d-%d; see `%s`",
+			s.DroppedFrom, s.DroppedThrough, s.HintCommand("drops")))
 		t.Row("  recoverable", fmt.Sprintf("%s, %s; %s redelivered", human.Plural(s.Recoverable.Messages, "message"),
 			config.FormatSize(int64(s.Recoverable.Bytes)), human.Count(s.Redelivered)))
 	}
@@ -450,7 +459,7 @@ func overflowText(s *admin.Subscription) string {
 	text := fmt.Sprintf("since %s, at %s; %s dropped", s.Overflowing.Since.Local().Format(time.DateTime),
 		s.Overflowing.Cause, human.Plural(s.Overflowing.Dropped, "new message"))
 	if s.Limits.Overflow == model.OverflowSuspend {
-		text += "; run `posthouse subscription resume " + model.HintArgument(s.Name, "NAME") + "`"
+		text += "; run `" + s.HintCommand("resume") + "`"
 	}
 	return text
 }

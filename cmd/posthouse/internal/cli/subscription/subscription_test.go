@@ -221,3 +221,26 @@ func TestSuggestedCommandsLeaveOutNamesThatAShellWouldInterpret(t *testing.T) {
 		Limits: model.Limits{Overflow: model.OverflowSuspend}}, false)
 	clitest.WantOrder(t, out.String(), "subscription drops NAME`", "subscription resume NAME`")
 }
+
+func TestShowSuggestsCommandsWithTheOwner(t *testing.T) {
+	var out strings.Builder
+	printDetails(&out, admin.Subscription{Name: "billing", Owner: "alice", State: "active", DroppedThrough: 9,
+		Overflowing: &admin.OverflowState{}, Limits: model.Limits{Overflow: model.OverflowSuspend}}, false)
+	clitest.WantOrder(t, out.String(), "subscription drops billing --owner alice`", "subscription resume billing --owner alice`")
+}
+
+func TestDropsSuggestsCommandsForTheSameSubscriptionOrQueue(t *testing.T) {
+	var drops admin.Drops
+	drops.Total.Messages = 1
+	drops.Total.Recoverable.Messages = 1
+	for want, ref := range map[string]admin.SubscriptionRef{
+		"`posthouse subscription redeliver billing`":               {Name: "billing"},
+		"`posthouse subscription redeliver billing --owner alice`": {Name: "billing", Owner: "alice"},
+		"`posthouse subscription redeliver billing --id 7`":        {Name: "billing", ID: 7},
+		"`posthouse queue redeliver jobs`":                         queueRef("jobs"),
+	} {
+		var out strings.Builder
+		printDrops(&out, drops, admin.DropsRequest{SubscriptionRef: ref})
+		clitest.WantOrder(t, out.String(), want)
+	}
+}
