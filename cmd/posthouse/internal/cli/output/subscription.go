@@ -47,6 +47,9 @@ func StatusText(s *admin.Subscription) string {
 		return reason
 	case s.Error != "":
 		return "?"
+	case s.Summary().Consumers == 0:
+		// The node reports this reason only if messages are waiting. Use the same word for an empty backlog.
+		return "no-consumer"
 	}
 	return human.Plural(s.Summary().Consumers, "consumer")
 }

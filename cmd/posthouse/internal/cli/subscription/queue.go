@@ -80,7 +80,8 @@ func newQueueList(env *command.Env) *cobra.Command {
 		Long: `List queues with their backlogs and consumers. A queue that the policy declares is listed only after its first use.
 
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
-STATUS shows the main reason why the queue is blocked. If it is not blocked, STATUS shows the number of consumers.`,
+STATUS shows the main reason why the queue is blocked. If it is not blocked, STATUS shows the number of consumers,
+or "no-consumer" if there are none.`,
 		Example: "  posthouse queue ls\n  posthouse queue ls --output json | jq '.[] | select(.messages > 1000)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

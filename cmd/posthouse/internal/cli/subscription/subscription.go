@@ -87,7 +87,8 @@ subscriptions that the user owns, and the queues that the user may receive from.
 
 ADDRESS shows "(queue)" for a queue, because the name of a queue is its address.
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
-STATUS shows the main reason why the subscription is blocked. If it is not blocked, STATUS shows the number of consumers.`,
+STATUS shows the main reason why the subscription is blocked. If it is not blocked, STATUS shows the number of consumers,
+or "no-consumer" if there are none.`,
 		Example: `  posthouse subscription ls
   posthouse subscription ls --owner alice
   posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'

@@ -97,7 +97,7 @@ func TestListShowsTheMostImportantStatus(t *testing.T) {
 		"editing":     {State: "editing", BlockedReasons: paused},
 		"paused":      {State: "active", BlockedReasons: paused},
 		"1 consumer":  {State: "active", AttachedNode: "a"},
-		"0 consumers": {State: "active", BlockedReasons: []admin.BlockedReason{{Reason: "empty"}}},
+		"no-consumer": {State: "active", BlockedReasons: []admin.BlockedReason{{Reason: "empty"}}},
 		"?":           {State: "active", Error: "timeout"},
 	} {
 		if got := output.StatusText(&s); got != want {
