@@ -26,7 +26,8 @@ func newTop(env *command.Env) *cobra.Command {
 		Long: `Watch nodes, shards, the subscriptions nearest to their limits, and the stalled and busiest links. Press q or Ctrl-C to quit.
 
 USED shows how full a backlog is. REACHED shows when the backlog will reach a limit at the current rates, rounded down to
-whole minutes, hours or days; "posthouse subscription ls --risk" is more precise.
+whole minutes, hours or days; "posthouse subscription ls --risk" is more precise. ADDRESS shows "(queue)" for a queue.
+If several subscriptions have the same name, each name is followed by its owner.
 
 With --traffic, the command instead shows messages and bytes per second: between each router and its clients, between
 neighboring routers, and for the busiest addresses. An edge counts as one client of its interior router, and the edge's
@@ -200,10 +201,13 @@ func (t *top) once(cmd *cobra.Command) error {
 		Traffic       *networkRates        `json:"traffic,omitzero"`
 		Errors        map[string]string    `json:"errors,omitempty"`
 	}{t.cluster, t.subscriptions, t.links, t.traffic, t.errors}
+	// The command's error lists the unavailable parts, so leave them out of the text report.
+	problems := t.errorLines()
+	t.errors = nil
 	lines := t.lines(output.Width(t.Out.Stdout), output.StandardHeight, time.Now())
 	err := t.Out.Printf(report, "%s\n", strings.Join(lines, "\n"))
-	if err == nil && len(t.errors) > 0 {
-		err = errors.New(strings.Join(t.errorLines(), "; "))
+	if err == nil && len(problems) > 0 {
+		err = errors.New(strings.Join(problems, "; "))
 	}
 	return err
 }

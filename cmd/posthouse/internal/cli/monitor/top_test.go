@@ -61,7 +61,7 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
 		"post-1 leads shard 0, shard 1,", "shard 0, shard 1,", "shard 7 and\n  shard 8 each have 1 replica down\n", "NO LEADER: shard 8\n",
 		"largest replica lag, in log entries: 1,234 in shard 0, on node post-2\n",
-		"SUBSCRIPTION", "REACHED", "STATUS", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-busy",
+		"SUBSCRIPTION", "REACHED", "STATUS", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-b",
 		"billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
 	for _, line := range lines {
@@ -88,7 +88,10 @@ func TestTopShowsTheOtherPartsIfOneIsUnavailable(t *testing.T) {
 		if code != exit.Failed || !strings.Contains(stderr, want[0]) {
 			t.Errorf("without %s: exit %d: %s", missing, code, stderr)
 		}
-		clitest.WantOrder(t, out, want...)
+		if strings.Contains(out, want[0]) {
+			t.Errorf("without %s: the report repeats the error:\n%s", missing, out)
+		}
+		clitest.WantOrder(t, out, want[1:]...)
 	}
 }
 
@@ -126,6 +129,33 @@ func TestTopOnceMeasuresRates(t *testing.T) {
 	var report struct{ Links []ratedLink }
 	if err := json.Unmarshal([]byte(out), &report); err != nil || len(report.Links) != 1 || linkRate(&report.Links[0]) == 0 {
 		t.Errorf("the link has no rate: %v\n%s", err, out)
+	}
+}
+
+func TestTopDistinguishesQueuesAndSubscriptionsWithTheSameName(t *testing.T) {
+	subs := []admin.Subscription{
+		{Name: "billing", Owner: "alice", Address: "orders", State: "active", AttachedNode: "a"},
+		{Name: "billing", Owner: "bob", Address: "orders", State: "active"},
+		{Name: "audit", Owner: "bob", Address: "orders", State: "active", Shared: true, Consumers: 2},
+		{Name: "jobs", Owner: admin.QueueOwner, Address: "jobs", State: "active", Queue: true, Consumers: 12},
+	}
+	got := strings.Join(subscriptionLines(80, subs, len(subs)), "\n")
+	const want = `SUBSCRIPTION   ADDRESS  BACKLOG  USED  REACHED  DROPPED  CONSUMERS  STATUS
+billing (ali…  orders         0    0%                 0          1  1 consumer
+billing (bob)  orders         0    0%                 0          0  no-consumer
+audit          orders         0    0%                 0          2  2 consumers
+jobs           (queue)        0    0%                 0         12  12 consumers`
+	if got != want {
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
+	}
+}
+
+func TestTopShowsDashesForTheTrafficOfANodeThatIsDown(t *testing.T) {
+	lines := nodeLines(80, []admin.Member{{Name: "a", Connected: true}, {Name: "b"}}, nil)
+	for row, want := range map[int]string{1: " 0 0 0", 2: " - - -"} {
+		if got := strings.Join(strings.Fields(lines[row]), " "); !strings.HasSuffix(got, want) {
+			t.Errorf("got %q, want it to end with %q", got, want)
+		}
 	}
 }
 

@@ -51,7 +51,7 @@ func (t *top) overviewLines(width, height int, now time.Time) (out []string) {
 	// remaining rows, and more if there are few links.
 	left := max(height-len(out)-4, 0)
 	subs := min(len(t.subscriptions), max(left*2/3, left-len(t.links)))
-	out = append(append(out, ""), subscriptionLines(width, t.subscriptions[:subs])...)
+	out = append(append(out, ""), subscriptionLines(width, t.subscriptions, subs)...)
 	return append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
 }
 
@@ -124,8 +124,12 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		if n.State == admin.MemberRefused {
 			replicas = string(n.State)
 		}
+		count, in, out := "-", "-", "-" // The links of an unreachable node are unknown.
+		if n.Connected {
+			count, in, out = human.Count(x.links), human.Rate(x.in), human.Rate(x.out)
+		}
 		rows[i] = []string{n.Name, output.UpDown(n.Connected), replicas, strconv.Itoa(n.LeaderCount), n.Disk, output.DiskFree(n),
-			human.Count(x.links), human.Rate(x.in), human.Rate(x.out)}
+			count, in, out}
 	}
 	return t.lines(width, rows)
 }
@@ -178,19 +182,31 @@ func replicasDownText(groups []string, down int) string {
 	return fmt.Sprintf("%s and %s each have %s down", strings.Join(groups[:last], ", "), groups[last], replicas)
 }
 
-func subscriptionLines(width int, subs []admin.Subscription) []string {
+// subscriptionLines renders the first count subscriptions and queues. There is no room for a column of owners, so an owner is
+// shown only where the name alone is ambiguous.
+func subscriptionLines(width int, subs []admin.Subscription, count int) []string {
+	usesOfName := map[string]int{}
+	for i := range subs {
+		usesOfName[subs[i].Name]++
+	}
 	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
 		{name: "USED", right: true}, {name: "REACHED", right: true},
-		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 6}, {name: "STATUS", minWidth: 13}}
-	rows := make([][]string, len(subs))
-	for i := range subs {
+		{name: "DROPPED", right: true}, {name: "CONSUMERS", right: true}, {name: "STATUS", minWidth: 13}}
+	rows := make([][]string, count)
+	for i := range rows {
 		s := &subs[i]
+		name, address := s.Name, s.Address
+		if s.Queue || s.Bound {
+			address = "(queue)"
+		} else if usesOfName[name] > 1 {
+			name += " (" + s.Owner + ")"
+		}
 		reached := ""
 		if output.IsAtRisk(s) {
 			reached = roughTimeToLimit(s)
 		}
-		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), output.UsedText(s), reached,
-			human.Count(s.Dropped), output.AttachmentText(s), output.StatusText(s)}
+		rows[i] = []string{name, address, human.Count(s.Messages), output.UsedText(s), reached,
+			human.Count(s.Dropped), human.Count(s.Summary().Consumers), output.StatusText(s)}
 	}
 	return t.lines(width, rows)
 }
