@@ -121,7 +121,7 @@ func TestCLIShowsPurgesAndRemovesAQueue(t *testing.T) {
 
 	browser := dialRaw(t, n, "browser").attach(browserAttach(jobs, ""), 10)
 	browser.wantAttached()
-	run("removed queue "+jobs+" with 0 messages (0B) and 0 consumers", "queue", "rm", jobs, "--yes")
+	run("removed queue "+jobs+" (0 consumers) with 0 messages (0B)", "queue", "rm", jobs, "--yes")
 	if d := browser.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceDeleted {
 		t.Errorf("the browser ended with %v", d.Err)
 	}

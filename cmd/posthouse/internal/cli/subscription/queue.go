@@ -133,7 +133,7 @@ of an existing durable subscription matches the address.`,
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		describe := func(s *admin.Subscription) string {
-			return fmt.Sprintf("queue %s with %s and %s", s.Name, backlogText(s), human.Plural(s.Consumers, "consumer"))
+			return fmt.Sprintf("queue %s (%s) with %s", s.Name, human.Plural(s.Consumers, "consumer"), backlogText(s))
 		}
 		request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {

@@ -244,3 +244,10 @@ func TestDropsSuggestsCommandsForTheSameSubscriptionOrQueue(t *testing.T) {
 		clitest.WantOrder(t, out.String(), want)
 	}
 }
+
+func TestQueueRemovalListsConsumersMessagesAndDrops(t *testing.T) {
+	jobs := admin.Subscription{Name: "jobs", Queue: true, Consumers: 2, Messages: 3, Bytes: 30, Recoverable: admin.Amount{Messages: 4}}
+	url, _ := clitest.FakeAPI(t, map[string]any{"DELETE /v1/subscriptions/jobs?dry-run=true&now=true&owner=%24operator": jobs})
+	_, out, stderr := posthouse.Run("queue", "rm", "jobs", "--dry-run", "--api", url)
+	clitest.WantOrder(t, out+stderr, "queue jobs (2 consumers) with 3 messages (30B) and 4 recoverable drops\n")
+}
