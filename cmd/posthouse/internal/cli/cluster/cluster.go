@@ -60,6 +60,8 @@ The output starts with the cluster's health and its conditions, each with its se
   5  messages cannot be stored, usually because the disks are full; you may stop a node, for example to enlarge its volume
 
 With --wait, the command waits until it is safe to stop a node, and then exits with 0, even if messages cannot be stored.
+If one member's disk is full while the others still store messages, it is not safe to stop another member, so the command
+keeps waiting. When the time is up, the command lists the remaining problems, and exits with 1.
 
 If each shard is stored on only some of the members, VOTERS shows which members store the shard, and another table lists the
 replicas that have yet to move. A move does not make the cluster degraded. If the members have zones, the command also shows
@@ -79,6 +81,8 @@ whether the cluster can tolerate the loss of a whole zone.`,
 			}
 			problems := strings.Join(admin.Sentences(s.Problems()), "\n  ")
 			switch {
+			case s.Degraded && wait > 0:
+				return fmt.Errorf("--wait has timed out, because the cluster is %s:\n  %s", healthText(s), problems)
 			case s.Degraded:
 				return fmt.Errorf("the cluster is %s:\n  %s", healthText(s), problems)
 			case s.Health != admin.Healthy && wait == 0:

@@ -281,6 +281,14 @@ func TestG18StatusHasAnExitCodeForEachVerdict(t *testing.T) {
 	}
 }
 
+func TestStatusSaysWhatItWasWaitingFor(t *testing.T) {
+	var c admin.Cluster
+	c.AddConditions(admin.NotReady.Newf("the disk of node c is full"))
+	url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
+	_, _, stderr := posthouse.Run("cluster", "status", "--wait", "1ms", "--api", url)
+	clitest.WantOrder(t, stderr, "--wait has timed out, because the cluster is degraded:", "the disk of node c is full")
+}
+
 // A member reads cluster.nodes only at startup, so the status warns about it even after the operator has edited the file.
 func TestAddAnnouncesTheWarningThatLastsUntilARestart(t *testing.T) {
 	var change memberChange
