@@ -96,7 +96,8 @@ const (
 	opLocalAddress   = "local-address"
 	opLocalRefusals  = "local-refusals"
 
-	// An edge router does not know the topology, and sends these queries to its interior router.
+	// An edge router does not know the topology, and sends these queries to its interior router. A member that has started also
+	// sends opRates to the other members (restoreArchive).
 	opNetwork    = "network"
 	opPaths      = "paths"
 	opTracePaths = "trace-paths"
@@ -117,6 +118,7 @@ func New(cfg Config) *Service {
 		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // cannot fail
 		s.queries.Go(func() { tick.Every(s.ctx, archiveInterval, archive) })
 		s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, s.archiveLatestRates) })
+		s.queries.Go(s.restoreArchive)
 	}
 	return s
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -16,7 +17,7 @@ import (
 //
 // Each router samples its counters every admin.RateInterval (5 s), and keeps an hour of rates in its rateHistory, with one entry
 // per interval. That history is lost when the router stops, so each member copies all histories into its rateArchive: the latest
-// entries after every interval, and everything once a minute.
+// entries after every interval, and everything once a minute. A member that restarts restores its archive from the other members.
 func (s *Service) Rates(ctx context.Context) (admin.NetworkRates, error) {
 	return atInterior(ctx, s, opRates, none{}, s.networkRates)
 }
@@ -53,6 +54,39 @@ func (s *Service) archiveLatestRates() {
 	defer cancel()
 	responses, _ := callInterior[admin.NodeRates](ctx, s, opLatestRates)
 	s.archive.merge(responses, time.Now())
+}
+
+// restoreArchive copies the archive of each other member once, as soon as that member is connected. One member's archive is not
+// enough, because that member may have just restarted too. After an hour, the rates from before this node's start have expired,
+// so restoreArchive stops waiting for the remaining members.
+func (s *Service) restoreArchive() {
+	ctx, cancel := context.WithTimeout(s.ctx, time.Hour)
+	defer cancel()
+	copied := map[string]bool{s.name: true}
+	for done := false; !done && tick.Sleep(ctx, time.Second); {
+		var view admin.Cluster
+		s.cfg.Waypoint.DescribeCluster(&view)
+		connected := s.router.Connected()
+		done = len(view.Nodes) > 0 // the list is empty until this node has joined the cluster
+		for _, m := range view.Nodes {
+			if connected[m.Name] && !copied[m.Name] {
+				if response, err := call[peerArchive](ctx, s, m.Name, opRates, none{}); err == nil {
+					s.archive.restore(&response, time.Now())
+					copied[m.Name] = true
+				}
+			}
+			done = done && copied[m.Name]
+		}
+	}
+}
+
+// peerArchive is the part of another member's admin.NetworkRates that restoreArchive needs. The arrays bound the number of
+// routers, because the JSON decoder discards the elements that do not fit.
+type peerArchive struct {
+	Nodes, LastKnown [1000]struct {
+		Node    string
+		In, Out []float32
+	}
 }
 
 // maxRates is the number of entries that cover an hour.
@@ -147,6 +181,28 @@ func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current
 		lastKnown = append(lastKnown, admin.NodeRates{Node: node, In: in, Out: out, To: map[string]admin.Rate{}})
 	}
 	return current, lastKnown
+}
+
+// restore extends the archived rates backwards with the older entries from another member's archive.
+func (a *rateArchive) restore(peer *peerArchive, now time.Time) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.byNode == nil {
+		a.byNode = map[string]archivedRates{}
+	}
+	positive := func(rate float32) bool { return rate > 0 }
+	for _, n := range slices.Concat(peer.Nodes[:], peer.LastKnown[:]) {
+		// Skip a router without traffic. Otherwise each restart would renew the entry of a router that was removed long ago.
+		hasTraffic := slices.ContainsFunc(n.In, positive) || slices.ContainsFunc(n.Out, positive)
+		if !hasTraffic || max(len(n.In), len(n.Out)) > maxRates {
+			continue
+		}
+		if own, exists := a.byNode[n.Node]; exists {
+			in, out := own.asOf(now)
+			n.In, n.Out = overlay(n.In, in), overlay(n.Out, out)
+		}
+		a.byNode[n.Node] = archivedRates{in: n.In, out: n.Out, received: now}
+	}
 }
 
 // asOf returns the rates of the hour before now, with a zero for each interval since r.received.

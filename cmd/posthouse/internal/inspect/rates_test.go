@@ -1,6 +1,9 @@
 package inspect
 
 import (
+	"encoding/json"
+	"fmt"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -69,6 +72,44 @@ func TestRateArchiveKeepsTheHistoryOfAStoppedRouter(t *testing.T) {
 	}
 	if _, lastKnown = merge(time.Minute); len(lastKnown) > 0 {
 		t.Errorf("b is still archived after an hour: %v", lastKnown)
+	}
+}
+
+func TestRestoringAnArchiveAddsOnlyOlderRates(t *testing.T) {
+	var archive rateArchive
+	now := time.Now()
+	restore := func(rates admin.NetworkRates) {
+		t.Helper()
+		var peer peerArchive
+		body, _ := json.Marshal(rates)
+		if err := json.Unmarshal(body, &peer); err != nil {
+			t.Fatal(err)
+		}
+		archive.restore(&peer, now)
+	}
+	node := func(name string, rates ...float32) admin.NodeRates {
+		return admin.NodeRates{Node: name, In: rates, Out: rates, To: map[string]admin.Rate{}}
+	}
+
+	archive.merge([]admin.NodeRates{node("a", 7)}, now)
+	restore(admin.NetworkRates{
+		Nodes:     []admin.NodeRates{node("a", 1, 2, 0, 0), node("too-long", slices.Repeat([]float32{1}, maxRates+1)...)},
+		LastKnown: []admin.NodeRates{node("dead", 3, 0), node("without-traffic", 0, 0)},
+	})
+	// The second member has just restarted too, and knows less.
+	restore(admin.NetworkRates{Nodes: []admin.NodeRates{node("a", 7)}})
+	_, got := archive.merge(nil, now)
+	if want := []admin.NodeRates{node("a", 1, 2, 0, 7), node("dead", 3, 0)}; !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+
+	var huge admin.NetworkRates
+	for i := range 5000 {
+		huge.Nodes = append(huge.Nodes, node(fmt.Sprint(i), 1))
+	}
+	restore(huge)
+	if got, want := len(archive.byNode), 2+len(peerArchive{}.Nodes); got != want {
+		t.Errorf("the archive has %d routers, want %d", got, want)
 	}
 }
 
