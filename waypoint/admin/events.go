@@ -18,14 +18,14 @@ type Event struct {
 	Node         string    `json:"node" doc:"The node that published the event."`
 	Time         time.Time `json:"time" doc:"When it happened."`
 
-	Limit    string `json:"limit,omitempty" doc:"In limit events, the nearest limit."`
+	Limit    string `json:"limit,omitempty" doc:"In limit events, the nearest limit: max-messages, max-bytes, max-age or disk."`
 	Max      uint64 `json:"max,omitempty" doc:"The value of that limit, in messages, bytes or seconds."`
 	Used     uint64 `json:"used,omitempty" doc:"How much of that limit is used. Absent for max-age."`
-	Overflow string `json:"overflow,omitempty" doc:"The overflow policy that now applies. Absent for max-age."`
+	Overflow string `json:"overflow,omitempty" doc:"The overflow mode that now applies. Absent for max-age and in limit-cleared."`
 
-	Messages     uint64            `json:"messages,omitempty" doc:"Messages dropped since the previous such event, or messages that wait."`
-	Causes       map[string]uint64 `json:"causes,omitempty" doc:"The same messages by cause."`
-	TotalDropped uint64            `json:"totalDropped,omitempty" doc:"Messages dropped since the creation or the last seek."`
+	Messages uint64            `json:"messages,omitempty" doc:"Messages dropped since the previous such event, held back, or tracked in memory."`
+	Causes   map[string]uint64 `json:"causes,omitempty" doc:"In a dropped event, the count in messages by cause."`
+	Dropped  uint64            `json:"dropped,omitempty" doc:"Messages dropped since the creation or the last seek."`
 
 	Seq uint64 `json:"seq,omitempty" doc:"The sequence number of the message that holds back others."`
 

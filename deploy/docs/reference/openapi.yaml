@@ -1568,6 +1568,95 @@ components:
         - condition
         - message
       type: object
+    Event:
+      properties:
+        address:
+          description: The subscription's address.
+          type: string
+        by:
+          description: "What created the subscription: link, operator or policy."
+          type: string
+        causes:
+          additionalProperties:
+            format: int64
+            minimum: 0
+            type: integer
+          description: In a dropped event, the count in messages by cause.
+          type: object
+        dropped:
+          description: Messages dropped since the creation or the last seek.
+          format: int64
+          minimum: 0
+          type: integer
+        event:
+          description: The kind of event. The API description lists the values.
+          type: string
+        id:
+          description: Subscription ID.
+          format: int64
+          minimum: 0
+          type: integer
+        limit:
+          description: "In limit events, the nearest limit: max-messages, max-bytes, max-age or disk."
+          type: string
+        max:
+          description: The value of that limit, in messages, bytes or seconds.
+          format: int64
+          minimum: 0
+          type: integer
+        messages:
+          description: Messages dropped since the previous such event, held back, or tracked in memory.
+          format: int64
+          minimum: 0
+          type: integer
+        node:
+          description: The node that published the event.
+          type: string
+        overflow:
+          description: The overflow mode that now applies. Absent for max-age and in limit-cleared.
+          type: string
+        owner:
+          description: The subscription's owner.
+          type: string
+        reason:
+          description: Why the subscription was removed.
+          type: string
+        restorableUntil:
+          description: Until when a removed subscription can be undeleted.
+          format: date-time
+          type: string
+        seq:
+          description: The sequence number of the message that holds back others.
+          format: int64
+          minimum: 0
+          type: integer
+        shard:
+          description: The subscription's shard.
+          format: int32
+          minimum: 0
+          type: integer
+        subscription:
+          description: Subscription name.
+          type: string
+        time:
+          description: When it happened.
+          format: date-time
+          type: string
+        used:
+          description: How much of that limit is used. Absent for max-age.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - event
+        - subscription
+        - address
+        - id
+        - owner
+        - shard
+        - node
+        - time
+      type: object
     ExplainedField:
       properties:
         name:
@@ -4885,17 +4974,20 @@ info:
     subscribe to it. The body of each message is an `Event` object in JSON. The fields `event`, `subscription` and `address` are also set as
     application properties. Nodes also write the events to their logs.
 
+    Every event has the fields `event`, `subscription`, `address`, `id`, `owner`, `shard`, `node` and `time`. The table lists the additional
+    fields of each kind of event. An additional field is omitted if its value is zero or empty.
+
     | event | when | fields |
     |---|---|---|
     | `limit-near` | A queue with the overflow mode `drop-oldest`, such as a dead-letter queue, reaches 80% of `max-messages` or `max-bytes`. The event is repeated only after the queue has fallen to 70%. | `limit`, `max`, `used`, `overflow` |
-    | `limit-reached` | A backlog reaches `max-messages` or `max-bytes`, or starts to lose messages because of `max-age`. | `limit`, `max`, `used`, `overflow` |
+    | `limit-reached` | A backlog reaches `max-messages`, `max-bytes` or the limit that low disk space imposes (`disk`), or starts to lose messages because of `max-age`. | `limit`, `max`, `used`, `overflow` |
     | `limit-cleared` | The backlog has fallen to 90% of the limit or less, and is not suspended. For `max-age`, the event means that no message has exceeded `max-age` for a tenth of that time, and for at least 10 minutes. | `limit`, `max`, `used` |
-    | `dropped` | Messages were dropped, for any cause except rejection by the consumer. There is at most one such event every 10 s. | `messages`, `causes`, `totalDropped` |
+    | `dropped` | Messages were dropped, for any cause except rejection by the consumer. There is at most one such event every 10 s. | `messages`, `causes`, `dropped` |
     | `held` | A message that keeps failing has blocked later messages for a minute. | `seq`, `messages` |
     | `out-of-memory` | A subscription has used up its share of the memory for tracking messages that are in flight or that consumers have skipped. | `messages` |
     | `created` | A subscription becomes active. | `by` |
     | `removed` | A subscription is deleted. | `reason`, `restorableUntil` |
-    | `restored` | A subscription is undeleted. | |
+    | `restored` | A subscription is undeleted. | `by` |
 
     When a leader changes, an event can be repeated, and a `created` or `removed` event can be lost. Use `GET /v1/subscriptions` when you need
     the authoritative state. A subscription to the event topic itself causes only the events `created`, `removed` and `restored`.
@@ -9222,3 +9314,6 @@ paths:
 security:
   - password: []
   - token: []
+x-events:
+  $events.subscription:
+    $ref: "#/components/schemas/Event"

@@ -438,7 +438,7 @@ func EventView(e rpc.Event, node string) admin.Event {
 		Event: string(e.Kind), Subscription: e.Name, Address: e.Address, ID: e.Sub, Owner: e.Owner, Shard: e.Shard,
 		Node: node, Time: time.UnixMilli(e.Time).UTC(),
 		Limit: e.Limit, Max: e.Max, Used: e.Used, Overflow: e.Overflow,
-		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, TotalDropped: e.TotalDropped,
+		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, Dropped: e.TotalDropped,
 		By: e.By, Reason: e.Reason, RestorableUntil: optionalTime(e.Until),
 	}
 }

@@ -61,7 +61,9 @@ func newDocument() *huma.OpenAPI {
 // fields, so that later versions can add fields.
 func finishDocument(doc *huma.OpenAPI) {
 	schemas := doc.Components.Schemas
-	schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
+	// No operation returns an event, and huma omits a schema that nothing refers to. This extension supplies the reference.
+	event := schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
+	doc.Extensions = map[string]any{"x-events": map[string]*huma.Schema{admin.EventsAddress: event}}
 	schemas.Map()["Limits"] = limitsSchema()
 	// Remove the error types that huma registers, because no operation returns these types.
 	delete(schemas.Map(), "HumaError")
