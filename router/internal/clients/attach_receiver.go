@@ -130,7 +130,7 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 		return
 	}
 	if q := h.server.fwd.Temporaries.Queue(c.address); q != nil {
-		c.temporary = q.Attach(c.Subscriber)
+		c.temporary = q.Attach(c.Subscriber, management.ReplyDelay(l))
 	}
 	h.Credit(l) // a flow may have arrived before the link was accepted
 }

@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"net/url"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/account"
@@ -45,6 +47,23 @@ func IsRabbitMQClient(open *amqp.Open) bool { return strings.HasPrefix(open.Host
 // CapabilityDirectReply on a dynamic source requests RabbitMQ's direct reply-to. Posthouse responds with a temporary address,
 // which must be formatted with QueuePath, as the clients expect.
 const CapabilityDirectReply amqp.Symbol = "rabbitmq:volatile-queue"
+
+// ReplyDelay returns how long each message must be held back from a client's receiving link. The result is 0, except for direct
+// reply-to with RabbitMQ's Go client.
+//
+// That client's Requester expects a reply only once it has processed the outcome of the request, and discards a reply that it
+// processes earlier. Posthouse sends the outcome and delivers the request at the same moment, so a fast reply can arrive together
+// with the outcome. Without the delay, up to a quarter of such replies were lost. The Go client does not name itself, so
+// it is recognized by the absence of the connection property "product". The Java client, which has no such race, sends it.
+func ReplyDelay(l endpoint.Link) time.Duration {
+	source := l.Remote().Source
+	isDirectReply := source.Dynamic && slices.Contains(source.Capabilities, CapabilityDirectReply)
+	_, namesProduct := l.Conn().Remote().Properties["product"]
+	if !isDirectReply || namesProduct {
+		return 0
+	}
+	return 5 * time.Millisecond
+}
 
 // QueuePath returns the address of a queue as RabbitMQ's clients write it: /queues/NAME.
 func QueuePath(address string) string { return queuesPath + url.PathEscape(address) }

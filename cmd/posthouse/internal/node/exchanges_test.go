@@ -569,8 +569,13 @@ func TestDirectReplyToIsATemporaryAddress(t *testing.T) {
 	}
 	reply := message("reply")
 	reply.Properties = &goamqp.MessageProperties{To: new(replies.Address())}
-	responder.send(responder.sender(""), reply)
+	sender := responder.sender("")
+	sent := time.Now()
+	responder.send(sender, reply)
 	requester.expect(replies, "reply")
+	if took := time.Since(sent); took < 5*time.Millisecond {
+		t.Errorf("the reply arrived after %v, but RabbitMQ's Go client needs a delay (see management.ReplyDelay)", took)
+	}
 	if got := replies.Address(); got[:len("/queues/")] != "/queues/" {
 		t.Errorf("the address is %q, which RabbitMQ's clients refuse", got)
 	}

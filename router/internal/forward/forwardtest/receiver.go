@@ -2,6 +2,7 @@ package forwardtest
 
 import (
 	"testing/synctest"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -25,6 +26,7 @@ type ReceiverOptions struct {
 	Credit         uint32
 	Selector       string
 	MaxMessageSize uint64
+	HoldBack       time.Duration // see temporary.Queue.Attach
 }
 
 // Subscribe attaches a receiver. An empty address creates a temporary queue, which ends with the receiver.
@@ -34,7 +36,7 @@ func (r *Router) Subscribe(address string, credit uint32) *Receiver {
 
 // SubscribeWith is Subscribe with further options.
 func (r *Router) SubscribeWith(address string, opts ReceiverOptions) *Receiver {
-	h := &subscriberHandler{router: r}
+	h := &subscriberHandler{router: r, holdBack: opts.HoldBack}
 	if opts.Selector != "" {
 		var err error
 		h.filter, err = selector.Parse(opts.Selector)
@@ -60,6 +62,7 @@ type subscriberHandler struct {
 	endpoint.BaseHandler
 	router     *Router
 	filter     *selector.Selector
+	holdBack   time.Duration
 	address    *table.Address
 	subscriber *subscriber.Subscriber
 	consumer   *temporary.Consumer // nil on a topic
@@ -86,7 +89,7 @@ func (h *subscriberHandler) subscribe(l *endpoint.Sender) (err *amqp.Error) {
 	}
 	l.Accept(l.AttachResponse())
 	if q := r.Temporaries.Queue(source.Address); q != nil {
-		h.consumer = q.Attach(h.subscriber)
+		h.consumer = q.Attach(h.subscriber, h.holdBack)
 	}
 	return nil
 }

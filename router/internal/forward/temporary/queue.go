@@ -73,6 +73,7 @@ type Consumer struct {
 	draining    bool
 	// The link's count of flow frames when the client asked to drain, so that the answer is not applied to a later request.
 	flows uint32
+	delay delay
 }
 
 func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endpoint.Budget) *Queue {
@@ -230,11 +231,12 @@ func (q *Queue) close() {
 	q.messages.Shrink()
 }
 
-// Attach adds a subscriber of the queue's address as a consumer. The subscriber's link must have been accepted.
-func (q *Queue) Attach(s *subscriber.Subscriber) *Consumer {
+// Attach adds a subscriber of the queue's address as a consumer. The subscriber's link must have been accepted. The
+// consumer gets each message no sooner than holdBack after the message has arrived; holdBack is usually 0.
+func (q *Queue) Attach(s *subscriber.Subscriber, holdBack time.Duration) *Consumer {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	c := &Consumer{queue: q, subscriber: s}
+	c := &Consumer{queue: q, subscriber: s, delay: delay{duration: holdBack}}
 	q.consumers = append(q.consumers, c)
 	if s.HasSelector() {
 		c.markSelectiveLocked()
@@ -402,7 +404,7 @@ func (c *Consumer) fits(d *delivery.Delivery) bool {
 // sendLocked tries to send m, and reports whether the consumer has taken m.
 func (c *Consumer) sendLocked(m buffer.Copy, b *endpoint.Batch) bool {
 	q := c.queue
-	if !q.messages.Memory.MayHold(m.Delivery.Content.Buffer()) {
+	if !c.isDueLocked(m) || !q.messages.Memory.MayHold(m.Delivery.Content.Buffer()) {
 		return false
 	}
 	r := &receipt{queue: q}

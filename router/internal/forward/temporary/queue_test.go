@@ -2,6 +2,7 @@ package temporary_test
 
 import (
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -312,5 +313,22 @@ func TestG07DeletedQueueFreesItsMessages(t *testing.T) {
 		forwardtest.Equal(t, "the consumer is detached", c.IsDetached(), true)
 		c.Disconnect()
 		forwardtest.Equal(t, "bytes charged", r.Budget.Used(), 0)
+	})
+}
+
+func TestEachMessageIsHeldBackForTheConsumersDelay(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 10, HoldBack: 5 * time.Millisecond})
+		r.Publish(c.Address, "first")
+		time.Sleep(4 * time.Millisecond)
+		r.Publish(c.Address, "second")
+		r.Publish(c.Address, "third")
+		c.Want()
+
+		time.Sleep(2 * time.Millisecond)
+		c.Want("first")
+		time.Sleep(5 * time.Millisecond)
+		c.Want("second", "third")
 	})
 }
