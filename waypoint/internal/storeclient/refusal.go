@@ -58,11 +58,13 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 			"commit more often, or raise the limit", r.LimitName, r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonSize && r.Subscription != "":
 		e.Description = fmt.Sprintf("not stored: the message (at least %d bytes) is larger than the max-bytes of %s (%d); "+
-			"raise the limit with `posthouse subscription set %[2]s --max-bytes SIZE`", r.Used, r.Subscription, r.Limit)
+			"raise the limit with `posthouse subscription set %s --max-bytes SIZE`",
+			r.Used, r.Subscription, r.Limit, model.HintArgument(r.Subscription, "NAME"))
 	case reason == model.ReasonDelay:
 		e.Description = fmt.Sprintf("not stored: the max-age of %s (%s) would drop the message before its delay (%s) ends; "+
-			"shorten the delay, or raise the limit with `posthouse subscription set %[1]s --max-age DURATION`",
-			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond))
+			"shorten the delay, or raise the limit with `posthouse subscription set %s --max-age DURATION`",
+			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond),
+			model.HintArgument(r.Subscription, "NAME"))
 	case r.LimitName == rpc.LimitDiskShare:
 		e.Description = fmt.Sprintf("not stored: disk space is low and this user stores most of the messages, so it may fill each "+
 			"backlog only up to %d bytes; consume or purge its backlogs, or add disk space", r.Limit)

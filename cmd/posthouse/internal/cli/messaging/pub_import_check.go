@@ -19,6 +19,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -55,12 +56,13 @@ func (p *pub) inspectDestination(ctx context.Context, address, containerID strin
 			"if it is a queue, write it as /queues/NAME, and otherwise pass both --url and --api, and log in as a monitor", address, err)
 	case !hasReceiver && !isQueue:
 		return nil, fmt.Errorf("nothing was imported: %q has no queue, subscription or subscriber, so its messages would be discarded; "+
-			"check the spelling with `posthouse address ls`, or run `posthouse queue create %s`", address, address)
+			"check the spelling with `posthouse address ls`, or run `posthouse queue create %s`",
+			address, model.HintArgument(address, "ADDRESS"))
 	}
 	for _, backlog := range d.before {
 		if backlog.Queue && backlog.Overflowing != nil {
 			return nil, fmt.Errorf("nothing was imported: the queue %q has reached a limit, and drops every new message; "+
-				"see `posthouse queue why %s`", address, address)
+				"see `posthouse queue why %s`", address, model.HintArgument(address, "ADDRESS"))
 		}
 	}
 	return d, nil
@@ -163,7 +165,8 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 		return fmt.Sprintf(unchecked, fmt.Sprintf("the admin API lists only %d of the subscriptions", admin.MaxAddressRows)), nil
 	case storedInAll < accepted:
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: the backlogs on %q stored only %d of %d, "+
-			"probably because no selector matches the others; see `posthouse address show %s`", d.address, storedInAll, accepted, d.address)
+			"probably because no selector matches the others; see `posthouse address show %s`",
+			d.address, storedInAll, accepted, model.HintArgument(d.address, "ADDRESS"))
 	case storedInOne < accepted:
 		// The total is high enough, but proves nothing: several subscriptions may have stored the same messages, while other
 		// messages matched no selector.
