@@ -99,7 +99,7 @@ func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.D
 type Status struct {
 	Leadership
 	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until it is copied
-	// anew), "dormant" (only other members store the group), "removed", "failed" or "closed".
+	// again), "dormant" (only other members store the group), "removed", "failed" or "closed".
 	State         string
 	Replica       string
 	LastIndex     uint64

@@ -66,7 +66,7 @@ type catchUpState struct {
 // isKnownVoter) at some point since it was opened or last fell behind.
 //
 // A replica falls behind when it refuses entries for lack of disk space, needs a snapshot, or is reseeded (discarded and copied
-// anew). Ordinary lag, which the leader can make up from the log, does not count as falling behind.
+// again). Ordinary lag, which the leader can make up from the log, does not count as falling behind.
 func (g *Group) CaughtUp() bool {
 	if g.Err() != nil || g.isDamaged() {
 		return false

@@ -26,7 +26,7 @@ import (
 // while hashing. A missing hash is not a mismatch: the leader starts another round.
 //
 // The verdict is replicated state, and so survives restarts. The verdict names replicas by ID, so a new copy on the same node is
-// not affected. A replica that differs avoids leading, but still votes and keeps its data. It is not discarded and copied anew
+// not affected. A replica that differs avoids leading, but still votes and keeps its data. It is not discarded and copied again
 // like a damaged replica, because two nodes with the same new bug could then outvote and erase the only correct copy.
 
 // comparisonKey is the state key of the latest comparison, which is stored as JSON.
