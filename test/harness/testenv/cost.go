@@ -29,7 +29,7 @@ const (
 func LimitCost(t testing.TB, size int) {
 	start := processCost()
 	check := func(factor int) error {
-		if raceEnabled {
+		if RaceEnabled {
 			factor *= raceFactor
 		}
 		now := processCost()

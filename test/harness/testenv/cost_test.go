@@ -14,7 +14,7 @@ func (c *errorCounter) Error(...any) { c.errors++ }
 
 func TestLimitCostIsProportionalToTheInput(t *testing.T) {
 	allocation := 2 * baseAllocation
-	if raceEnabled {
+	if RaceEnabled {
 		allocation *= raceFactor
 	}
 	for size, want := range map[int]int{10: 1, 1 << 20: 0} {

@@ -19,7 +19,7 @@ func LimitMemory(t testing.TB, what string, maxAllocated, maxRetained int64, dec
 	allocated := int64(after.TotalAlloc - before.TotalAlloc)
 	retained := int64(after.HeapAlloc) - int64(before.HeapAlloc)
 	t.Logf("%s: allocated %d KiB, retained %d KiB", what, allocated>>10, retained>>10)
-	if raceEnabled {
+	if RaceEnabled {
 		maxAllocated *= raceFactor
 	}
 	if allocated > maxAllocated || retained > maxRetained {

@@ -2,4 +2,5 @@
 
 package testenv
 
-const raceEnabled = true
+// RaceEnabled reports whether the test binary was built with the race detector.
+const RaceEnabled = true

@@ -14,7 +14,7 @@ import (
 // from expired timers in parallel. The detector compares the order of synchronization events, so it still finds races.
 func Synctest(t *testing.T, f func(*testing.T)) {
 	t.Helper()
-	if raceEnabled {
+	if RaceEnabled {
 		defer useOneCPU()()
 	}
 	synctest.Test(t, f)

@@ -23,11 +23,18 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestMain(m *testing.M) {
-	flag.Set("test.parallel", "16") // The parallel tests mostly wait. The command line overrides this.
+	// The parallel tests mostly wait, so many can run at once. But under the race detector, a node needs several times as much
+	// processor time. Sixteen nodes on two cores then starve each other: they lose their leases, and requests time out.
+	parallel := "16"
+	if testenv.RaceEnabled {
+		parallel = "4"
+	}
+	flag.Set("test.parallel", parallel) // The command line overrides this.
 	goleak.VerifyTestMain(m)
 }
 

@@ -157,9 +157,9 @@ func TestG07FloodsStayInTheirPools(t *testing.T) {
 func TestG07OpenFileLimitCapsClients(t *testing.T) {
 	t.Parallel()
 	n := startLimited(t, 256)
-	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-	defer cancel()
 	for i := 0; ; i++ {
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second) // for this client alone
+		defer cancel()
 		conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 		if err == nil {
 			defer conn.Close()
