@@ -107,6 +107,7 @@ func TestRabbitMQsGoClient(t *testing.T) {
 	t.Run("member", func(t *testing.T) { purgesAndDeletes(t, connect(t, member)) })
 	t.Run("router", func(t *testing.T) { purgesAndDeletes(t, connect(t, c.Named("router"))) })
 	t.Run("rpc", func(t *testing.T) { calls(t, connect(t, member), connect(t, c.Named("c"))) })
+	t.Run("fast replies", func(t *testing.T) { getsFastReplies(t, connect(t, member), connect(t, c.Named("c"))) })
 	t.Run("exchanges", func(t *testing.T) { routes(t, connect(t, member), connect(t, c.Named("edge"))) })
 	t.Run("refusals", func(t *testing.T) { continuesAfterRefusals(t, connect(t, c.Named("edge"))) })
 	t.Run("restart", func(t *testing.T) { recoversAfterARestart(t, c.Leader(0, timeout)) })
@@ -150,29 +151,56 @@ func purgesAndDeletes(t *testing.T, a app) {
 	}
 }
 
-// calls makes requests with each kind of reply address, which a responder at another node answers at once. The Requester expects
-// a reply only once Publish has returned. It requeues an earlier reply to an exclusive queue, but would lose an earlier direct
-// reply, which is why the server delays direct replies (see management.ReplyDelay).
+// calls makes a request with each kind of reply address, which a responder at another node answers.
 func calls(t *testing.T, client, server app) {
 	server.declare(&rmq.QuorumQueueSpecification{Name: "echo"})
+	// The library expects a reply only once Publish has returned. With direct reply-to, it loses one that it reads earlier.
+	// The server's delay (management.ReplyDelay) makes that rare, but a stalled test process could still exceed the delay.
+	published := make(chan struct{}, 1)
 	echo := func(_ context.Context, m *amqp.Message) (*amqp.Message, error) {
+		select {
+		case <-published:
+		case <-server.ctx.Done():
+		}
 		return rmq.NewMessage(m.GetData()), nil
 	}
 	responder, err := server.NewResponder(server.ctx, rmq.ResponderOptions{RequestQueue: "echo", Handler: echo})
 	server.must(err)
 	defer responder.Close(server.ctx)
 
-	for strategy, requests := range map[rmq.ConsumerSettleStrategy]int{rmq.ExplicitSettle: 500, rmq.DirectReplyTo: 50} {
+	for _, strategy := range []rmq.ConsumerSettleStrategy{rmq.ExplicitSettle, rmq.DirectReplyTo} {
 		requester, err := client.NewRequester(client.ctx, &rmq.RequesterOptions{RequestQueueName: "echo", SettleStrategy: strategy})
 		client.must(err)
-		for i := range requests {
-			replies, err := requester.Publish(client.ctx, requester.Message([]byte("ping")))
-			client.must(err)
-			if reply := <-replies; reply == nil || string(reply.GetData()) != "ping" {
-				t.Fatalf("with the strategy %v, the reply to request %d is %v", strategy, i, reply)
-			}
+		replies, err := requester.Publish(client.ctx, requester.Message([]byte("ping")))
+		client.must(err)
+		published <- struct{}{}
+		if reply := <-replies; reply == nil || string(reply.GetData()) != "ping" {
+			t.Errorf("with the strategy %v, the reply is %v", strategy, reply)
 		}
 		client.must(requester.Close(client.ctx))
+	}
+}
+
+// getsFastReplies checks the manual's advice. The Requester requeues a reply that it reads too early, and gets it again from its
+// exclusive queue.
+func getsFastReplies(t *testing.T, client, server app) {
+	server.declare(&rmq.QuorumQueueSpecification{Name: "fast"})
+	echo := func(_ context.Context, m *amqp.Message) (*amqp.Message, error) {
+		return rmq.NewMessage(m.GetData()), nil
+	}
+	responder, err := server.NewResponder(server.ctx, rmq.ResponderOptions{RequestQueue: "fast", Handler: echo})
+	server.must(err)
+	defer responder.Close(server.ctx)
+	requester, err := client.NewRequester(client.ctx, &rmq.RequesterOptions{RequestQueueName: "fast"})
+	client.must(err)
+	defer requester.Close(client.ctx)
+
+	for i := range 500 {
+		replies, err := requester.Publish(client.ctx, requester.Message([]byte("ping")))
+		client.must(err)
+		if <-replies == nil {
+			t.Fatalf("request %d has timed out", i)
+		}
 	}
 }
 

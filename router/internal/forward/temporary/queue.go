@@ -329,7 +329,7 @@ func (q *Queue) serveNextLocked(b *endpoint.Batch) {
 	c := q.nextTurnLocked()
 	if c.pullLocked(b) {
 		q.unserved = len(q.consumers)
-	} else if c.draining {
+	} else if c.draining && !c.delay.timing { // a drain also waits for the messages that are held back
 		c.draining = false
 		c.subscriber.Link.DrainedAt(c.flows, b)
 	}

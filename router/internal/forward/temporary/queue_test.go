@@ -328,6 +328,7 @@ func TestEachMessageIsHeldBackForTheConsumersDelay(t *testing.T) {
 
 		time.Sleep(2 * time.Millisecond)
 		c.Want("first")
+		c.Link.Drain(nil) // must not complete before the held messages have been sent
 		time.Sleep(5 * time.Millisecond)
 		c.Want("second", "third")
 	})
