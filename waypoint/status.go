@@ -106,9 +106,12 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	}
 	if len(suspended) > 0 {
 		c := subscriptionsCondition(admin.Dropping, suspended, "reached a limit, and new messages are dropped")
-		first := firstByName(suspended)
+		resume := "posthouse subscription resume NAME"
+		if len(suspended) == 1 {
+			resume = model.HintCommand("resume", suspended[0].Name, suspended[0].Owner)
+		}
 		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
-			"if the overflow mode is suspend, also run `%s`", model.HintCommand("resume", first.Name, first.Owner)))
+			"if the overflow mode is suspend, also run `%s`", resume))
 	}
 	if len(rejecting) > 0 {
 		conditions = append(conditions, subscriptionsCondition(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
@@ -124,7 +127,9 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 // subscriptionsCondition returns a condition that reads "the subscription NAME of user OWNER has EVENT" or "the queue NAME has
 // EVENT". If there are several subscriptions or queues, the condition counts them and names the first.
 func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
-	first := firstByName(subs)
+	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
 	subject := fmt.Sprintf("the subscription %.100q of user %.100q", first.Name, first.Owner)
 	if first.Owner == model.QueueOwner {
 		subject = fmt.Sprintf("the queue %.100q", first.Name)
@@ -136,12 +141,6 @@ func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscri
 	c.Subscription = first.Name
 	c.SubscriptionID = first.ID
 	return c
-}
-
-func firstByName(subs []leader.NamedSubscription) leader.NamedSubscription {
-	return slices.MinFunc(subs, func(a, b leader.NamedSubscription) int {
-		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
-	})
 }
 
 // lacksLeaderSession reports whether this node is unready because its store client has no session with the shard's leader.

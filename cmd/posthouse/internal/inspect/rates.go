@@ -70,22 +70,13 @@ func (s *Service) restoreArchive() {
 		done = len(view.Nodes) > 0 // the list is empty until this node has joined the cluster
 		for _, m := range view.Nodes {
 			if connected[m.Name] && !copied[m.Name] {
-				if response, err := call[peerArchive](ctx, s, m.Name, opRates, none{}); err == nil {
-					s.archive.restore(&response, time.Now())
+				if response, err := call[admin.NetworkRates](ctx, s, m.Name, opRates, none{}); err == nil {
+					s.archive.restore(response, time.Now())
 					copied[m.Name] = true
 				}
 			}
 			done = done && copied[m.Name]
 		}
-	}
-}
-
-// peerArchive is the part of another member's admin.NetworkRates that restoreArchive needs. The arrays bound the number of
-// routers, because the JSON decoder discards the elements that do not fit.
-type peerArchive struct {
-	Nodes, LastKnown [1000]struct {
-		Node    string
-		In, Out []float32
 	}
 }
 
@@ -184,14 +175,14 @@ func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current
 }
 
 // restore extends the archived rates backwards with the older entries from another member's archive.
-func (a *rateArchive) restore(peer *peerArchive, now time.Time) {
+func (a *rateArchive) restore(peer admin.NetworkRates, now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.byNode == nil {
 		a.byNode = map[string]archivedRates{}
 	}
 	positive := func(rate float32) bool { return rate > 0 }
-	for _, n := range slices.Concat(peer.Nodes[:], peer.LastKnown[:]) {
+	for _, n := range slices.Concat(peer.Nodes, peer.LastKnown) {
 		// Skip a router without traffic. Otherwise each restart would renew the entry of a router that was removed long ago.
 		hasTraffic := slices.ContainsFunc(n.In, positive) || slices.ContainsFunc(n.Out, positive)
 		if !hasTraffic || max(len(n.In), len(n.Out)) > maxRates {

@@ -1,8 +1,6 @@
 package inspect
 
 import (
-	"encoding/json"
-	"fmt"
 	"reflect"
 	"slices"
 	"testing"
@@ -78,15 +76,7 @@ func TestRateArchiveKeepsTheHistoryOfAStoppedRouter(t *testing.T) {
 func TestRestoringAnArchiveAddsOnlyOlderRates(t *testing.T) {
 	var archive rateArchive
 	now := time.Now()
-	restore := func(rates admin.NetworkRates) {
-		t.Helper()
-		var peer peerArchive
-		body, _ := json.Marshal(rates)
-		if err := json.Unmarshal(body, &peer); err != nil {
-			t.Fatal(err)
-		}
-		archive.restore(&peer, now)
-	}
+	restore := func(rates admin.NetworkRates) { archive.restore(rates, now) }
 	node := func(name string, rates ...float32) admin.NodeRates {
 		return admin.NodeRates{Node: name, In: rates, Out: rates, To: map[string]admin.Rate{}}
 	}
@@ -101,15 +91,6 @@ func TestRestoringAnArchiveAddsOnlyOlderRates(t *testing.T) {
 	_, got := archive.merge(nil, now)
 	if want := []admin.NodeRates{node("a", 1, 2, 0, 7), node("dead", 3, 0)}; !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, want %v", got, want)
-	}
-
-	var huge admin.NetworkRates
-	for i := range 5000 {
-		huge.Nodes = append(huge.Nodes, node(fmt.Sprint(i), 1))
-	}
-	restore(huge)
-	if got, want := len(archive.byNode), 2+len(peerArchive{}.Nodes); got != want {
-		t.Errorf("the archive has %d routers, want %d", got, want)
 	}
 }
 

@@ -81,7 +81,7 @@ whether the cluster can tolerate the loss of a whole zone.`,
 			}
 			problems := strings.Join(admin.Sentences(s.Problems()), "\n  ")
 			switch {
-			case s.Degraded && wait > 0:
+			case s.Degraded && wait > 0 && cmd.Context().Err() == nil:
 				return fmt.Errorf("--wait has timed out, because the cluster is %s:\n  %s", healthText(s), problems)
 			case s.Degraded:
 				return fmt.Errorf("the cluster is %s:\n  %s", healthText(s), problems)

@@ -135,7 +135,7 @@ func printAddress(w io.Writer, a admin.Address) {
 			if b.Error != "" {
 				t.Row(b.Name, b.Owner, b.Address, "", "", b.Error)
 			} else {
-				status := cmp.Or(b.Blocked, human.Plural(b.Consumers, "consumer"))
+				status := cmp.Or(b.Blocked, output.ConsumersText(b.Consumers))
 				t.Row(b.Name, b.Owner, b.Address, human.Count(b.Messages), human.Count(b.Consumers), status)
 			}
 		}

@@ -61,7 +61,7 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
 		"post-1 leads shard 0, shard 1,", "shard 0, shard 1,", "shard 7 and\n  shard 8 each have 1 replica down\n", "NO LEADER: shard 8\n",
 		"largest replica lag, in log entries: 1,234 in shard 0, on node post-2\n",
-		"SUBSCRIPTION", "REACHED", "STATUS", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-b",
+		"SUBSCRIPTION", "REACHED", "STATUS", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-busy",
 		"billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
 	for _, line := range lines {
@@ -140,11 +140,11 @@ func TestTopDistinguishesQueuesAndSubscriptionsWithTheSameName(t *testing.T) {
 		{Name: "jobs", Owner: admin.QueueOwner, Address: "jobs", State: "active", Queue: true, Consumers: 12},
 	}
 	got := strings.Join(subscriptionLines(80, subs, len(subs)), "\n")
-	const want = `SUBSCRIPTION   ADDRESS  BACKLOG  USED  REACHED  DROPPED  CONSUMERS  STATUS
-billing (ali…  orders         0    0%                 0          1  1 consumer
-billing (bob)  orders         0    0%                 0          0  no-consumer
-audit          orders         0    0%                 0          2  2 consumers
-jobs           (queue)        0    0%                 0         12  12 consumers`
+	const want = `SUBSCRIPTION     ADDRESS  BACKLOG  USED  REACHED  DROPPED  STATUS
+billing (alice)  orders         0    0%                 0  1 consumer
+billing (bob)    orders         0    0%                 0  no-consumer
+audit            orders         0    0%                 0  2 consumers
+jobs             (queue)        0    0%                 0  12 consumers`
 	if got != want {
 		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	}

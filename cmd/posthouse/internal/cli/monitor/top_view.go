@@ -191,7 +191,7 @@ func subscriptionLines(width int, subs []admin.Subscription, count int) []string
 	}
 	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
 		{name: "USED", right: true}, {name: "REACHED", right: true},
-		{name: "DROPPED", right: true}, {name: "CONSUMERS", right: true}, {name: "STATUS", minWidth: 13}}
+		{name: "DROPPED", right: true}, {name: "STATUS", minWidth: 13}}
 	rows := make([][]string, count)
 	for i := range rows {
 		s := &subs[i]
@@ -206,7 +206,7 @@ func subscriptionLines(width int, subs []admin.Subscription, count int) []string
 			reached = roughTimeToLimit(s)
 		}
 		rows[i] = []string{name, address, human.Count(s.Messages), output.UsedText(s), reached,
-			human.Count(s.Dropped), human.Count(s.Summary().Consumers), output.StatusText(s)}
+			human.Count(s.Dropped), output.StatusText(s)}
 	}
 	return t.lines(width, rows)
 }

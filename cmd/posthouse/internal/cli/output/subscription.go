@@ -47,11 +47,17 @@ func StatusText(s *admin.Subscription) string {
 		return reason
 	case s.Error != "":
 		return "?"
-	case s.Summary().Consumers == 0:
-		// The node reports this reason only if messages are waiting. Use the same word for an empty backlog.
+	}
+	return ConsumersText(s.Summary().Consumers)
+}
+
+// ConsumersText returns the status of a backlog that is not blocked, such as "2 consumers". Without consumers, the status is
+// "no-consumer", which is also the reason that a node reports when messages are waiting.
+func ConsumersText(consumers uint64) string {
+	if consumers == 0 {
 		return "no-consumer"
 	}
-	return human.Plural(s.Summary().Consumers, "consumer")
+	return human.Plural(consumers, "consumer")
 }
 
 // UsedText formats how close a backlog is to its nearest limit, as a percentage.
