@@ -6176,7 +6176,7 @@ paths:
       x-role: monitor
   /v1/network/rates:
     get:
-      description: Each router keeps its own history in memory. The members copy the new rates every 5 seconds, so that the history remains available when the router fails or restarts. The rates of the last 10 seconds before a failure may be missing, and are then reported as zero. A member that restarts copies the history back from the other members. The history is lost if all members are down at the same time.
+      description: Each router keeps its own history in memory. The members copy the new rates every 5 seconds, so that the history remains available when the router fails or restarts. The rates of the last 10 seconds before a router stops may be missing, and are then reported as zero. A member that restarts copies the history back from the other members. The history is lost if all members are down at the same time.
       operationId: get-rates
       responses:
         "200":

@@ -349,7 +349,7 @@ func addNetworkRoutes(api *server, in *inspect.Service) {
 		id: "get-rates", summary: "Get the message rates of all interior routers during the last hour", errors: []int{503},
 		description: "Each router keeps its own history in memory. The members copy the new rates every 5 seconds, " +
 			"so that the history remains available when the router fails or restarts. The rates of the last 10 seconds " +
-			"before a failure may be missing, and are then reported as zero. A member that restarts copies the history " +
+			"before a router stops may be missing, and are then reported as zero. A member that restarts copies the history " +
 			"back from the other members. The history is lost if all members are down at the same time.",
 	}, withoutRequest(in.Rates))
 }
