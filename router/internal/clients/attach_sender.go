@@ -47,6 +47,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		Address: target.Address, Expects: remote.expects, Producer: producer, Sender: sender,
 		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls, WaitsInOutage: h.waits,
 		CreditIsRevocable: isQpidJMS(l.Conn().Remote()), MustDeclare: h.server.management.MustDeclare(l.Conn()),
+		AcceptsLostReplies: h.isRabbitMQ,
 	}
 	if h.edge != nil {
 		opts.Sender = publisher.EdgeSender(h.edge)

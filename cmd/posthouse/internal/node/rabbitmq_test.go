@@ -2,6 +2,7 @@ package node
 
 import (
 	"net/url"
+	"reflect"
 	"strings"
 	"testing"
 
@@ -136,4 +137,42 @@ func TestArgumentsForRabbitMQsStorageAndPlacementAreIgnored(t *testing.T) {
 	m := newManager(connect(t, start(t)))
 	m.want("PUT /queues/tuned", map[string]any{"arguments": arguments}, "201", "")
 	m.want("PUT /queues/tuned", plainQueue, "200", "")
+}
+
+// RabbitMQ's Go client retries a reply that is not accepted, and serves no other request meanwhile.
+func TestG15ReplyToARequesterThatIsGoneIsAccepted(t *testing.T) {
+	t.Parallel()
+	member, nodes := startWithEdge(t)
+	requester := connectAsRabbitMQ(t, member)
+	options := &goamqp.ReceiverOptions{DynamicAddress: true, SourceCapabilities: []string{"rabbitmq:volatile-queue"}}
+	replies, err := requester.NewReceiver(requester.ctx, "", options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := replies.Close(requester.ctx); err != nil {
+		t.Fatal(err)
+	}
+	outcome := func(responder amqpClient, address string) goamqp.DeliveryState {
+		reply := message("reply")
+		reply.Properties = &goamqp.MessageProperties{To: &address}
+		receipt, err := responder.sender("").SendWithReceipt(responder.ctx, reply, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		state, err := receipt.Wait(responder.ctx)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return state
+	}
+	for name, n := range nodes {
+		for _, address := range []string{replies.Address(), "/queues/_temp%2Fdead-node%2F1"} {
+			if got := outcome(connectAsRabbitMQ(t, n), address); !reflect.DeepEqual(got, &goamqp.StateAccepted{}) {
+				t.Errorf("at the %s, a reply to %s has the outcome %#v, want accepted", name, address, got)
+			}
+			if got := outcome(connect(t, n), address); !reflect.DeepEqual(got, &goamqp.StateReleased{}) {
+				t.Errorf("at the %s, another client's reply to %s has the outcome %#v, want released", name, address, got)
+			}
+		}
+	}
 }

@@ -83,6 +83,10 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 			state = amqp.Accepted{}
 		}
 	}
+	isLostReply := r.address.IsTemporary() && (kind == delivery.NoReceiver || kind == delivery.Released)
+	if isLostReply && r.p.acceptsLostReplies {
+		state = amqp.Accepted{}
+	}
 	if kind != delivery.Accepted {
 		// brokerOutcome changes the outcome only for a message that comes from, or goes to, an external broker.
 		state, kind = r.brokerOutcome(result, state)

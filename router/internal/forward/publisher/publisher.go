@@ -39,7 +39,9 @@ type Publisher struct {
 	access   publisherAccess
 	calls    *delivery.CallCounter // counts the connection's requests and replies; may be nil
 	orphaned func(endpoint.Link)   // called when the link's temporary address is deleted; may be nil
-	conn     uint64                // the number of the link's connection at this router
+
+	acceptsLostReplies bool   // Options.AcceptsLostReplies
+	conn               uint64 // the number of the link's connection at this router
 	// A hash of the client's user and container-id. It is not used for an edge, which sends such a hash with each message.
 	client      selector.ClientHash
 	containerID string // cached, because reading it would lock the connection
@@ -89,6 +91,10 @@ type Options struct {
 	CreditIsRevocable bool
 	// MustDeclare keeps the link's messages from auto-creating queues, regardless of the user's permissions.
 	MustDeclare bool
+	// AcceptsLostReplies gives a message to a temporary address the outcome accepted, instead of released, if the address is gone
+	// or unreachable. RabbitMQ does the same for direct reply-to. Its Go client retries a released reply for 9 s, and serves no
+	// other request meanwhile, so one requester that exits would otherwise stall the responder for everyone.
+	AcceptsLostReplies bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router. A subscriber uses the number to filter out the messages of its
@@ -116,6 +122,7 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	p.outage.creditIsRevocable = opts.CreditIsRevocable
 	p.calls = opts.Calls
 	p.orphaned = opts.Orphaned
+	p.acceptsLostReplies = opts.AcceptsLostReplies
 	p.containerID = link.Conn().Remote().ContainerID
 	p.client = selector.HashClient(naming.UserOf(link.Conn()), p.containerID)
 	p.sender.attached(link, opts.Address)
