@@ -307,8 +307,8 @@ type UndeleteRequest struct {
 	As string `json:"as,omitempty" doc:"A new name, in case the old name is now in use."`
 }
 
-// Undelete restores a deleted subscription with its backlog. If several deleted subscriptions have the name, Undelete restores
-// the latest.
+// Undelete restores a deleted subscription with its backlog. If several deleted subscriptions of one owner have the name, Undelete
+// restores the latest. If they have different owners, the request must select an owner or an ID, or it fails with ErrConflict.
 func (c *Client) Undelete(ctx context.Context, req UndeleteRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/undelete", req)
 }

@@ -8683,7 +8683,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/undelete:
     post:
-      description: If several deleted subscriptions had the name, restores the latest, or the one that `id` selects.
+      description: If several deleted subscriptions had the name, restores the latest, or the one that `id` selects. If they have different owners, `owner` or `id` is required.
       operationId: undelete-subscription
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.

@@ -167,19 +167,24 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 	case len(list) == 0:
 		return nil, errNotFound(fmt.Sprintf("named %q with the owner %q", ref.Name, ref.Owner))
 	case len(list) > 1:
-		choices, owners := make([]string, len(list)), map[string]bool{}
-		for i, s := range list {
-			choices[i] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID)
-			owners[s.Identity.Owner] = true
-		}
-		flags := "--owner or --id (API: owner or id)"
-		if len(owners) < len(list) { // An owner has several matches, so --owner may not suffice.
-			flags = "--id (API: id)"
-		}
-		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one with %s: %s",
-			len(list), ref.Name, flags, strings.Join(choices, "; "))
+		return nil, errAmbiguous(ref.Name, "subscriptions", list)
 	}
 	return list[0], nil
+}
+
+// errAmbiguous refuses a name that matches all the subscriptions in list, and tells the caller how to select one.
+func errAmbiguous(name, noun string, list []*Subscription) error {
+	choices, owners := make([]string, len(list)), map[string]bool{}
+	for i, s := range list {
+		choices[i] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID)
+		owners[s.Identity.Owner] = true
+	}
+	flags := "--owner or --id (API: owner or id)"
+	if len(owners) < len(list) { // An owner has several matches, so --owner may not suffice.
+		flags = "--id (API: id)"
+	}
+	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d %s are named %q; select one with %s: %s",
+		len(list), noun, name, flags, strings.Join(choices, "; "))
 }
 
 // hasName reports whether s has the name in ref. A reference with only an ID matches any name.
@@ -423,20 +428,23 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 }
 
 // resolveDeleted returns the deleted subscription that an operator's reference selects. If several match, it returns the most
-// recently deleted.
+// recently deleted, unless they have different owners, which is an error.
 func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, error) {
 	ref = cmp.Or(ref, new(pb.SubscriptionRef))
-	var found *Subscription
+	var found []*Subscription
 	for _, s := range as.machine.deletedSubs() {
 		idMatches := ref.Id == s.ID || ref.Id == 0
 		ownerMatches := ref.AnyOwner || ref.Owner == s.Identity.Owner
 		if idMatches && hasName(s, ref) && ownerMatches {
-			found = s
+			found = append(found, s)
 		}
 	}
+	hasOtherOwner := func(s *Subscription) bool { return s.Identity.Owner != found[0].Identity.Owner }
 	switch {
-	case found != nil:
-		return found, nil
+	case slices.ContainsFunc(found, hasOtherOwner):
+		return nil, errAmbiguous(ref.Name, "deleted subscriptions", found)
+	case len(found) > 0:
+		return found[len(found)-1], nil
 	case ref.Id != 0:
 		return nil, rpc.Errorf(amqp.ErrCondNotFound, "no deleted subscription %q with ID %d can be restored", ref.Name, ref.Id)
 	}

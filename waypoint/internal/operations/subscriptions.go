@@ -229,8 +229,10 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 		err = a.checkFeedsNoRule(ctx, &s)
 	} else if req.Now && errors.Is(err, admin.ErrNotFound) {
 		// A permanent delete also applies to a subscription that is already deleted.
-		if deleted, e := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true, Deleted: true}); e == nil {
-			s, err = deleted, nil
+		deleted, e := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true, Deleted: true})
+		a.translate(ctx, &e)
+		if ambiguous := errors.Is(e, admin.ErrConflict); e == nil || ambiguous {
+			s, err = deleted, e
 		}
 	}
 	switch {

@@ -163,7 +163,8 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 
 	route(api, "POST "+admin.PathSubscription+"/undelete", auth.Operator, operation{
 		id: "undelete-subscription", summary: "Restore a deleted subscription with its backlog", errors: []int{404, 409, 429, 503},
-		description: "If several deleted subscriptions had the name, restores the latest, or the one that `id` selects.",
+		description: "If several deleted subscriptions had the name, restores the latest, or the one that `id` selects. " +
+			"If they have different owners, `owner` or `id` is required.",
 	}, a.Undelete)
 
 	route(api, "POST "+admin.PathSubscription+"/pause", auth.Operator, operation{

@@ -293,6 +293,32 @@ func TestPermanentDeleteOfAnAmbiguousNameDeletesNothing(t *testing.T) {
 	}
 }
 
+func TestDeletedSubscriptionsOfSeveralOwnersNeedAnOwner(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	const billing = admin.PathSubscriptions + "/billing"
+	for _, owner := range []string{"alice", "bob"} {
+		body := fmt.Sprintf(`{"name": "billing", "address": "orders", "owner": %q}`, owner)
+		if code := n.call("POST", admin.PathSubscriptions, body, nil); code >= 300 {
+			t.Fatalf("create a subscription for %s: status %d", owner, code)
+		}
+		if code := n.call("DELETE", billing, "", nil); code != 200 {
+			t.Fatalf("delete the subscription of %s: status %d", owner, code)
+		}
+	}
+
+	if code := n.call("POST", billing+"/undelete", "", nil); code != 409 {
+		t.Errorf("an undelete without an owner: status %d, want 409", code)
+	}
+	if code := n.call("DELETE", billing+"?now=true", "", nil); code != 409 {
+		t.Errorf("a permanent delete without an owner: status %d, want 409", code)
+	}
+	var s admin.Subscription
+	if code := n.call("POST", billing+"/undelete?owner=alice", "", &s); code != 200 || s.Owner != "alice" {
+		t.Errorf("undelete alice's subscription: status %d, owner %q", code, s.Owner)
+	}
+}
+
 // wantSameRefusal checks that a request and its dry run both fail, and with the same status.
 func wantSameRefusal(t *testing.T, n *testNode, method, path, body string) {
 	t.Helper()
