@@ -272,6 +272,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		}
 		return fmt.Sprintf("the backlog has dropped messages in the last minute (%s); if that continues, %s", s.Detail, limitRemedy(s))
 	case rpc.StallFull:
+		if s.Detail == model.CauseMaxMessages.String() {
+			return fmt.Sprintf("the backlog has no room for another message (%s, %d of %d); %s", s.Detail, s.Count, s.Limit, limitRemedy(s))
+		}
 		return fmt.Sprintf("the backlog has no room for another message of its average size (%s, %d of %d); %s",
 			s.Detail, s.Count, s.Limit, limitRemedy(s))
 	}

@@ -41,15 +41,15 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	}
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
-		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
+		e.Description = fmt.Sprintf("the backlog of %s is full; consume from it, or raise its limits", r.Subscription)
 	case reason == model.ReasonLimit && r.Subscription != "" && float64(r.Used) <= 0.9*float64(r.Limit):
 		// The backlog is at no more than 90% of its limit (shard.LowMark), so the subscription does not count as full. Only this
 		// message or transaction is too large.
-		e.Description = fmt.Sprintf("subscription %s has no room for a message or transaction of this size (%d of %d are used); "+
+		e.Description = fmt.Sprintf("the backlog of %s has no room for a message or transaction of this size (%d of %d are used); "+
 			"consume from it, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonLimit && r.Subscription != "":
-		e.Description = fmt.Sprintf("subscription %s stopped at its limit (%d of %d); "+
-			"consume until the backlog is down to 90%%, or raise the limit", r.Subscription, r.Used, r.Limit)
+		e.Description = fmt.Sprintf("the backlog of %s stopped at its limit (%d of %d); "+
+			"consume until it is down to 90%%, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonTransactionSize && r.LimitName == "":
 		e.Description = fmt.Sprintf("not committed: the transaction's messages, times the selectors and patterns of their subscriptions, "+
 			"are too much work for one commit (%d messages, of which %d fit); commit more often", r.Used, r.Limit)
