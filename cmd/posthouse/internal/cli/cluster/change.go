@@ -92,7 +92,9 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	}
 	r.change.hasMoves = len(effect.moves()) > 0
 	p := command.Preview{
-		Print:  func() error { return r.c.Out.Printf(result, "would %s\n%s", r.change.describe(false), effect.String()) },
+		Print: func() error {
+			return output.Print(r.c.Out, any(result), func(w io.Writer, _ any) { fmt.Fprintf(w, "would %s\n%s", r.change.describe(false), effect) })
+		},
 		Losses: effect.losses(),
 	}
 	if (len(p.Losses) > 0 || r.change.hasMoves) && !r.confirm.DryRun {

@@ -145,7 +145,7 @@ var distributionText = map[string]string{"multicast": "to every subscriber", "cl
 	"shared":   "to one consumer of the queue"}
 
 func printPaths(w io.Writer, p admin.NetworkPaths) {
-	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, distributionText[p.Distribution])
+	fmt.Fprintf(w, "%s goes %s\n\n", human.Escape(p.Address), distributionText[p.Distribution])
 	if p.Store == nil && len(p.To) == 0 {
 		fmt.Fprintln(w, "no subscribers, and nothing is stored")
 		return

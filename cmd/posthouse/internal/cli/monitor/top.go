@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"sync"
@@ -205,7 +207,7 @@ func (t *top) once(cmd *cobra.Command) error {
 	problems := t.errorLines()
 	t.errors = nil
 	lines := t.lines(output.Width(t.Out.Stdout), output.StandardHeight, time.Now())
-	err := t.Out.Printf(report, "%s\n", strings.Join(lines, "\n"))
+	err := output.Print(t.Out, any(report), func(w io.Writer, _ any) { fmt.Fprintln(w, strings.Join(lines, "\n")) })
 	if err == nil && len(problems) > 0 {
 		err = errors.New(strings.Join(problems, "; "))
 	}

@@ -159,14 +159,21 @@ func TestTopShowsDashesForTheTrafficOfANodeThatIsDown(t *testing.T) {
 	}
 }
 
-func TestLongNamesStayDistinctInANarrowColumn(t *testing.T) {
-	lines := fittedTable{{name: "NAME", minWidth: 12}}.lines(14, [][]string{
-		{"notifications.eu.compute-host-01"}, {"notifications.eu.compute-host-02"}, {"notifications.us.compute-host-01"},
-		{"billing-service-invoices"}, {"billing-service-refunds"}, {"audit-of-everything"},
-	})
-	want := "NAME …eu.co…host-01 …eu.co…host-02 …us.co…host-01 billi…invoices billin…refunds audit-of-ever…"
-	if got := strings.Join(lines, " "); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
+func TestTopShortensTheNameAndNotTheOwner(t *testing.T) {
+	var subs []admin.Subscription
+	for _, name := range []string{"billing-of-invoices-eu", "billing-of-invoices-us"} {
+		for _, owner := range []string{"bob", "bobby"} {
+			subs = append(subs, admin.Subscription{Name: name, Owner: owner, Address: strings.Repeat("orders", 9), State: "active"})
+		}
+	}
+	clitest.WantOrder(t, strings.Join(subscriptionLines(80, subs, len(subs)), "\n"), "eu (bob) ", "eu (bobby) ", "us (bob) ", "us (bobby) ")
+}
+
+func TestTopShowsADashForALinkWithoutAnAddress(t *testing.T) {
+	links := make([]ratedLink, 1)
+	links[0].Connection, links[0].Role = "a/1", admin.Publisher
+	if got := strings.Fields(linkLines(80, links)[1])[2]; got != "-" {
+		t.Errorf("ADDRESS is %q, want a dash", got)
 	}
 }
 

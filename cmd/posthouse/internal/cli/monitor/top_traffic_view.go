@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
@@ -24,9 +25,9 @@ func (r *networkRates) lines(width, height int) []string {
 }
 
 func (r *networkRates) nodeLines(width int) []string {
-	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CONNECTIONS", right: true}, {name: "LINKS", right: true},
-		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
-		{name: "BYTES IN", right: true}, {name: "BYTES OUT", right: true}}
+	t := output.FittedTable{{Name: "NODE", MinWidth: 8}, {Name: "CONNECTIONS", Right: true}, {Name: "LINKS", Right: true},
+		{Name: "MSG IN", Right: true}, {Name: "MSG OUT", Right: true},
+		{Name: "BYTES IN", Right: true}, {Name: "BYTES OUT", Right: true}}
 	var rows [][]string
 	for _, n := range r.Nodes {
 		row := []string{n.Node, human.Count(n.Connections), human.Count(n.Links), "", "", "", ""}
@@ -39,25 +40,25 @@ func (r *networkRates) nodeLines(width int) []string {
 	for _, u := range r.Unreachable {
 		rows = append(rows, []string{u.Node, "down", "", "", "", "", ""})
 	}
-	return t.lines(width, rows)
+	return t.Lines(width, rows)
 }
 
 func betweenLines(width int, all []betweenRates) []string {
-	t := fittedTable{{name: "FROM", minWidth: 8}, {name: "TO", minWidth: 8}, {name: "MSG", right: true}, {name: "BYTES", right: true}}
+	t := output.FittedTable{{Name: "FROM", MinWidth: 8}, {Name: "TO", MinWidth: 8}, {Name: "MSG", Right: true}, {Name: "BYTES", Right: true}}
 	var rows [][]string
 	for i := range all {
 		rows = append(rows, []string{all[i].From, all[i].To, human.Rate(all[i].Messages), byteRate(all[i].Bytes)})
 	}
-	return t.lines(width, rows)
+	return t.Lines(width, rows)
 }
 
 func addressLines(width int, all []addressRates) []string {
-	t := fittedTable{{name: "ADDRESS", minWidth: 10}, {name: "PUBLISHERS", right: true}, {name: "SUBSCRIBERS", right: true},
-		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
+	t := output.FittedTable{{Name: "ADDRESS", MinWidth: 10}, {Name: "PUBLISHERS", Right: true}, {Name: "SUBSCRIBERS", Right: true},
+		{Name: "MSG IN", Right: true}, {Name: "MSG OUT", Right: true}}
 	var rows [][]string
 	for _, a := range all {
 		rows = append(rows, []string{cmp.Or(a.Address, "(any)"), human.Count(a.Publishers), human.Count(a.Subscribers),
 			human.Rate(a.In), human.Rate(a.Out)})
 	}
-	return t.lines(width, rows)
+	return t.Lines(width, rows)
 }

@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"regexp"
@@ -30,7 +31,7 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	}
 	out = out[:min(len(out), height)]
 	for i := range out {
-		out[i] = truncate(human.Escape(out[i]), width)
+		out[i] = output.Truncate(human.Escape(out[i]), width)
 	}
 	return out
 }
@@ -64,7 +65,7 @@ func conditionLines(width int, conditions []admin.Condition) (out []string) {
 		if i == maxConditions {
 			return append(out, fmt.Sprintf("and %d more; see `posthouse cluster status`", len(conditions)-i))
 		}
-		out = append(out, wrapWords(c.Line(), width)...)
+		out = append(out, wrapWords(human.Escape(c.Line()), width)...)
 	}
 	return out
 }
@@ -114,9 +115,9 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		}
 		at[node] = x
 	}
-	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true},
-		{name: "DISK"}, {name: "FREE", right: true},
-		{name: "LINKS", right: true}, {name: "IN/S", right: true}, {name: "OUT/S", right: true}}
+	t := output.FittedTable{{Name: "NODE", MinWidth: 8}, {Name: "ROUTER"}, {Name: "REPLICAS"}, {Name: "LEADS", Right: true},
+		{Name: "DISK"}, {Name: "FREE", Right: true},
+		{Name: "LINKS", Right: true}, {Name: "IN/S", Right: true}, {Name: "OUT/S", Right: true}}
 	rows := make([][]string, len(nodes))
 	for i, n := range nodes {
 		x := at[n.Name]
@@ -131,7 +132,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		rows[i] = []string{n.Name, output.UpDown(n.Connected), replicas, strconv.Itoa(n.LeaderCount), n.Disk, output.DiskFree(n),
 			count, in, out}
 	}
-	return t.lines(width, rows)
+	return t.Lines(width, rows)
 }
 
 // groupLines describes the Raft groups' leaders, the replicas that are down, and the largest lag. To save space, one sentence
@@ -189,9 +190,9 @@ func subscriptionLines(width int, subs []admin.Subscription, count int) []string
 	for i := range subs {
 		usesOfName[subs[i].Name]++
 	}
-	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
-		{name: "USED", right: true}, {name: "REACHED", right: true},
-		{name: "DROPPED", right: true}, {name: "STATUS", minWidth: 13}}
+	t := output.FittedTable{{Name: "SUBSCRIPTION", MinWidth: 12}, {Name: "ADDRESS", MinWidth: 7}, {Name: "BACKLOG", Right: true},
+		{Name: "USED", Right: true}, {Name: "REACHED", Right: true},
+		{Name: "DROPPED", Right: true}, {Name: "STATUS", MinWidth: 13}}
 	rows := make([][]string, count)
 	for i := range rows {
 		s := &subs[i]
@@ -208,7 +209,7 @@ func subscriptionLines(width int, subs []admin.Subscription, count int) []string
 		rows[i] = []string{name, address, human.Count(s.Messages), output.UsedText(s), reached,
 			human.Count(s.Dropped), output.StatusText(s)}
 	}
-	return t.lines(width, rows)
+	return t.Lines(width, rows)
 }
 
 // roughTimeToLimit keeps only the largest unit, as in "in 13m", so that the table fits 80 columns.
@@ -218,9 +219,9 @@ func roughTimeToLimit(s *admin.Subscription) string {
 }
 
 func linkLines(width int, links []ratedLink) []string {
-	t := fittedTable{{name: "CONN", minWidth: 7}, {name: "ROLE"}, {name: "ADDRESS", minWidth: 10}, {name: "CREDIT", right: true},
-		{name: "WAITING", right: true},
-		{name: "MSG/S", right: true}, {name: "STALLED", minWidth: 9}}
+	t := output.FittedTable{{Name: "CONN", MinWidth: 7}, {Name: "ROLE"}, {Name: "ADDRESS", MinWidth: 10}, {Name: "CREDIT", Right: true},
+		{Name: "WAITING", Right: true},
+		{Name: "MSG/S", Right: true}, {Name: "STALLED", MinWidth: 9}}
 	rows := make([][]string, len(links))
 	for i := range links {
 		l := &links[i]
@@ -228,8 +229,8 @@ func linkLines(width int, links []ratedLink) []string {
 		if l.Stalled != nil {
 			stalled = output.Ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
-		rows[i] = []string{l.Connection, l.Role, l.Address, human.Count(uint64(l.Credit)), human.Count(l.Waiting + l.Queued),
+		rows[i] = []string{l.Connection, l.Role, cmp.Or(l.Address, "-"), human.Count(uint64(l.Credit)), human.Count(l.Waiting + l.Queued),
 			human.Rate(linkRate(l)), stalled}
 	}
-	return t.lines(width, rows)
+	return t.Lines(width, rows)
 }

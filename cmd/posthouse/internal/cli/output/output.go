@@ -2,13 +2,15 @@
 // views.
 //
 // Most results contain text that a client chose, so [Print], [Table] and the JSON functions escape terminal control characters. A
-// command that writes directly to a stream must escape such text itself.
+// command that writes directly to a stream must escape such text itself. Print keeps newlines, so its callers must also escape
+// the names that they print outside a Table.
 package output
 
 import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"unicode/utf16"
 
@@ -33,8 +35,15 @@ func Print[T any](p Printer, v T, printText func(io.Writer, T)) error {
 	return err
 }
 
-// Printf prints v as JSON or a formatted message, as --output selects.
+// Printf prints v as JSON or a formatted message, as --output selects. It escapes the string arguments, including their newlines,
+// so that a name cannot forge a line of output. Use Print for text that is already laid out in lines.
 func (p Printer) Printf(v any, format string, args ...any) error {
+	args = slices.Clone(args)
+	for i, arg := range args {
+		if text, ok := arg.(string); ok {
+			args[i] = human.Escape(text)
+		}
+	}
 	return Print(p, v, func(w io.Writer, _ any) { fmt.Fprintf(w, format, args...) })
 }
 

@@ -90,8 +90,15 @@ func Width(stream io.Writer) int {
 
 // Draw replaces the screen's content in one write, to avoid flicker.
 func (s Screen) Draw(lines []string) error {
-	frame := toTop + strings.Join(lines, clearLine+"\r\n") + clearLine + clearRest
-	_, err := io.WriteString(s.out, frame)
+	// Clear each row before writing it, not afterwards. After a line that fills the row, the cursor stays on the last character,
+	// so clearing would erase that character.
+	rows, erase := make([]string, max(len(lines), 1)), clearRest
+	copy(rows, lines)
+	for i := len(rows) - 1; i >= 0; i-- {
+		rows[i] = erase + rows[i]
+		erase = clearLine // only the last row also clears the rows below it
+	}
+	_, err := io.WriteString(s.out, toTop+strings.Join(rows, "\r\n"))
 	return err
 }
 
