@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // Report prints the error with which a command has ended, if any, and returns the exit code.
@@ -22,9 +24,21 @@ func Report(stderr io.Writer, err error) int {
 		code = Usage
 	}
 	if text := err.Error(); text != "" {
-		fmt.Fprintln(stderr, "posthouse:", human.EscapeLines(text))
+		fmt.Fprintln(stderr, "posthouse:", human.EscapeLines(escapeNodeText(text, err)))
 	}
 	return code
+}
+
+// escapeNodeText escapes the part of err's text that a node has supplied. That part may contain a name with a newline, whereas
+// the newlines in the rest are the command's own layout.
+func escapeNodeText(text string, err error) string {
+	if refusal, ok := errors.AsType[*admin.Error](err); ok {
+		text = strings.ReplaceAll(text, refusal.Message, human.Escape(refusal.Message))
+	}
+	if refusal, ok := errors.AsType[*client.Error](err); ok {
+		text = strings.ReplaceAll(text, refusal.Description, human.Escape(refusal.Description))
+	}
+	return text
 }
 
 // isUsage recognizes cobra's command-line errors by their text, because cobra has no error type for them.

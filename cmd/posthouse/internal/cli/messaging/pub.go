@@ -178,7 +178,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if p.producer != "" {
 		p.dedup = dedupTracker{window: publisher.DedupWindow(), stderr: p.stderr}
 		if p.dedup.window == (client.DedupWindow{}) {
-			fmt.Fprintf(p.stderr, "warning: --producer has no effect, because %s is not deduplicated\n", args[0])
+			fmt.Fprintf(p.stderr, "warning: --producer has no effect, because %s is not deduplicated\n", human.Escape(args[0]))
 		}
 	}
 	bar := output.Progress(cmd.ErrOrStderr(), total, "publishing")
@@ -230,7 +230,7 @@ func (p *pub) print(address string, r *pubResult, advice string, receiversChecke
 	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
 		human.Count(r.Unknown), unsent, rate, caveat)
 	if err == nil && r.Refused+r.Unknown+r.Unsent > 0 {
-		return exit.With(exit.Unsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice))
+		return exit.With(exit.Unsent, fmt.Errorf("not all messages were accepted: %s%s", human.Escape(r.Error), advice))
 	}
 	return err
 }

@@ -167,7 +167,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	}
 	fmt.Fprint(s.stderr, s.hints.sameName(ctx, s.durable))
 	if notice := consumer.StartNotice(); notice != "" {
-		fmt.Fprintf(s.stderr, "warning: --since: %s\n", notice)
+		fmt.Fprintf(s.stderr, "warning: --since: %s\n", human.Escape(notice))
 	}
 	received, err := s.printAll(ctx, consumer, cmd.OutOrStdout())
 	if s.unsubscribe {
