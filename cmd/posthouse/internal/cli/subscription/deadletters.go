@@ -59,7 +59,7 @@ func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQ
 		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", human.Escape(args[0]),
 			human.Escape(strings.Join(names, ", ")))
 	case len(all) > 1:
-		return "", exit.Usagef("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
+		return "", exit.Usagef("there are several dead-letter queues; name one of %s", human.Escape(strings.Join(names, ", ")))
 	default:
 		address = all[0].Address
 	}
@@ -306,7 +306,7 @@ func printRequeued(env *command.Env, address, filter string, all *admin.RequeueR
 	var failed error
 	if len(all.Failed) > 0 {
 		failed = fmt.Errorf("could not requeue %s from %s; the first is at sequence number %d: %s", human.Plural(len(all.Failed), "dead letter"),
-			address, all.Failed[0].Seq, all.Failed[0].Error)
+			human.Escape(address), all.Failed[0].Seq, human.Escape(all.Failed[0].Error))
 	}
 	if filter != "" && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
 		return errNoMatch(address, filter)

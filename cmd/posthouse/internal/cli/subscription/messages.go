@@ -121,7 +121,7 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 		return err
 	}
 	if s.Error != "" {
-		return fmt.Errorf("cannot read the backlog of %s: %s", s.Name, s.Error)
+		return fmt.Errorf("cannot read the backlog of %s: %s", human.Escape(s.Name), human.Escape(s.Error))
 	}
 	if ok, err := confirm.Proceed(func() (command.Preview, error) {
 		r, err := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Keep: keep, DryRun: true})

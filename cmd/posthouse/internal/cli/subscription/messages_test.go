@@ -24,8 +24,8 @@ func TestSubscriptionOperations(t *testing.T) {
 	paused := s
 	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by an operator"}, {Reason: "no-consumer", Text: "nobody"}}
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
-	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, RestorableUntil: &until,
-		Reason: "unsubscribed"}
+	removed := admin.Subscription{ID: 77, Name: "billing", Owner: "bob", Address: "orders", Messages: 5, Deleted: &stored,
+		RestorableUntil: &until, Reason: "unsubscribed"}
 	// The encoded message has one data section with the body "split".
 	start := admin.MessagePart{Seq: 7, Size: 10, Data: "AFN1oAVz"}
 	firstPage := admin.ExportPage{Parts: []admin.MessagePart{start}, Next: 7, NextOffset: 6}
@@ -89,10 +89,10 @@ func TestSubscriptionOperations(t *testing.T) {
 		"resume full":     {Args: []string{"resume", "full"}, Want: []string{"still at its limit"}},
 		"ls deleted": {Args: []string{"ls", "--deleted"},
 			Want: []string{"billing  77", "2026-02-03 04:15:06  unsubscribed\n"}},
-		"undelete":     {Args: []string{"undelete", "billing"}, Want: []string{"restored billing on orders with 5 messages\n"}},
+		"undelete":     {Args: []string{"undelete", "billing"}, Want: []string{"restored billing on orders with 5 messages; its owner is bob\n"}},
 		"undelete one": {Args: []string{"undelete", "billing", "--id", "7", "--as", "x", "--owner", "bob"}, Want: []string{"restored"}},
 		"rm": {Args: []string{"rm", "billing"},
-			Want: []string{"its backlog was 5 messages; `posthouse subscription undelete` can restore it until 04:15:06\n"}},
+			Want: []string{"its backlog was 5 messages; `posthouse subscription undelete billing --owner bob --id 77` can restore it until 04:15:06\n"}},
 		"rm gone now": {Args: []string{"rm", "gone", "--now", "--yes"}, Want: []string{"its backlog was 5 messages\n"}},
 		"rm dry": {Args: []string{"rm", "billing", "--dry-run"},
 			Want: []string{"would remove billing on ", "1,234 messages (3MiB); no subscriber is attached"}},

@@ -102,7 +102,7 @@ or "no-consumer" if there are none.`,
 func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 	for _, s := range queues {
 		if s.DurablePattern != "" {
-			fmt.Fprintln(w, "warning:", s.Warning)
+			fmt.Fprintln(w, "warning:", human.Escape(s.Warning))
 		}
 	}
 }

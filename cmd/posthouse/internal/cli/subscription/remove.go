@@ -40,7 +40,7 @@ restored.`,
 		request := admin.DeleteSubscriptionRequest{SubscriptionRef: sel.ref(args[0]), Now: now, DryRun: true}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
-			what := fmt.Sprintf("%s on %s, with a backlog of %s%s", s.Name, s.Address, backlogText(&s), attachedText(&s))
+			what := fmt.Sprintf("%s, with a backlog of %s%s", title(&s), backlogText(&s), attachedText(&s))
 			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
 			if now || s.RestorableUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
@@ -59,13 +59,14 @@ restored.`,
 		}
 		undo := ""
 		if s.RestorableUntil != nil && !now {
-			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.RestorableUntil.Local().Format(time.TimeOnly))
+			undelete := followUpCommand("undelete", admin.SubscriptionRef{Name: s.Name, Owner: s.Owner, ID: s.ID})
+			undo = fmt.Sprintf("; `%s` can restore it until %s", undelete, s.RestorableUntil.Local().Format(time.TimeOnly))
 		}
 		size := human.Plural(s.Messages, "message") + loss.AndRecoverable(s.Recoverable.Messages)
 		if s.Error != "" {
 			size = backlogText(&s)
 		}
-		return env.Out.Printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, size, undo)
+		return env.Out.Printf(s, "removed %s; its backlog was %s%s\n", title(&s), size, undo)
 	}
 	return cmd
 }
@@ -101,7 +102,10 @@ func newSubscriptionUndelete(env *command.Env, sel *selection) *cobra.Command {
 		Short: "Restore a removed subscription with its backlog",
 		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching it. The
 restored backlog is complete, except for messages that its limits have dropped. If another subscription now has the same
-name, choose a new name with --as. "ls --deleted" lists the subscriptions that can be restored.`,
+name, choose a new name with --as. "ls --deleted" lists the subscriptions that can be restored.
+
+If several users have a removed subscription with this name, select one with --owner or --id. If one user has several, the
+command restores the one that was removed last, unless you pass --id.`,
 		Example: `  posthouse subscription ls --deleted
   posthouse subscription undelete billing
   posthouse subscription undelete billing --as billing-before`,
@@ -112,7 +116,7 @@ name, choose a new name with --as. "ls --deleted" lists the subscriptions that c
 			if err != nil {
 				return err
 			}
-			return env.Out.Printf(s, "restored %s on %s with %s\n", s.Name, s.Address, human.Plural(s.Messages, "message"))
+			return env.Out.Printf(s, "restored %s with %s; its owner is %s\n", title(&s), human.Plural(s.Messages, "message"), s.Owner)
 		},
 	}
 	cmd.Flags().StringVar(&as, "as", "", "restore the subscription under this name")

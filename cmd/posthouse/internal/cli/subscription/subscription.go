@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"sort"
 	"strings"
@@ -85,6 +86,8 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees only the
 subscriptions that the user owns, and the queues that the user may receive from.
 
+On a terminal, long names, owners and addresses are shortened to fit. To see them whole, pipe the output or pass --output json.
+
 ADDRESS shows "(queue)" for a queue, because the name of a queue is its address.
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
 STATUS shows the main reason why the subscription is blocked. If it is not blocked, STATUS shows the number of consumers,
@@ -119,6 +122,11 @@ or "no-consumer" if there are none.`,
 			case idleFlag != "":
 				return output.Print(env.Out, idle(all, minIdle, time.Now()), printIdle)
 			}
+			if output.Terminal(env.Out.Stdout) != nil {
+				return output.Print(env.Out, all, func(w io.Writer, all []admin.Subscription) {
+					printFitted(w, all, output.Width(env.Out.Stdout))
+				})
+			}
 			return output.Print(env.Out, all, printSubscriptions)
 		},
 	}
@@ -130,13 +138,20 @@ or "no-consumer" if there are none.`,
 
 // printSubscriptions prints the table of subscription ls. Like the other tables of this package, it has only the columns that fit
 // in 100 characters.
-func printSubscriptions(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "USED", "DROPPED", "STATUS")
-	for _, s := range all {
-		t.Row(s.Name, s.Owner, addressText(&s), ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
-			ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), output.StatusText(&s))
+func printSubscriptions(w io.Writer, all []admin.Subscription) { printFitted(w, all, math.MaxInt) }
+
+// printFitted is like printSubscriptions, but shortens names, owners and addresses to fit width.
+func printFitted(w io.Writer, all []admin.Subscription, width int) {
+	t := output.FittedTable{{Name: "NAME", MinWidth: 12}, {Name: "OWNER", MinWidth: 9}, {Name: "ADDRESS", MinWidth: 10},
+		{Name: "BACKLOG"}, {Name: "SIZE"}, {Name: "USED"}, {Name: "DROPPED"}, {Name: "STATUS"}}
+	rows := make([][]string, len(all))
+	for i, s := range all {
+		for _, cell := range []any{s.Name, s.Owner, addressText(&s), ifKnown(&s, human.Count(s.Messages)),
+			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), output.StatusText(&s)} {
+			rows[i] = append(rows[i], cmp.Or(fmt.Sprint(cell), "-"))
+		}
 	}
-	t.Flush()
+	fmt.Fprintln(w, strings.Join(t.Lines(width, rows), "\n"))
 }
 
 // addressText returns the cell for ADDRESS. To keep the table narrow, it does not repeat a queue's name, which is also its
@@ -315,14 +330,18 @@ func setLimits(ctx context.Context, env *command.Env, change admin.SetLimitsRequ
 // continued is the label of a row that continues the previous row. The label is not empty, because Table prints "" as a dash.
 const continued = " "
 
+// title returns the escaped name of a subscription with its address, such as "billing on orders" or "queue jobs".
+func title(s *admin.Subscription) string {
+	if s.Queue {
+		return "queue " + human.Escape(s.Name) // a queue is named by its address
+	}
+	return human.Escape(s.Name) + " on " + human.Escape(s.Source())
+}
+
 func printSubscription(w io.Writer, s admin.Subscription) { printDetails(w, s, false) }
 
 func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
-	if s.Queue {
-		fmt.Fprintln(w, "queue", s.Name) // a queue is named by its address
-	} else {
-		fmt.Fprintf(w, "%s on %s\n", s.Name, s.Source())
-	}
+	fmt.Fprintln(w, title(&s))
 	t := output.NewTable(w, "  state", stateText(&s))
 	if s.Error != "" {
 		t.Row("  statistics", "unavailable: "+s.Error)
