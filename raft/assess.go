@@ -19,7 +19,8 @@ import (
 var ErrNoData = errors.New("the data directory holds no data of a cluster")
 
 // Assessment describes a data directory and the other members, so that an operator can decide whether to recover the cluster from
-// that directory. The recovery can also use imports: copies of groups that were exported from the directories of other members.
+// that directory. A recovery forms a new cluster from the surviving data when the old cluster has lost its quorum. The recovery
+// can also use imports: copies of groups that were exported from the directories of other members.
 type Assessment struct {
 	Interrupted bool   // an earlier recovery has not finished
 	Excluded    string // why the directory may never serve again (its node was removed or fenced), or ""
@@ -62,7 +63,7 @@ type MemberAssessment struct {
 	Name           string
 	Err            error    // why there is no response, or nil
 	Exported       bool     // an import comes from this member
-	OtherFormation bool     // the member belongs to another formation (lifetime of the cluster)
+	OtherFormation bool     // the member is in another formation (cluster lifetime; each recovery or restore starts one)
 	Removed        bool     // the member reports that this directory's node was removed, and reports nothing about data
 	HasData        bool     // the member has log entries of this formation
 	Newer          []uint32 // the groups in which the member has more entries than this directory
@@ -120,7 +121,7 @@ func mergeRefusalReason(survivors membership.Inventories, responses []*membershi
 	own := survivors[0]
 	listed, wasListed := own.Roster.Node(own.Node())
 	if wasListed && (membership.Survivor{Directory: own.Directory, Since: listed.Since}).RemovedIn(survivors.Roster()) {
-		// The members would reject a formation that was recovered from a removed node; see internal/membership/lineage.go.
+		// The members would refuse to join a cluster that was recovered from a removed node; see internal/membership/lineage.go.
 		return fmt.Sprintf("node %s was removed from the cluster; export its shards, and recover a current member", own.Node())
 	}
 	// All members with data must be stopped. Even a member that leads no group can complete a quorum later, and then accept
@@ -195,8 +196,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 			m.OtherFormation = true
 			switch {
 			case own.Succeeds(theirs):
-				// An earlier recovery has moved this directory out of the member's formation. That is a reason to refuse only if
-				// the member's formation still has a leader.
+				// This directory has already been recovered, and the member still belongs to the formation from before that
+				// recovery. That is a reason to refuse only if the old formation still has a leader.
 				if s.Serving {
 					original = append(original, name)
 				}

@@ -13,10 +13,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The balancer spreads the groups' leaders over the nodes. Each group has an assigned leader: the node in Roster.Leaders, or else
-// placement.DefaultLeader. If that node is unavailable, the group goes to the voter that leads the fewest groups. So if all
-// groups have the same voters, no node leads more than one group more than another. For example, nodes a, b and c each lead two
-// of six groups. If c fails, group 2 goes to a, and group 5 goes to b.
+// The balancer spreads the leaders of the Raft groups over the nodes. Each group has an assigned leader: the node that the
+// replicated member list names (Roster.Leaders), or else placement.DefaultLeader. If that node is unavailable, the group goes to
+// the voter that leads the fewest groups. So if all groups have the same voters, the numbers of groups that the nodes lead differ
+// by at most one. For example, nodes a, b and c each lead two of six groups. If c fails, group 2 goes to a, and group 5 goes to
+// b.
 //
 // Only the current leader transfers leadership, and normally only after the preferred replica has been stable (live, caught up
 // and below its disk limit) for BalanceStable. The exceptions are:
@@ -24,8 +25,8 @@ import (
 //     (has no router connection to a quorum of the voters), or has a full disk. Such a node is never chosen.
 //   - A drained or leaving node, or a replica whose state differs from the other replicas' (see compare.go), also hands over at
 //     once. Such a node is chosen only if no other voter can lead.
-//   - An operator's request to rebalance (RosterChange.Rebalance) suspends the waits for rebalanceChecks checks. It also suspends
-//     the penalty, during which the balancer avoids a node that recently stalled as leader.
+//   - An operator's request to rebalance (RosterChange.Rebalance) suspends the waits for rebalanceChecks checks. During these
+//     checks the balancer may even choose a node that recently stalled as leader, which it otherwise avoids for a penalty period.
 //   - A leader that is sending a snapshot waits until the follower has caught up, unless the leader must hand over.
 
 // rebalanceChecks is the number of calls of balancer.check for which a request to rebalance lasts.
@@ -164,8 +165,8 @@ func (b *balancer) check() {
 		// This node should not lead, or the operator has asked to rebalance. In both cases, do not wait for a stable successor.
 		stable = 0
 	} else if g.status.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
-		// Do not move the leadership soon after a handover. A node that should not lead is eligible only if no candidate is
-		// better, so a transfer would gain nothing in that case either.
+		// Keep the leadership if the last handover was recent. Also keep it if this node is eligible although it should not lead.
+		// That happens only if no other candidate should lead either (see preferredNodes), so a transfer would gain nothing.
 		return
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)
@@ -209,7 +210,8 @@ func (b *balancer) findFitVoters(inst *instance, stalls membership.StallReports)
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	// A node's score counts the senders whose work to or from that node is stalled, so lower is better.
+	// The senders are the nodes that send work to this group's leader. A node's score is the number of senders whose work to or
+	// from that node is stalled, so lower is better.
 	senders := b.group.senders(voters)
 	own := stalls.Score(b.group.node.Name(), senders, membership.Suspected)
 	last := b.group.status.lastHandover()

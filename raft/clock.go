@@ -16,18 +16,19 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// This file keeps a group's elapsed time, a replicated clock that never goes back or jumps, and the group's timeline, which
-// records the jumps of the wall clock relative to elapsed time. See package clustertime for the model.
+// A wrong wall clock must not make messages expire early. So each Raft group has a replicated clock, called elapsed time, which
+// never goes back or jumps. The group's timeline records the jumps of the wall clock relative to elapsed time. This file
+// maintains both; see package clustertime for the model.
 //
 // Each replica estimates elapsed time as the time of the last applied command plus the monotonic time since then. The estimate is
 // a lower bound, and is too low after a restart, so replicas that have applied the same commands adopt each other's highest
 // estimate. Elapsed time therefore survives leader changes and rolling restarts, even if an idle group writes nothing.
 //
-// The leader stamps commands with its estimate, and compares the estimate with the quorum's wall clock every reportInterval. A
-// difference of up to clustertime.Tolerance (1 s) is drift, and the leader just corrects the estimate. A larger difference is a
-// jump, which the leader replicates as a new timeline in a log entry called a clock entry. The jump is pending until it has
-// lasted for ClockJumpDelay, and only then takes effect. Meanwhile the leader repeats the entry to record how much time has
-// elapsed, so that a restart of all nodes does not restart the wait.
+// The leader stamps commands with its estimate, and compares the estimate every reportInterval with the quorum's wall clock,
+// which is the time that a majority of the voters agree on. A difference of up to clustertime.Tolerance (1 s) is drift, and the
+// leader just corrects the estimate. A larger difference is a jump, which the leader replicates as a new timeline in a log entry
+// called a clock entry. The jump is pending until it has lasted for ClockJumpDelay, and only then takes effect. Meanwhile the
+// leader repeats the entry to record how much time has elapsed, so that a restart of all nodes does not restart the wait.
 //
 // For example, after an outage of three hours, the new leader records a pending jump of three hours. With the default
 // ClockJumpDelay, an idle group then writes a clock entry every 10 s, and the jump takes effect after 5 minutes.
@@ -121,7 +122,8 @@ type groupClock struct {
 	elapsed  elapsedClock
 	timeline atomic.Pointer[clustertime.Timeline] // the timeline of the last applied clock entry
 	writing  atomic.Bool                          // a clock entry is in flight
-	// opening delays the announcement of a new epoch until any time without a leader has been recorded as a jump.
+	// opening delays the announcement of a new epoch (a period of leadership by this replica) until any time without a leader has
+	// been recorded as a jump.
 	opening atomic.Bool
 
 	mu     sync.Mutex // serializes check
@@ -178,9 +180,10 @@ func (c *groupClock) check() {
 	}
 	now := g.Now()
 	timeline := g.Timeline()
-	// Compute how far the quorum's wall clock is ahead of the timeline. If the voters' clocks disagree, that skew is a range; see
-	// quorumRange. Pick the value closest to the skew that message expiry already assumes, so that a minority of wrong clocks can
-	// neither cause a jump nor keep a forward jump pending.
+	// Compute the skew: how far the quorum's wall clock is ahead of the time that the timeline predicts. If the voters' clocks
+	// disagree, only a range is known; see quorumRange. From that range, pick the value closest to ExpirySkew, which is 0 unless
+	// the clocks have recently jumped back. A minority of wrong clocks can then neither cause a jump nor keep a forward jump
+	// pending.
 	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, before))
 	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()

@@ -23,8 +23,8 @@ type sample struct {
 	commit uint64
 }
 
-// newCommitHistory returns an empty history. The lag allows for a report that is one reportInterval old on arrival, and ages by
-// another interval before the next report arrives.
+// newCommitHistory returns an empty history. The lag must exceed the age of a replica's status report, which can reach two
+// reportIntervals: one before the report arrives, and another before the next report replaces it.
 func newCommitHistory(cfg *Config) commitHistory {
 	return commitHistory{lag: max(cfg.HeartbeatTimeout, 3*reportInterval)}
 }
@@ -91,18 +91,20 @@ func (g *Group) CaughtUp() bool {
 	return reached
 }
 
-// isKnownVoter reports whether this replica is a committed voter, and every live voter knows that. A promotion can commit before
-// it reaches every voter. A voter that has not received the promotion neither asks this replica for a vote nor votes for it. If
-// this replica replaces another, the group is a vote short meanwhile, because the old replica is removed first; see
-// membership.GroupView.NextStep.
+// isKnownVoter reports whether this replica is a committed voter, and every live voter knows that.
+//
+// The entry that promotes this replica to a voter can commit before it reaches every voter. A voter that lacks the entry neither
+// asks this replica for a vote nor votes for it. That matters when this replica replaces another: the old replica is removed
+// first (membership.GroupView.NextStep), so the group has one vote too few until every voter has the entry.
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
 	_, _, committed := g.fsm.current()
 	usesPlacement := g.node.roster.current().Placement != nil
 	for _, gs := range g.peerReplicas() {
 		if usesPlacement && !gs.CaughtUp {
-			// With placed shards, do not wait for a peer that is behind. The peer may lack disk space, and waiting could block
-			// the replica moves that would free some. The peer's own node reports that it is not ready.
+			// If shards are stored on only some of the members (Roster.Placement), do not wait for a peer that is behind. The
+			// peer may lack disk space, and waiting could block the replica moves that would free some. The peer's own node
+			// reports that it is not ready.
 			continue
 		}
 		if committed.hasVoter(gs.Replica) && len(gs.Voters) > 0 && !slices.Contains(gs.Voters, self) {

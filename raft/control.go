@@ -16,16 +16,20 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
+// This file implements the status exchange, from which a node learns which peers are live, and the state of their replicas.
+//
 // Every reportInterval, each node polls each peer (see peerset.Set). The node dials a connection, called a control stream, and
 // sends its own status, and the peer responds with its status. While neither status changes, the interval is idleReportInterval.
 // A message is a 32-bit length followed by JSON, and unknown fields are ignored.
 //
 // A node trusts responses, not requests. Two data directories can claim the same node name, but only one can respond at the
-// peer's address. The exception is an authenticated request from another formation, such as a recovered cluster, which can fence
-// this node; see lineage.contacted.
+// peer's address. The exception is an authenticated request from another formation. A formation is one lifetime of the cluster,
+// begun by the first start, a recovery or a restore. If that formation has replaced this node's, the request can fence this node,
+// which then never serves again from its data directory; see lineage.contacted.
 //
-// A requester that is not in the Roster gets a brief response, which shows that it has not been added yet or was removed. If that
-// requester already belongs to a cluster with this name, it is an unlisted caller; see unlisted_caller.go.
+// A requester that is not in the Roster (the cluster's member list) gets a brief response, which shows that it has not been added
+// yet or was removed. If that requester already belongs to a cluster with this name, it is an unlisted caller; see
+// unlisted_caller.go.
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -199,8 +203,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 			s.Refused = n.unlistedCallers.handleCall(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
-		// Assess and OccupiedPeers send probes on behalf of a node that is not running. There is no incarnation to verify, and a
-		// probe must have no effect on this node.
+		// Assess and OccupiedPeers send probes on behalf of a node that is not running. Such a node has no incarnation (the
+		// number that identifies one start of a node) to verify, and a probe must have no effect on this node.
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()

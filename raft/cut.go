@@ -23,14 +23,14 @@ import (
 //     and number) of the last command.
 //  3. One replica of each group is armed, which means that the replica starts an export on reaching that position. The caller's
 //     own replica is armed if it is a caught-up voter, and otherwise the leader's replica.
-//  4. Each leader resumes, and then confirms that the hold did not expire and that it has led without interruption, as a quorum
-//     attests. This proves that at step 3 every position was the group's last committed command.
+//  4. Each leader checks that its hold has not expired, resumes, and then verifies with a quorum that it has led without
+//     interruption. This proves that at step 3 every position was the group's last committed command.
 //  5. The armed replicas reach the positions. A lagging replica delays only this step, during which no leader is paused.
 //
 // A failure in any step discards the attempt. A leader also resumes when the caller's connection breaks, and after maxHold (1 s).
 //
-// Exporting every group from the leader would be simpler. But a long backup would then fail whenever any member restarts, even if
-// the caller stores every group.
+// It would be simpler in step 3 to always arm the leader's replica. But an export does not survive a restart of its node, so a
+// long backup would then fail whenever one of the leaders' nodes restarts, even if the caller has a replica of every group.
 
 const (
 	// maxHold bounds how long one attempt delays a group's commands. The value is far below the timeout after which a leader

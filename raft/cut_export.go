@@ -42,8 +42,8 @@ var (
 	errReplicaChanged  = errors.New("the replica was moved, or has fallen behind")
 )
 
-// localExport is an export of this node's replica. Until the replica reaches the target position, the export is only armed, and
-// has not started.
+// localExport is an export of this node's replica. It is created armed, which means that the export has not started yet, and
+// starts when the replica has applied the command at the target position.
 type localExport struct {
 	group   *Group
 	target  position
@@ -185,8 +185,8 @@ func (p *cutPoints) check() {
 			// The replica is at the target and cannot move on, because either the fsm is the caller or the leader is still
 			// paused.
 			//
-			// An export behind the applied index means that the state has been discarded. An export ahead of that index is
-			// normal, because the fsm never sees Raft's no-op entries.
+			// The export's index should be at least the applied index. It can be higher, because the fsm never sees Raft's no-op
+			// entries. If it is lower, the replica has discarded its state in order to get a new copy (a reseed).
 			if e.export, e.err = p.group.state.StartExport(); e.err == nil && e.export.Header().Index < applied {
 				e.err = errors.New("this node's replica is being reseeded")
 			}

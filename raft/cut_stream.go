@@ -12,11 +12,13 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A cut stream is the connection from the node that runs Node.Cut (the caller) to a group's leader; cut.go describes the steps.
-// The stream carries one request at a time. The caller sends cutHold to pause the leader, and then cutRelease to resume it. If
-// the leader provides the export (the copy of the group's state), cutOpen follows, and then any number of cutChunk and
-// cutKeepAlive requests. So each side buffers at most one chunk, and a slow caller slows down the leader's reads. An error ends
-// the stream, and the end of the stream releases the export.
+// Node.Cut copies the state of all Raft groups as of one instant, as a backup needs. To do so, it briefly pauses every group's
+// leader; cut.go describes the steps. A cut stream is the connection from the node that runs Node.Cut (the caller) to one leader.
+//
+// The caller sends cutHold to pause the leader, and then cutRelease to resume it. If the leader provides the export (the copy of
+// the group's state), cutOpen follows, and then any number of cutChunk and cutKeepAlive requests. The stream carries one request
+// at a time, so each side buffers at most one chunk, and a slow caller slows down the leader's reads. An error ends the stream,
+// and the end of the stream releases the export.
 
 type cutOp string
 

@@ -11,16 +11,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A damaged replica is reseeded: the replica discards its log, and any state that depends on the log, and rejoins the group as a
-// new member. Reseeding destroys a copy and a vote, so the replica waits until the group can do without both (canReseed).
-// Meanwhile:
+// A replica whose files are damaged is repaired by reseeding: the replica discards its log, and any state that depends on the
+// log, rejoins the group as a new member, and gets a fresh copy from the leader. The group thereby loses a copy of the data and a
+// voter, so the replica waits until the other replicas have a quorum without it (canReseed). Meanwhile:
 //
 //   - A replica that has lost entries or votes does not run, because it could help elect a leader that lacks the lost entries.
-//   - A replica that has lost only payloads runs as a witness. (When Raft truncates the log, storage keeps the old segment files
-//     whose payloads the state still points to. Here only such a file is damaged.) The log and the vote are intact, so a witness
-//     votes, appends and applies as usual. A witness must not read a payload, and so accepts no proposals and sends no snapshot.
-//     A witness does campaign: it cannot vote for a candidate with a shorter log, so it may be the only replica that can win. If
-//     elected, the witness replicates its log and hands over.
+//   - A replica that has lost only payloads runs as a witness, which votes but does not serve. Payloads are the bytes of old log
+//     entries, such as message bodies, that the state still points to after Raft has truncated the log. Raft's log and vote are
+//     intact, so a witness votes, appends and applies as usual. A witness must not read a payload, and so accepts no proposals
+//     and sends no snapshot. A witness does campaign: it cannot vote for a candidate with a shorter log, so it may be the only
+//     replica that can win. If elected, the witness replicates its log and then transfers the leadership.
 //
 // Witnesses are needed when, for example, the group is on nodes A, B and C, and C's data directory was replaced. Leader A finds a
 // damaged payload while copying the group to C. The old replica of C has been removed, and the new replica does not vote yet, so
@@ -72,8 +72,8 @@ func (g *Group) repair(damage error) {
 }
 
 // canReseed reports whether a peer is the leader, and has a quorum of running voters without this replica. Two witnesses must not
-// each count on the other's vote and both discard their logs. So a witness counts only the witnesses whose node names sort after
-// its own.
+// each count on the other's vote and both discard their logs. So a witness counts another witness only if that node's name sorts
+// after its own: witness A may count on witness B, but B may not count on A.
 func (g *Group) canReseed() bool {
 	var leader *membership.GroupStatus
 	var running []string

@@ -59,8 +59,8 @@ func (d *dormancy) placedElsewhere(r Roster) bool {
 // update decides and reports whether the replica is dormant under r. The Raft instance must be closed.
 func (d *dormancy) update(r Roster) bool {
 	g := d.group
-	// A replica that has ever been in a configuration does not count as empty. A founder's replica, for example, is a voter
-	// before anything is written.
+	// A replica that has ever been in a configuration does not count as empty. For example, on a node that helped to form the
+	// cluster, the replica is a voter before anything is written.
 	isEmpty := g.log.Last() == 0 && g.state.Applied() == 0 && g.memberAt() == 0 && !g.isDamaged()
 	d.dormant.Store(isEmpty && d.placedElsewhere(r))
 	return d.dormant.Load()
@@ -80,13 +80,13 @@ func (d *dormancy) wait(ctx context.Context) {
 	}
 }
 
-// isAbandoned reports whether the group has no use for a replica that has no record of ever being a member. Such a replica is
-// left over from a move that was undone, or from a discard that a crash has interrupted.
+// isAbandoned reports whether this node's replica can be discarded although it has no record of ever being in the group's
+// configuration. Such a replica is left over from a move that was undone, or from a discard that a crash has interrupted.
 func (d *dormancy) isAbandoned(replica string) bool {
 	g := d.group
 	roster := g.node.roster.current()
-	// A replica without a Raft instance may be about to become dormant. A request to discard it would then stay pending until the
-	// group moves here, and would hit the new replica.
+	// Return false if no Raft instance is open, because the replica may be about to become dormant. A dormant Group does not
+	// handle discard requests, so the request would stay pending until the group moves here, and then discard a needed replica.
 	if g.instance() == nil || !d.placedElsewhere(roster) {
 		return false
 	}

@@ -6,8 +6,8 @@ import (
 	"fmt"
 )
 
-// Every command has a header, called the envelope. The envelope is stored in the log entry's Extensions field, because prepending
-// it would copy the command:
+// Every command has a header, called the envelope, with which the replicas detect that an earlier command is missing from the
+// log. The envelope is stored in the log entry's Extensions field, because prepending it would copy the command:
 //
 //	version u8 = 1, term u64, n u64, time i64 (elapsed ms), kind u8, big endian
 //
@@ -73,8 +73,8 @@ func parseEnvelope(b []byte) (envelope, error) {
 	}, nil
 }
 
-// position identifies the last applied command, and holds that command's elapsed time. The position is replicated state, written
-// under positionKey in the same batch as the command's own writes.
+// position identifies the last applied command, and holds that command's elapsed time (the group's replicated clock, in ms). The
+// position is replicated state, written under positionKey in the same batch as the command's own writes.
 type position struct {
 	term, n uint64
 	clock   int64

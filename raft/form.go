@@ -9,9 +9,10 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
-// form advances cluster formation as far as the live peers allow. An empty node first promises to form a cluster with exactly the
-// configured nodes, and becomes a founder once all of them have made the same promise. If the cluster already exists, the node
-// joins it instead. membership.Membership.Advance has the rules.
+// form advances cluster formation, the process by which a node with an empty data directory becomes a member, as far as the live
+// peers allow. The node first promises to form a cluster with exactly the configured nodes, and becomes a founder once all of
+// them have made the same promise. If the cluster already exists, the node joins it instead. membership.Membership.Advance has
+// the rules.
 //
 // form does nothing until the first group is open, so that a process that fails before opening a group does not form a cluster.
 func (n *Node) form() error {
@@ -30,8 +31,9 @@ func (n *Node) form() error {
 			err = m.CheckShards(n.cfg.Shards, peers)
 		}
 		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
-			// A promise cannot be withdrawn. A node with a listener but no configured peers may be meant to join an existing
-			// cluster, so it first waits to see whether such a cluster polls it.
+			// A promise cannot be withdrawn, so check for a wrong configuration first. If the node has no configured peers, the
+			// operator may have forgotten to list the members of an existing cluster. So a node that has a listener waits to see
+			// whether such a member polls it.
 			var ok bool
 			if ok, err = n.unlistedCallers.mayFormCluster(); !ok {
 				next = m
@@ -84,7 +86,8 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	if !m.Member() {
 		return Roster{}, true
 	}
-	// Find the newest Roster of the formation, and the highest feature level that all nodes support.
+	// Find the newest Roster among the peers of the same cluster (Membership.Formation), and the highest feature level that all
+	// nodes support.
 	var newest Roster
 	level := n.cfg.Store.FeatureLevel()
 	for _, p := range n.peers.Members() {

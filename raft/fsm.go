@@ -20,7 +20,8 @@ import (
 )
 
 // fsm adapts a StateMachine to hashicorp/raft. It does three things:
-//   - It skips void commands, which do not directly follow the command that they were built on (see envelope.go).
+//   - It skips void commands. The leader builds each command on the assumption that the previous command will be applied. If
+//     that command never reached the log, the later command is void (see envelope.go).
 //   - It commits each command's writes in one batch with the log index and the command's position (its term and number).
 //   - It installs snapshots.
 //
@@ -271,9 +272,9 @@ func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 		return err
 	}
 	if past || g.fsm.snapshotting.Load() {
-		// Raft caches its last log entry and its last snapshot, and one of them may now be wrong: either the log extended past
-		// the installed snapshot, or Raft was recording a snapshot of its own. The wrong value could let this replica win an
-		// election, so reopen the Raft instance. The replica does not vote until then.
+		// Raft caches its last log entry and its last snapshot. The cached entry may now be wrong if the log extended past the
+		// installed snapshot, and the cached snapshot if Raft was recording a snapshot of its own. A wrong value could let this
+		// replica win an election, so reopen the Raft instance. The replica does not vote until then.
 		g.reopen("the log extended past the installed snapshot")
 	}
 	f.setConfig(configuration{meta.ConfigurationIndex, meta.Configuration.Servers})

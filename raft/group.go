@@ -107,7 +107,8 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	if reason := cmp.Or(n.record().Excluded, n.record().Removed[id]); reason != "" {
 		g.status.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
 	} else if g.status.damaged == nil || g.canWitness(g.status.damaged) {
-		// Check the log only if the replica is intact or a witness. Group.repair discards any other log.
+		// Check the log only if Raft will use it: the replica is intact, or is a witness, which has lost only payloads and still
+		// votes (damage.go). Group.repair discards any other log.
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}

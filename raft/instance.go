@@ -39,11 +39,12 @@ type instance struct {
 	idle    chan struct{} // closed once closing is set and waiting is 0
 }
 
-// checkConsistency verifies that the log, the state and the snapshot record agree before Raft starts. Raft checks nothing itself,
-// because NoSnapshotRestoreOnStart is set.
+// checkConsistency verifies that the log, the state (the state machine's data) and the snapshot record agree before Raft starts.
+// There are no snapshot files: the snapshot record only says up to which log index the state on disk is complete. Raft checks
+// nothing itself, because NoSnapshotRestoreOnStart is set.
 //
 // checkConsistency also loads the record's index, term and configuration. It discards a log that does not continue from the
-// record, which a crash during a snapshot installation can leave behind.
+// record. A crash during a snapshot installation can leave such a log behind.
 func (g *Group) checkConsistency() error {
 	metas, err := g.snapshots.List()
 	if err != nil {

@@ -21,7 +21,8 @@ import (
 // copy of each group. PrepareExport returns an Inventory, which can be stored as JSON.
 type Inventory = membership.Inventory
 
-// survivors returns the inventory of this directory, followed by the imported inventories. The node must not have started.
+// survivors returns the inventories that a recovery can choose from: first that of this node's data directory, and then those
+// imported from other nodes. The node must not have started.
 func (n *Node) survivors(imports []Inventory) (membership.Inventories, error) {
 	own, err := n.inventory()
 	if err != nil {
@@ -69,7 +70,8 @@ func (n *Node) inventory() (Inventory, error) {
 	return v, nil
 }
 
-// withDamage returns v, an inventory that an earlier recovery has stored, updated with any damage that has appeared since.
+// withDamage returns v, updated with any damage that the logs in store have now. v is the inventory that an earlier recovery
+// saved before it began to overwrite the replicas.
 func withDamage(v Inventory, store *storage.Store) Inventory {
 	for _, id := range store.Groups() {
 		if damage := store.Log(id).Damage(); damage != nil {
@@ -117,8 +119,9 @@ func (n *Node) describeCopy(id uint32) (membership.Copy, error) {
 	return c, err
 }
 
-// lastEntry returns a Copy with the term and index of a replica's last entry. The log alone is not enough: after a snapshot
-// transfer, the state can be ahead of the snapshot record, and the record ahead of the log.
+// lastEntry returns a Copy with the term and index of a replica's last entry. The log alone is not enough, because a snapshot
+// transfer replaces the state database without adding log entries. The state can then be ahead of the snapshot record (the stored
+// index and term of the last snapshot), and the record ahead of the log.
 func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) {
 	pos, err := storedPosition(state)
 	if err != nil {

@@ -27,10 +27,10 @@ type leaderSignals struct {
 // watchLeadership keeps the group's Leadership in sync with the Raft instance, and starts and ends epochs. An epoch is a period
 // in which this replica accepts proposals (see Leadership.Epoch).
 //
-// The library's LeaderCh can drop transitions, so every wake-up rereads the whole state, and compares terms: a replica that led
-// in term 5 and leads in term 7 has lost the leadership in between. A new leader is announced to Group.Watch only after it has
-// applied a barrier (an empty entry) of its own term. By then the leader has applied all earlier commits, and knows the number of
-// the next command.
+// hashicorp/raft's LeaderCh can drop transitions, so every wake-up rereads the whole state, and compares terms: a replica that
+// led in term 5 and leads in term 7 has lost the leadership in between. A new leader is announced to Group.Watch only after it
+// has applied a barrier (an empty entry) of its own term. By then the leader has applied all earlier commits, and knows the
+// number of the next command.
 func (inst *instance) watchLeadership() {
 	g := inst.group
 	leaderChanges := make(chan hraft.Observation, 1)
@@ -197,8 +197,8 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
 	if g.clock.opening.Load() {
-		// The group may have been down. Hide the epoch until the timeline has recorded that downtime, or the leader would treat
-		// expired messages as fresh.
+		// The group may have been down, and its clock does not yet include that downtime. Hide the epoch until the clock has
+		// recorded the downtime, or the leader would treat messages that expired meanwhile as fresh.
 		l.Leader = false
 		l.Epoch = 0
 	}
@@ -323,8 +323,9 @@ func (g *Group) handOver(ctx context.Context) {
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// Rank the followers. In order of importance, the best follower responds to RPCs, is not drained, has few stalls, and has the
-	// longest log. The reported log lengths may be outdated, which is harmless because Raft brings the target up to date first.
+	// Rank the followers. In order of importance, the best follower responds to RPCs, is not drained (Group.shouldLead), has few
+	// reports of stalled work against it, and has the longest log. The reported log lengths may be outdated, which is harmless
+	// because Raft brings the target up to date first.
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()

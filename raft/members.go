@@ -25,8 +25,9 @@ const configTimeout = 10 * time.Second
 // reportInterval.
 func (inst *instance) manageMembers() {
 	g := inst.group
-	// A replica must reach minIndex to become a voter. The value comes from a history of commit indexes, so followers compute it
-	// too, to have that history ready when they are elected.
+	// A replica must reach minIndex to become a voter. minIndex is the commit index of a moment ago, which caughtUpIndex finds by
+	// sampling the commit index at each call. Followers make the call too, so that they already have samples when they are
+	// elected.
 	minIndex := inst.caughtUpIndex()
 	g.catchUp.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
@@ -126,9 +127,9 @@ func (g *Group) memberAt() uint64 {
 	return at
 }
 
-// superseded reports whether another data directory has replaced this one. The proof is a committed configuration, newer than the
-// given index, in which another directory has this node's name. The whole node must then stop, or its router would compete with
-// the new member's router for the name.
+// superseded reports whether this node has been replaced by a node with the same name but another data directory. The proof is a
+// committed configuration, newer than the index at, that lists a replica with this node's name and another directory ID. The
+// whole node must then stop, or its router would compete with the new member's router for the name.
 func (g *Group) superseded(at uint64) bool {
 	successor := func(replica string) bool {
 		return membership.NodeOf(replica) == g.node.Name() && membership.DirectoryOf(replica) != g.node.self
@@ -199,7 +200,8 @@ func (n *Node) checkMember(g *Group) {
 }
 
 // mayHaveMoved reports whether a group may have removed this node's replica because the replica has moved to another member. If
-// so, the caller discards the replica. Otherwise the whole directory is leaving or was replaced, and its files are kept.
+// so, the caller discards the replica. Otherwise the whole node is leaving or was replaced, and the caller keeps the replica's
+// files.
 func (n *Node) mayHaveMoved(group uint32) bool {
 	roster := n.roster.current()
 	if membership.Placed(roster, group) {

@@ -14,11 +14,18 @@ const enqueueTimeout = 5 * time.Second
 
 // proposer submits a group's commands to Raft in order, at most Config.MaxInFlight at a time, and completes the commands in the
 // same order. The queue is bounded by count and bytes, because Raft itself buffers without limit while the followers' disks are
-// stalled. A command passes through four methods:
+// stalled.
+//
+// The leader builds each command on the assumption that the previous command is applied, so a command must never be applied after
+// its predecessor has failed. Commands therefore belong to an epoch, a period in which the leader accepts commands, and the first
+// failure ends the epoch. Commands are also numbered, so that replicas skip a command whose predecessor is missing from the log
+// (envelope.go). A skipped command is called void.
+//
+// A command passes through four methods:
 //
 //  1. proposer.enqueue appends the command to the queue.
 //  2. proposer.submit numbers the command and passes it to Raft.
-//  3. proposer.settle records the outcome. A failure ends the epoch (the period in which the leader accepts commands).
+//  3. proposer.settle records the outcome. A failure ends the epoch.
 //  4. proposer.complete removes the command and runs its callback.
 //
 // For example, with five commands queued and MaxInFlight 2, commands 1 and 2 are in flight. If command 1 fails, commands 3 to 5

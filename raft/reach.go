@@ -10,12 +10,12 @@ import (
 )
 
 // This file replaces a leader whose network passes only small packets, for example because of a wrong MTU. Heartbeats are small,
-// so no election starts. But the leader receives no publishes, and none of the statuses that would report the stall (see
-// stall.go).
+// so no election starts. But the leader receives no publishes. The stall detection in stall.go cannot help, because it relies on
+// the status messages that nodes poll from each other, and those are dropped too.
 //
-// A node considers a member lost after StallTimeout (5 s) without a status from that member. Each follower reports how many
-// members it has lost in its heartbeat responses, which still get through (transport.Reach). The leader hands over if both of
-// these hold:
+// A node considers a member lost after StallTimeout (5 s) without a status from that member. Heartbeat responses still get
+// through, so each follower uses them to report how many members it has lost (transport.Reach). The leader hands leadership over
+// if both of these hold:
 //   - The leader has lost a member that still answers heartbeats.
 //   - A follower has lost fewer members than the leader.
 //
@@ -27,8 +27,8 @@ import (
 //	to and from b          1, 2, 1                   a stays
 //	everywhere             2, 2, 2                   a stays
 //
-// Stepping down without comparing would be simpler, but would cause useless elections in the last row, and whenever all nodes are
-// too busy to exchange status.
+// It would be simpler for a leader to step down whenever it has lost a member. But that would cause useless elections in the last
+// row, and whenever all nodes are too busy to exchange status.
 
 // isLost reports whether a member has not answered a status request for StallTimeout.
 func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }

@@ -35,14 +35,15 @@ import (
 // find the best copy of a group, the second attempt uses the inventory from step 1, because step 3 makes every local group look
 // newer than any other copy.
 
-// counterBump raises a term or an index above any value that the old formation has used, like etcd's --bump-revision.
+// counterBump raises a term or an index above any value that the old formation has used, like etcd's --bump-revision. Adding 1
+// would not be enough, because the lost members may have been further ahead than this directory.
 //
 // The new value comes from the wall clock: it is the number of ticks since bumpOrigin. For example, the term's tick is 10 ms, so
 // a recovery 100 days after bumpOrigin starts at term 864,000,000. Raft raises the counter less than once per tick on average, so
 // the clock stays ahead, even of an earlier recovery or restore of the same data.
 //
-// A tick count that does not exceed both the old value and minIncrease means that the clock is wrong. The old value is then
-// raised by minIncrease instead.
+// With a correct clock, the tick count exceeds both the old value and minIncrease. Otherwise the clock is wrong, and the new
+// value is the old value plus minIncrease.
 type counterBump struct {
 	tick        time.Duration
 	minIncrease uint64
@@ -235,8 +236,8 @@ func (r *recovery) mark() error {
 		own.Roster = r.survivors.Roster()
 		rec.Inventory = &own
 		if own.Roster.Version > rec.Roster.Version {
-			// Take over another member's newer Roster (member list), because the imported groups may need its higher feature
-			// level.
+			// Take over another member's newer Roster (member list). That Roster may have a higher feature level (the version of
+			// the stored format), which the imported groups may need.
 			rec.Roster = own.Roster
 		}
 	})
@@ -359,8 +360,9 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	g := r.groups[i]
 	now := r.node.cfg.Clock()
 	_, pos, _ := g.fsm.current()
-	// Stamp the command as a leader of the new term would. The fsm skips a command that is numbered out of sequence, and a term's
-	// first command gets a later elapsed time than the previous command.
+	// Build the envelope (the command's term, number and time) as a leader of the new term would. A term's commands are numbered
+	// from 1, and the fsm skips a command whose number is out of sequence. A term's first command gets a later time than the
+	// command before it.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
 		e.n = pos.n + 1

@@ -11,6 +11,11 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
+// Recover rebuilds a cluster from the data directory of one surviving node. That directory may lack some Raft groups, or another
+// survivor may have a newer replica ("copy") of them. So the operator can export the groups of other stopped nodes
+// (PrepareExport), and pass the exports to Recover as imports. For each group, Recover compares the directories' inventories
+// (lists of their copies), and uses the newest usable copy.
+
 // ErrGroupMissing is returned by Recover if neither the directory nor an import has a copy of a group.
 var ErrGroupMissing = errors.New("there is no copy of a group")
 
@@ -70,7 +75,8 @@ func (r *recovery) checkCopies() error {
 		case damage != nil:
 			return damage
 		default:
-			// Refuse, instead of starting the group empty. The recovery would fence the members that still have the group's data.
+			// Refuse, instead of starting the group empty. Other members may still have the group's data, but after the recovery
+			// they would be fenced (barred from serving), and the cluster could no longer use that data.
 			return fmt.Errorf("%w: group %d was stored on %s", ErrGroupMissing, g.id, strings.Join(c.Holders, ", "))
 		}
 	}
@@ -117,7 +123,8 @@ func (r *recovery) importFrom(ctx context.Context, source Import, ids []uint32) 
 	return r.recordCopies(ids, source.Inventory)
 }
 
-// recordCopies records in the journal that the directory holds source's copies of the given groups.
+// recordCopies records in the journal that the directory holds source's copies of the given groups. An empty source records that
+// the directory has no copy.
 func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
 	return r.node.updateRecord(func(rec *journal.Record) {
 		v := *rec.Inventory
@@ -128,8 +135,8 @@ func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
 	})
 }
 
-// recordPeerRun records that the sender of s, a member of the old formation, has run since the recovery. An export taken from
-// that member before this run is outdated, and a repeated recovery must not trust the export.
+// recordPeerRun records that the sender of s, a member of the cluster as it was before the recovery, has been running since the
+// recovery. An earlier export from that member is therefore outdated, and must not be trusted if the recovery is repeated.
 func recordPeerRun(rec *journal.Record, s *membership.NodeStatus) {
 	if rec.Inventory != nil {
 		v := *rec.Inventory

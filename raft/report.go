@@ -91,7 +91,8 @@ func (g *Group) report() membership.GroupStatus {
 // Reports returns the latest report of each member, including this replica. It does not block.
 func (g *Group) Reports() []Report { return g.reportsOf(g.Members()) }
 
-// reportsOrSurvey is like Reports, but also works for a dormant replica, which does not know the members.
+// reportsOrSurvey is like Reports, but also works if this node does not store the group (Group.Dormant), and so does not know the
+// group's members.
 func (g *Group) reportsOrSurvey() []Report {
 	if g.Dormant() {
 		return g.Survey()

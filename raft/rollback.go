@@ -9,8 +9,8 @@ import (
 )
 
 // This file detects that a peer was rolled back: it runs on an older copy of its data directory, for example after a virtual
-// machine was reverted. This node remembers two things about each peer directory:
-//   - The latest incarnation: a number and a nonce that identify one start.
+// machine was reverted. This node remembers two things about each peer's data directory:
+//   - The latest incarnation: a number and a nonce that identify one start of the peer. Every start raises the number.
 //   - The observations: the terms and commit indexes that the directory has reported.
 //
 // A peer that returns with older values was rolled back. internal/membership/rollback.go has the details.
@@ -18,8 +18,9 @@ import (
 // verifyIncarnation returns membership.ErrRolledBack if a peer's directory was rolled back, and persists the incarnation if it is
 // valid.
 //
-// A new incarnation is verified by comparing the peer's status with any earlier observations. The status is nil on a connection
-// for one group's traffic. A comparison that lacks the status fails with membership.ErrUnverified.
+// A new incarnation is verified by comparing reported, the peer's current status, with the earlier observations. reported is nil
+// if the connection carries only one Raft group's traffic. If there are observations to compare, the result is then
+// membership.ErrUnverified.
 func (n *Node) verifyIncarnation(directory string, o membership.Incarnation, reported *membership.NodeStatus) error {
 	seen, ok := n.record().Seen[directory]
 	switch {

@@ -85,9 +85,9 @@ func (n *Node) CommittedRoster() Roster { return n.record().Roster }
 // cluster was recovered without the directory. The context's cause wraps ErrRemoved, and names the remedy.
 func (n *Node) Excluded() context.Context { return n.excluded }
 
-// Irreplaceable reports whether this node votes in a group that every member stores, and all other voters of that group are
-// leaving or drained. This node must then keep serving clients even if it is leaving, because no other node can. Irreplaceable
-// does not block.
+// Irreplaceable reports whether this node must keep serving clients even if it is leaving, because no other node can. That is the
+// case if this node votes in a group that every member stores, and all other voters of that group are leaving or drained.
+// Irreplaceable does not block.
 func (n *Node) Irreplaceable() bool {
 	r := n.roster.current()
 	return slices.ContainsFunc(n.allGroups(), func(g *Group) bool {
@@ -118,7 +118,8 @@ func (n *Node) ConfiguredReplicas() map[string]int {
 	return replicas
 }
 
-// withOwnStatus returns this node's status, followed by the statuses of the peers in the same formation.
+// withOwnStatus returns this node's status, followed by the statuses of the peers in the same formation. A formation is one
+// lifetime of the cluster: the first start and each recovery or restore begin a new one.
 func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeStatus {
 	return membership.SameFormation(append([]*membership.NodeStatus{n.status()}, peers...))
 }
@@ -343,9 +344,9 @@ func (rs *rosterStore) reconcile() {
 	}
 }
 
-// requireFeatureLevel records the feature level of r in the data directory, and ends the process if this build is too old for
-// that level. Call it before writing r to the journal. Otherwise an older build could open the journal and rewrite it without the
-// fields that the build does not know.
+// requireFeatureLevel records the feature level of r in the data directory, so that builds that support only lower levels refuse
+// to open the directory. It ends the process if this build is itself too old. Call it before writing r to the journal. Otherwise
+// an older build could open the journal and rewrite it without the fields that the build does not know.
 func (n *Node) requireFeatureLevel(r Roster) error {
 	err := n.cfg.Store.RequireFeatureLevel(r.FeatureLevel)
 	if errors.Is(err, storage.ErrNewer) {

@@ -61,10 +61,11 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 	return configuration{servers: r.raft.GetConfiguration().Configuration().Servers}.has(string(id))
 }
 
-// WritesFor reports whether this replica is writing to its log as a follower of leader in term.
+// WritesFor reports whether this replica is writing to its log as a follower of leader in term. Raft cannot answer heartbeats
+// during such a write, so the transport then answers that leader's heartbeats itself.
 func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
-	// The order of these checks matters. Raft clears its leader before it writes a newer term to disk. By reading the leader
-	// last, we never mistake that write for a write on behalf of the old leader.
+	// Check for a running write first, and read the leader afterwards. The write could be Raft storing a newer term, which must
+	// not count as a write for the old leader. Raft clears its leader before such a write, so the comparison below fails.
 	if inst.group.watchdog.logOp.Idle() {
 		return false
 	}

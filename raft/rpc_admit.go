@@ -16,8 +16,8 @@ var (
 	errSnapshotBody = errors.New("InstallSnapshot must not have a body")
 )
 
-// Admit checks and adjusts an RPC before the RPC reaches Raft's main goroutine. It returns false if the RPC has been answered and
-// must not be passed on.
+// Admit checks and adjusts an incoming RPC before the RPC reaches the main goroutine of hashicorp/raft, which these comments call
+// Raft. Admit returns false if it has answered the RPC itself, and the RPC must not be passed on.
 func (inst *instance) Admit(rpc hraft.RPC) bool {
 	g := inst.group
 	if g.reopening.fenced.Load() {
@@ -44,6 +44,8 @@ func (inst *instance) Admit(rpc hraft.RPC) bool {
 	return true
 }
 
+// admitSnapshot is Admit for InstallSnapshot. The request carries no data, because package snapshot transfers the state
+// beforehand. So the request is refused if it has a body, or if this replica does not have the state yet.
 func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotRequest) bool {
 	g := inst.group
 	if req.Size != 0 {

@@ -1,16 +1,16 @@
 package raft
 
-// A change of leader would restart a snapshot transfer from the beginning. Only the source, the replica that began the transfer,
-// can resume it, because only the source holds the exported state and has kept the later log entries. So a deposed source keeps
-// both, and advertises the transfer in GroupStatus.SourceTerm. The new leader then gives the leadership back instead of starting
-// over.
+// This file keeps a change of leader from restarting a snapshot transfer to a follower from the beginning. Only the source, the
+// replica that began the transfer, can resume it, because only the source holds the exported state and the log entries that
+// follow it. So a source that loses the leadership keeps both, and advertises the transfer in GroupStatus.SourceTerm. The new
+// leader then gives the leadership back instead of starting over.
 //
 // For example, leader a is sending a snapshot to follower e when a pauses for 2 s, and b is elected. b sees the SourceTerm of a,
 // waits up to 6 s (twice RPCTimeout) for a to catch up, and transfers the leadership back. If a does not recover in time, b sends
 // its own snapshot.
 //
-// The source could also finish the copy as a follower. But then every voter would have to keep the later entries, because any
-// voter might be the leader when the copy ends.
+// The source could also finish the copy as a follower. But then every voter would have to keep the log entries that follow the
+// snapshot, because any voter might be the leader when the copy ends.
 
 import (
 	"slices"
@@ -22,8 +22,8 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// repeatSuspensionWindow separates a single pause from a lasting fault. A source that the watchdog disconnects twice within this
-// time does not get the leadership back.
+// repeatSuspensionWindow separates a single pause from a lasting fault. The watchdog disconnects a replica that stalls, for
+// example on a slow disk. A source that is disconnected twice within this time does not get the leadership back.
 const repeatSuspensionWindow = time.Minute
 
 // sourceTerm returns the term in which this replica last offered a snapshot that it can still resume. The result is 0 if there is
@@ -38,8 +38,8 @@ func (g *Group) sourceTerm() uint64 {
 	return g.sender.SourceTerm()
 }
 
-// yieldToSource tries to give the leadership back to the source while this replica's term lasts. It returns nil if this replica
-// should send the snapshot itself.
+// yieldToSource is called before the leader sends a snapshot to follower. It tries to give the leadership back to the source, for
+// as long as inTerm reports that this replica still leads. It returns nil if this replica should send the snapshot itself.
 func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	g := inst.group
 	start := time.Now()

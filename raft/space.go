@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// spaceGuard keeps a replica that is low on disk space from blocking the group, and lets the replica recover without an operator:
+// spaceGuard keeps a replica that is low on disk space from blocking the group, and lets the replica recover without an operator.
+// A disk counts as full when fewer than Store.FullSpace bytes are free.
 //
 //  1. While the other replicas form a quorum, the replica refuses entries and snapshots that would leave less than half of
 //     Store.FullSpace free, and so falls behind. A replica that filled its disk completely could not even store the entries that
@@ -19,14 +20,14 @@ import (
 //  2. If a copy of the leader's replica would fit in place of the local data, the replica discards its data and rejoins as a new
 //     member, like a damaged replica (see damage.go). A snapshot therefore needs no room for a second copy.
 //  3. The replica discards its data only while every other node of the group is a healthy voter that is further ahead. This rule
-//     protects a copy that might still be needed. Raft's safety does not depend on the rule, because the new log generation never
-//     votes under the old ID.
+//     protects a copy that might still be needed. Raft's safety does not depend on the rule, because the emptied replica gets a
+//     new Raft ID (membership.ServerID), and never votes under the old ID.
 //
 // For example, with a FullSpace of 256 MiB, a follower with 10 GiB of data refuses entries once less than 128 MiB is free. When
 // consumers have shrunk the leader's replica to 2 GiB, the follower discards its 10 GiB and receives a snapshot.
 //
-// Keeping the replica's ID would avoid the membership changes, but the replica would then vote without the entries that it has
-// acknowledged.
+// Rejoining under the old Raft ID would avoid the membership changes. But the replica would then vote in elections although it
+// has lost entries that it acknowledged, so a leader without those entries could win.
 type spaceGuard struct {
 	group        *Group
 	reportedSize atomic.Int64 // the replica's disk usage in bytes, as reported to peers, or 0
@@ -86,9 +87,9 @@ func (sg *spaceGuard) check() {
 	}
 }
 
-// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of size bytes is not expected to fit next to the
-// snapshots that other groups are receiving. A replica that the quorum needs accepts the offer regardless, because size is only
-// an upper estimate.
+// admitOffer returns an error that wraps storage.ErrNoSpace if an offered snapshot of size bytes is not expected to fit on the
+// disk. others is the space that other groups need for the snapshots that they are receiving. A replica that the quorum needs
+// accepts the offer regardless, because size is only an upper estimate.
 func (sg *spaceGuard) admitOffer(im *storage.Import, size, others int64) error {
 	space := sg.group.cfg.Store.PollSpace()
 	needed := max(size-im.Staged(), 0) + others + sg.minFree()

@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
-// A stalled leader still sends heartbeats but does not serve. No election replaces such a leader, so the leader has to hand over
-// voluntarily. Package membership decides when, and to which follower.
+// This file replaces a stalled leader: one that still sends heartbeats, but makes no progress with the work that nodes send to
+// it. The heartbeats prevent an election, so the leader has to hand over voluntarily. Package membership decides when, and to
+// which follower.
 //
 // Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The reports travel
 // on the control streams, on which nodes poll each other's status, and which share nothing with the data path. For example, if
@@ -37,7 +38,9 @@ func (n *Node) ReportStalls(stalls []Stall) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if len(n.stalls) == 0 && len(stalls) > 0 {
-		n.peers.PollAll() // The requests show the new stall, which makes even idle peers poll this node at once.
+		// Each poll carries this node's own status. A peer that sees a new stall there polls back at once (pollIfChanged), even
+		// if the peer is idle.
+		n.peers.PollAll()
 	}
 	n.stalls = stalls
 }
@@ -99,7 +102,8 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	term := inst.raft.CurrentTerm()
 	self := g.node.Name()
 	last := g.status.lastHandover()
-	// Check the control streams first, because a fault there also hides the peers' stall reports.
+	// First check whether another voter gets statuses from more members than this leader does (reach.go). Stall reports travel in
+	// the statuses, so they cannot reveal such a fault.
 	best, stalledWith := inst.betterConnected()
 	if len(best) == 0 {
 		senders := g.senders(voters)
@@ -120,9 +124,10 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	g.status.recordHandover(last.Next(self, term))
 	g.counts.handovers.Add(1)
 
-	// A transfer can hang, because it needs the proposer and Raft's main goroutine. So the watchdog times handoverOp, and forces
-	// an election by disconnecting the replica after StallLimit. Ending handoverOp reconnects the replica. After a failed
-	// transfer, wait for another leader first, or this replica could win the election again.
+	// The transfer itself can hang, because it needs the proposer and Raft's main goroutine, which may be stuck too. So the
+	// watchdog (watchdog.go) times the transfer as handoverOp. After StallLimit, the watchdog disconnects this replica, which
+	// forces an election. handoverOp.End reconnects the replica. So if the transfer fails, wait for another leader before
+	// returning, or this replica could win the election again.
 	ctx, cancel := context.WithTimeout(g.ctx, g.stallLimit()+10*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.watchdog.handoverOp.Begin()

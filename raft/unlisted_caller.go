@@ -11,21 +11,23 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
-// A member whose data directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a new
-// cluster. For example, node a starts alone, b and c are added later, and then a loses its disk. The only sign of the real
-// cluster is that b and c keep polling (calling) the address of a. To node a, they are unlisted callers: members of a cluster
-// with the same cluster name, which the called node does not list.
+// This file keeps a member that has lost its data from forming a second cluster by mistake. For example, node a starts alone, so
+// its Config.Peers lists only itself. Nodes b and c are added later, and then a loses its disk. When a restarts, it looks like
+// the first node of a new cluster. The only sign of the real cluster is that b and c keep polling (calling) the address of a. To
+// node a, they are unlisted callers: members of a cluster with the same cluster name, which the called node does not list.
 //
 // So an empty node that would form a cluster alone first listens for unlisted callers, for 4 s by default, and forms no cluster
 // once a call has arrived.
 //
-// An unlisted caller can also prove that this directory is outdated, because the directory has no record that the caller was
-// added. What follows depends on the caller's formation (the lifetime of a cluster between recoveries):
+// An unlisted caller can also prove that a data directory that is not empty is outdated, because the directory has no record that
+// the caller was added. There are two cases, which differ in the caller's formation (the ID of a cluster's current life, which a
+// recovery changes):
 //
-//   - If this node believes that it is the only member, and the caller has the same formation, this node runs on an old copy of
-//     its data, and stops its replicas.
-//   - A recovered node also listens first. It stays pending, and starts no replica, while the formation that it was recovered
-//     from still calls.
+//   - The caller has this node's formation, although this node believes that it is the only member. This node then runs on an old
+//     copy of its data, and stops its replicas.
+//   - An operator has recovered a cluster from this directory, and the caller has the formation from before the recovery. This
+//     node then starts no replica (it stays "pending") for as long as the calls continue. To notice such calls, a recovered node
+//     also listens before it starts.
 //
 // This node cannot verify that an unlisted caller is a member, so it sends the caller no data, and never joins the caller's
 // cluster.

@@ -30,14 +30,14 @@ func (w *watchdogState) operations() []*raftstore.Operation {
 //
 //   - Time spent waiting for disk space.
 //   - Time during which the process was paused.
-//   - The time until an Apply last wrote to the state, because an Apply that keeps writing is slow rather than hung. Ending the
-//     process would not help, because every replica has to apply the entry, and would apply it again after a restart.
+//   - For an Apply, the time before its latest write to the state, because an Apply that keeps writing is slow rather than hung.
+//     Ending the process would not help, because every replica has to apply the entry, and would apply it again after a restart.
 //
 // StallLimit grows if a quorum's disks are slow (slow_disks.go). HangLimit grows with the duration of this node's completed
 // syncs, because a restart does not help a disk that is merely slow.
 //
-// stall.go handles a leader whose clients' work makes no progress, and relies on the watchdog to disconnect that leader if its
-// handover gets stuck.
+// The watchdog also times handovers. A leader that makes no progress with the work sent to it hands leadership over to a follower
+// (stall.go). If that handover gets stuck, the watchdog disconnects the leader.
 func (n *Node) watchdog() {
 	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
 	// While no operation runs, check less often. An operation that begins in between is still seen well before StallLimit.
@@ -77,8 +77,8 @@ func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 // slowTime extends HangLimit by a slow disk's allowance, by exempting a part of the time since the last tick. With a limit of
 // 10 s and an allowance of 30 s, three quarters of the time is exempt, so the limit is reached after 40 s.
 //
-// Simply raising the limit would not work: if the disk became fast again during a long operation, the limit would drop and end
-// the process.
+// Simply raising the limit to 40 s would not work. If the disk became fast again 20 s into an operation, the limit would drop
+// back to 10 s, and the watchdog would end the process at once.
 func slowTime(passed, hang, allowance time.Duration) time.Duration {
 	return time.Duration(float64(passed) * float64(allowance) / float64(hang+allowance))
 }

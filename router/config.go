@@ -28,6 +28,9 @@ import (
 )
 
 // Config configures a Router. Node and Clients are required. Run closes all listeners.
+//
+// A router is either an interior router, which takes part in routing and forwards messages for other routers, or an edge, which
+// only connects to one interior router at a time.
 type Config struct {
 	Node    string // this node's name in the network, and its AMQP container-id
 	Cluster string // the cluster's name; nodes of other clusters are refused
@@ -57,7 +60,8 @@ type Config struct {
 	ClientTLS *tls.Config
 	// DialNode connects to another router, within PeerIdleTimeout. Default: plain TCP.
 	DialNode func(ctx context.Context, p Peer) (net.Conn, error)
-	// DialBroker connects to the host:port of an external broker or a hub. The router adds any TLS on top. Default: plain TCP.
+	// DialBroker connects to the host:port of an external broker, or of a hub (another cluster with which this cluster exchanges
+	// messages). The router adds any TLS on top. Default: plain TCP.
 	DialBroker func(ctx context.Context, address string) (net.Conn, error)
 
 	// SecureTunnel adds TLS to a connection that other routers relay. It gets the name of the router at the far end, and whether
@@ -107,7 +111,8 @@ type Config struct {
 	BufferMemory     int64 // bytes of clients' frame buffers; default 256 MiB, at least 32 frames
 	AddressMemory    int64 // bytes of the addresses and patterns of the network's non-durable receivers; default 16 MiB
 
-	// Limits the direct messages that wait for a subscriber without credit. Default: 1,000 messages, 16 MiB, 10 s.
+	// SubscriberWindow limits the direct messages (those forwarded without being stored) that wait for a subscriber without
+	// credit. Default: 1,000 messages, 16 MiB, 10 s.
 	SubscriberWindow Window
 
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 5 minutes.

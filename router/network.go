@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// Network lets a waypoint exchange packets (opaque byte strings) with the waypoints of other nodes. It also finds the node that
-// serves an address, such as the leader of a Raft group.
+// Network lets a waypoint (the part of a node that stores messages) exchange packets (opaque byte strings) with the waypoints of
+// other nodes. It also finds the node that serves an address, such as the leader of a Raft group.
 type Network struct{ r *Router }
 
 // Network returns the router's Network. The Network may be used before Run, but sends nothing until Run is called.
@@ -29,9 +29,9 @@ func (n Network) OnChange(f func()) { n.r.inbox.onChange = f }
 // Send queues a copy of packet for the waypoint of a node, which may be the local node. It returns false if there is no path to
 // the node. Send never blocks, and never calls the Receive or OnChange function itself.
 //
-// Each Raft group has a separate link to the node. Group 0, the meta group, has priority because it grants the routers' leases.
-// Use math.MaxUint32 for a packet that belongs to no group. Packets with the same node and group arrive in order, but may be lost
-// when the path breaks.
+// group is the Raft group that the packet concerns, and each group has a separate link to the node. Group 0, the meta group, has
+// priority, so that other traffic does not delay the leases that it grants to the routers. Use math.MaxUint32 for a packet that
+// belongs to no group. Packets with the same node and group arrive in order, but may be lost when the path breaks.
 func (n Network) Send(node string, group uint32, packet []byte) bool {
 	switch {
 	case node == n.Node():

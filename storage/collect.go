@@ -11,9 +11,10 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The collector frees the disk space of dead payloads. A payload is a range of bytes in a log entry. It is live while a reference
-// (a key that points to the payload) exists, and dead afterwards. The collector runs in the background, one round per
-// Config.CollectInterval.
+// The collector frees the disk space of dead payloads. A payload is a range of bytes in a Raft log entry, such as a message. The
+// state database (Pebble) normally holds only references, which are keys that point to a payload, so a log file may be needed
+// after Raft has truncated its entries. A payload is live while a reference to it exists, and dead afterwards. The collector runs
+// in the background, one round per Config.CollectInterval.
 //
 // The collector divides the entries that have left the log into ranges called extents. Each retired segment (a log file that
 // remains only for its payloads) is one extent. Entries whose payloads are in the state database form extents of similar size. To
@@ -111,7 +112,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	var hasExtents, hasObsolete bool
 	for i, st := range states {
 		deadline := time.Now().Add(collectTime)
-		// collectMu is released between checks, so that an import or a Reseed waits for at most one check.
+		// collectMu is released between checks, so that a snapshot import or Log.Reseed waits for at most one check.
 		for more := true; more && s.ctx.Err() == nil && time.Now().Before(deadline); {
 			st.withCollector(func(c *collector) { more = c.checkDue() || c.checkNext(limits[i]) })
 		}
@@ -336,7 +337,8 @@ func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	return e.live > 0
 }
 
-// sweep deletes a window's dead summaries and dead payloads from the state database.
+// sweep deletes the dead summaries and dead payloads of w from the state database. A window is a part of an extent that is small
+// enough to process in memory.
 func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 	st := c.st
 	if w.intact {
@@ -350,9 +352,10 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
 		summaries.visit(key, live)
-		// A supplement is the summary of the references that were copied into one series. Once that series no longer points into
-		// the window, the supplement is useless, even if the entry is still live. Delete only this key, because a range deletion
-		// could hit a supplement that was written after the window was read.
+		// A supplement is an additional summary, for the references that Batch.CopyReference has added to one series (keys that
+		// differ only in their last eight bytes). Once no reference of that series points into the window, the supplement is
+		// useless, even if the entry is still live. Delete only this key, because a range deletion could hit a supplement that
+		// was written after the window was read.
 		isSupplement := len(key) > summaryKeyLen+8
 		if live && isSupplement && w.emptySeries[string(key[summaryKeyLen+8:])] {
 			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))

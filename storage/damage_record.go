@@ -12,19 +12,21 @@ import (
 // damageRecordTimeout bounds how long termination waits for the damage record, because the disk may be hung.
 const damageRecordTimeout = 5 * time.Second
 
-// damageRecord is a file that is written beside a damaged table or segment when corruption terminates the process. Without the
-// record, the restarted node would serve clients until it read the same bytes again.
+// damageRecord is a file that is written beside a damaged file when corruption terminates the process. The damaged file is a
+// table of the state database (Pebble), or a segment of a Raft log. Without the record, the restarted node would serve clients
+// until it read the same bytes again.
 //
 // If the state database is damaged, the record makes Open fail until the operator moves the state directory away. If a segment is
-// damaged, the record makes Log.Damage report an error until Reseed. The record is a line of JSON, and takes effect even if it
-// cannot be decoded.
+// damaged, the record makes Log.Damage report an error until Log.Reseed discards the log. The record is a line of JSON, and takes
+// effect even if it cannot be decoded.
 type damageRecord struct {
 	Version int       `json:"version"`
 	File    string    `json:"file,omitempty"` // the damaged file, in the record's directory; empty if unknown
 	Error   string    `json:"error"`
 	Found   time.Time `json:"found"`
-	// IntactFrom is the log's first index if File is a retired segment, and otherwise 0. The segment list on disk may not show
-	// yet that the segment has left the log, so Open needs this index to skip the segment.
+	// IntactFrom is the log's first index if File is a retired segment, and otherwise 0. A retired segment's entries have all
+	// left the log, so damage there affects only message payloads. Open needs this index to skip the segment, because the segment
+	// list on disk may not show the retirement yet.
 	IntactFrom uint64 `json:"intactFrom,omitempty"`
 }
 
@@ -51,8 +53,8 @@ func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	return intactFrom, "", nil
 }
 
-// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the guard, which
-// would wait for space on a full disk.
+// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the file system
+// wrapper (guard), which would wait for space on a full disk.
 func (s *Store) recordDamage(c *CorruptError) {
 	dir, file := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path)
 	name := disk.Damaged

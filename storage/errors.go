@@ -63,7 +63,9 @@ type CorruptError struct {
 	Remedy string // instructions for the operator
 	Err    error  // cause; may be nil
 
-	intactFrom uint64 // the log's first index if the damaged segment has left the log; otherwise 0
+	// intactFrom is set if the damaged file is a segment (a log file) whose entries have all been truncated from the log. It is
+	// the log's first index, from which the log is intact. Otherwise it is 0.
+	intactFrom uint64
 }
 
 func (e *CorruptError) Error() string {
@@ -87,9 +89,9 @@ type DamagedError struct {
 	Path  string // a segment, a segment list, the log directory or the votes file
 	Group uint32
 	Err   error // cause
-	// PayloadsOnly means that the damaged segment has left the log, and is kept only for its payloads. The entries, term and vote
-	// are intact and writable, so the replica may vote, but reading a payload may terminate the process. If PayloadsOnly is
-	// false, the replica must not vote.
+	// PayloadsOnly means that the damaged segment's entries have been truncated from the log, and the file is kept only for its
+	// payloads. The entries, term and vote are intact and writable, so the replica may vote, but reading a payload may terminate
+	// the process. If PayloadsOnly is false, the replica must not vote.
 	PayloadsOnly bool
 }
 

@@ -12,7 +12,8 @@ import (
 )
 
 // guard wraps the file system of a Store. It retries operations when the disk is full, times syncs, and tracks how much of each
-// manifest (Pebble's list of a database's tables) has been synced.
+// manifest (Pebble's list of a database's tables) has been synced. That length, called the watermark, lets the next Open detect a
+// truncated manifest.
 //
 // Pebble's vfs.OnDiskFull is not enough, because it does not recognize quota errors and retries only once. When two writers
 // compete for a little free space, one writer would fail fatally.
@@ -71,8 +72,9 @@ func (g *guard) retry(path string, op func() error) error {
 	}
 }
 
-// check terminates the process if a write to a segment or a manifest has failed. For other files, and during Open, it returns
-// err. Pebble would stop too, but sometimes by panicking with locks held, and without mentioning the disk.
+// check terminates the process if a write to a segment of a Raft log or to a manifest has failed. Pebble would also stop after a
+// failed manifest write, but sometimes by panicking with locks held, and without mentioning the disk. For other files, and during
+// Open, check returns err.
 func (g *guard) check(path string, err error) error {
 	if err != nil && g.armed.Load() {
 		switch disk.ClassOf(path) {
@@ -170,8 +172,9 @@ func (g *guard) manifestSynced(path string, size int64) {
 	dir := g.PathDir(path)
 	m := manifestWatermark{name: g.PathBase(path), size: size}
 	if g.manifests[dir].name != m.name {
-		// This manifest is new. Pebble uses it only after naming it in the marker file, so keep it out of the watermark until
-		// then. Otherwise, after a crash in between, Open would expect the new manifest, find the old one, and report damage.
+		// This manifest is new. Pebble uses it only after naming it in the marker file, which identifies the current manifest, so
+		// keep it out of the watermark until then. Otherwise, after a crash in between, Open would expect the new manifest, find
+		// the old one, and report damage.
 		g.nextManifest = m
 		return
 	}

@@ -17,10 +17,13 @@ const hashLen = 8
 // most keys are short. If they were charged only their size, the default rate would keep a core busy.
 const minKeyCost = 256
 
-// Hash returns a hash of the keys and values that the application has set, in hexadecimal. Replicas that have applied the same
-// entries have the same hash, wherever they store the payloads (the bytes that a Pointer identifies). Payloads are not read,
-// because each Pointer contains the payload's checksum, and the scrub verifies the files. Replicas of different versions compare
-// hashes, so a change to the calculation is a format change.
+// Hash returns a hexadecimal hash of the keys and values that the application has set, so that replicas can check that their
+// states are equal. Replicas that have applied the same entries have the same hash. That must hold across software versions too,
+// so a change to the calculation is a format change.
+//
+// A value can contain a Pointer to a payload, such as a message body. The hash does not depend on where a replica stores the
+// payloads. Hash does not read them, because each Pointer contains the payload's checksum, and the scrub (the periodic check of
+// all data on disk) verifies the files.
 //
 // Hash shares Config.ScrubRate with the scrub, and calls progress with the number of bytes read so far. After the export is
 // closed, the error is ErrExportGone.

@@ -37,7 +37,7 @@ type identityFile struct {
 	Identity
 	Created  time.Time `json:"created"`
 	Complete bool      `json:"complete"` // the databases and other files have been created
-	// FeatureLevel is the level that a build needs to open the directory, or 0 for BaseFeatureLevel.
+	// FeatureLevel is the version of the data formats that a build must support to open the directory, or 0 for BaseFeatureLevel.
 	FeatureLevel uint32 `json:"featureLevel,omitempty"`
 }
 

@@ -21,15 +21,16 @@ type Restored struct {
 	Index uint64
 }
 
-// Import stages the chunks of one Export, which means writing them to disk beside the group's state. It then atomically replaces
-// the state with the staged data. An Import is not safe for concurrent use.
+// Import installs a Raft snapshot: it replaces a group's state with a copy (an Export) that arrives in chunks. Put stages each
+// chunk, which means writing the chunk to disk beside the current state. Finish then atomically replaces the state with the
+// staged data. An Import is not safe for concurrent use.
 //
 // Chunks are written directly into Pebble tables, so each byte is written once. A table is closed when it reaches 32 MiB. An
 // interrupted import resumes after the last closed table, unless the Store was closed meanwhile; see staging.go.
 //
 // Import does not verify the tables after writing them. Pebble rejects a missing or truncated table when it ingests the tables
 // (adds them to the database). Other damage is found by the block checksums, as in any table of the state: when the block is
-// read, or by the scrub.
+// read, or by the scrub (the periodic scan for corruption).
 type Import struct {
 	st         *State
 	dir        string
@@ -274,7 +275,7 @@ func (im *Import) stageMeta(r SnapshotRecord) error {
 var errStaged = errors.New("staged files are damaged")
 
 // replace atomically replaces all of the group's data with the given tables. From then on, the payloads of the entries up to
-// restored.Index are read from the state database, and never from segments.
+// restored.Index are read from the state database, and never from the Raft log's segment files.
 //
 // If the error is ctx's cause or errStaged, the old state is still in place. Other failures terminate the process.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {

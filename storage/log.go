@@ -26,8 +26,8 @@ type Entry struct {
 //
 // The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. Entries are stored
 // in segment files (segment.go), and a separate file, the segment list, says which segments and entries are valid. A segment
-// whose entries were all removed by TruncateBefore is called retired. It stays on disk for as long as the group's State points
-// into it.
+// whose entries were all removed by TruncateBefore is called retired. It stays on disk for as long as the group's State (its
+// replicated key-value data) has keys that point to bytes in the file.
 //
 // The log's watermark (watermarks.go) records how far the log has been synced, so that Open can tell damage from a torn write.
 // Three ordering rules make a crash safe:
@@ -260,7 +260,7 @@ func (l *Log) syncRecords(entries []Entry) {
 }
 
 // makeUnwrittenVisible lets readers see entries that are not written yet. The entries are not added to the segment's metadata,
-// because a scrub would not find them in the file and would report damage.
+// because a scrub (a check of the files on disk) would not find them in the file and would report damage.
 func (l *Log) makeUnwrittenVisible(entries []Entry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -9,8 +9,11 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// loadLogs reads and verifies every log, because a damaged entry must be found before the replica votes. Of a retired segment it
-// checks only the size, and leaves the contents to the scrub.
+// loadLogs reads and verifies every log, because a damaged entry must be found before the replica votes.
+//
+// A log is a series of segment files. A segment is retired once all of its entries have been truncated from the log, and then
+// remains only for its message payloads. loadLogs checks only the size of a retired segment, and leaves the contents to the
+// background check in scrub.go.
 func (s *Store) loadLogs() error {
 	if err := s.makeDirectory(s.path(disk.LogDir)); err != nil {
 		return err
@@ -51,10 +54,11 @@ func (s *Store) loadLogs() error {
 // load reads a log whose files have the given suffixes. The files of a damaged log are not changed, because they may be the best
 // remaining copy.
 //
-// The segments and the votes file show what the replica has now, and the watermark shows what the replica had synced. For
-// example, a log that ends at entry 90 with a watermark at entry 100 of the same term has lost 10 synced entries. In such a case
-// load sets l.damage and returns nil, so that the node still starts and can reset the replica with Reseed. Each Reseed increments
-// the log's generation.
+// To detect lost data, load compares what the replica has now (the segments, and the term and vote in the votes file) with the
+// watermark, a separate record of what the replica had synced. For example, a log that ends at entry 90 with a watermark at entry
+// 100 of the same term has lost 10 synced entries. In such a case load sets l.damage and returns nil, so that the node still
+// starts and can reset the replica with Reseed. Each Reseed increments the log's generation, a counter that is stored in both the
+// votes file and the watermark.
 func (l *Log) load(files map[string]bool) error {
 	l.hard = l.s.votes.groups[l.group]
 	damage := &DamagedError{Group: l.group}
@@ -139,8 +143,9 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
-		// Keep a damaged retired segment out of the log. The segment list on disk may predate the truncation that retired it, so
-		// repeat that truncation. Without a damage record, intactFrom is 0.
+		// If an earlier run recorded damage in a retired segment, intactFrom is the index from which the log is intact, and
+		// otherwise 0. The segment list on disk may predate the truncation that retired the segment. Repeat that truncation, so
+		// that the damaged segment does not become part of the log again.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {

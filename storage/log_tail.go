@@ -51,11 +51,12 @@ func (l *Log) raiseToTail(m watermark) watermark {
 	if m.exceeds(t.index, t.term) {
 		return m // the tail watermark is never synced, so it can be older than m
 	}
-	// Once the segment is sealed, a truncation may have removed the entry, and the tail watermark proves nothing.
+	// Use t only while its segment is still being appended to. After the segment was sealed, a truncation may have legitimately
+	// removed the entry that t names.
 	g := l.list.unsealed()
 	stillUnsealed := g != nil && g.number == t.segment
-	// A segment is listed before its first append. If the tail watermark names a segment that the list has never had, the list
-	// was lost. Raising m makes Open report that.
+	// A segment is added to the log's segmentList before its first append. So if t names a segment newer than any that the list
+	// has had, the list was lost. Raising m makes Open report the loss.
 	listLost := t.segment > l.list.created
 	if stillUnsealed || listLost {
 		m.index = t.index

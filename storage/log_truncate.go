@@ -11,7 +11,8 @@ import (
 // reappear after a crash, contiguous with the rest of the log.
 //
 // A segment file whose entries have all been removed is called retired. The collector (collect.go) deletes the file later, once
-// the State has applied the entries and no longer needs their payloads (the bytes that its keys point to).
+// the group's State (its replicated key-value data) has applied the entries, and none of the State's keys points to a payload (a
+// range of bytes) in the file.
 func (l *Log) TruncateBefore(i uint64) error {
 	done, err := l.writable()
 	if err != nil {
@@ -118,7 +119,8 @@ func (l *Log) close() error {
 	return l.closeWriter()
 }
 
-// lowerWatermark durably lowers the log's watermark to the given entry.
+// lowerWatermark durably lowers the log's watermark to the given entry. The watermark records how far the log has been synced
+// (watermarks.go).
 func (l *Log) lowerWatermark(index, term uint64) {
 	l.mu.Lock()
 	l.watermarkLimit.index = index
@@ -133,26 +135,26 @@ func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	m := l.watermarkLimit
-	// Include the current Raft term, unless a Reseed is in progress. The generations then differ, and the term is about to be
-	// discarded.
+	// Include the current Raft term, unless a Reseed is in progress. Reseed raises the watermark's generation before l.hard's,
+	// and is about to discard the term in l.hard.
 	if m.generation == l.hard.generation {
 		m.current = max(m.current, l.hard.term)
 	}
 	return m
 }
 
-// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. Unless the error has
-// PayloadsOnly set, the replica must not vote or campaign until Reseed, and all writes other than Reseed and Discard return the
-// same error. Damage does not block.
+// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. If the error has
+// PayloadsOnly set, the entries, term and vote are intact. Otherwise the replica must not vote or campaign until Reseed, and all
+// writes other than Reseed and Discard return the same error. Damage does not block.
 func (l *Log) Damage() error {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return cmp.Or(l.damage, l.payloadDamage)
 }
 
-// Reseed resets the replica, so that it can rejoin its group as a new member. Reseed durably increments the generation, and
-// discards the segments, term, vote, watermark and damage. If the group's State refers to payloads, the State is emptied too,
-// because the pointers would dangle.
+// Reseed resets the replica, so that it can rejoin its group as a new member. Reseed durably increments the generation (the
+// number of such resets), and discards the segments, term, vote, watermark and damage. If the group's State refers to payloads,
+// the State is emptied too, because the pointers would dangle.
 //
 // No commit may run concurrently, and the group's Iters must be closed. Reseed closes the group's Exports.
 func (l *Log) Reseed() error { return l.nextGeneration(false) }

@@ -37,7 +37,7 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 // is no longer at its path.
 func (s *Store) watchPresence() error {
 	// The Store never replaces these paths, so a different inode means outside interference. The files stay open, so their inodes
-	// cannot be reused. Pebble's tables are left to the scrub.
+	// cannot be reused. Pebble's tables are not watched here, but left to the scrub (the background check of stored data).
 	known := map[string]fileID{}
 	stateLock := s.fs.PathJoin(disk.StateDir, lockFile)
 	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir, stateLock, disk.Votes, disk.Watermarks} {
@@ -61,7 +61,8 @@ func (s *Store) watchPresence() error {
 	return nil
 }
 
-// checkLogFiles terminates the process if a segment with entries, or the list that names the segment, has been deleted.
+// checkLogFiles terminates the process if a non-empty segment file of a Raft log, or the file that lists the log's segments, has
+// been deleted.
 func (s *Store) checkLogFiles() {
 	// Listing the directory is much cheaper than a Stat of every segment of a large backlog.
 	names, err := s.space.fs.List(s.path(disk.LogDir))

@@ -13,14 +13,18 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// A reference is a key whose value starts with a Pointer to a payload, which is a range of bytes in a log entry. A payload is
-// live while a reference to the payload exists. The last eight bytes of a reference's key are its number. References whose keys
-// differ only in the number form a series.
+// This file finds out which payloads in the log are still needed, so that the garbage collector can free the rest, and an export
+// can skip them.
 //
-// This file finds the live payloads. Reference counting would add a read and a write for each deleted reference, because
-// references are deleted by key range, without being read. Instead each entry has one summary, which lists the key ranges of the
-// references that were created for the entry. Reading these ranges yields the entry's live payloads. If all the references have
-// been deleted, that takes one seek per range.
+// A payload is a range of bytes in a log entry. The state database does not have to copy a payload. Instead it stores a
+// reference, which is a key whose value starts with a Pointer to the payload. A payload is live while a reference to the payload
+// exists. The last eight bytes of a reference's key are its number. References whose keys differ only in the number form a
+// series.
+//
+// Reference counting would add a read and a write for each deleted reference, because references are deleted by key range,
+// without being read. Instead each log entry has one summary, which lists the key ranges of the references that were created for
+// the entry. Reading these ranges yields the entry's live payloads. If all the references have been deleted, that takes one seek
+// per range.
 //
 //	summary:  version 1 | references | their payload bytes | for each series: length, series, first number, last number
 //

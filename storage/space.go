@@ -75,7 +75,7 @@ func isNoSpace(err error) bool {
 // With a quota, the disk can report enough free space although writes fail, and a new reserve file might fill the disk again. In
 // that case step 4 is delayed by 30 s. The delay doubles each time the disk fills up again, to at most 16 min.
 type spaceMonitor struct {
-	fs  vfs.FS // Not wrapped by guard, so a write to a full disk fails instead of waiting.
+	fs  vfs.FS // Unlike the Store's other writes (see guard), a write through fs fails on a full disk instead of waiting.
 	cfg Config
 	log *slog.Logger
 

@@ -33,7 +33,8 @@ type State struct {
 	copied   numberRange
 	applied  atomic.Uint64
 	restored atomic.Pointer[Restored]
-	// Caps the state's watermark while the state is being replaced or emptied; see State.watermark.
+	// Caps the state's watermark (the applied index below which Open reports damage) while the state is being replaced or
+	// emptied; see State.watermark.
 	watermarkLimit atomic.Uint64
 	importer       *Import   // guarded by Store.mu
 	replacing      bool      // The state is being replaced, so no Export (a copy of the state) may start. Guarded by Store.mu.
@@ -166,7 +167,8 @@ func (st *State) DiskUsage() (total, freedByReseed int64, err error) {
 	return total, segments, nil
 }
 
-// Restored describes the export that the state was imported from, and returns false if there was no import. It does not block.
+// Restored describes the export (the copy of a state) that this state was imported from, and returns false if there was no
+// import. It does not block.
 func (st *State) Restored() (Restored, bool) {
 	if r := st.restored.Load(); r != nil {
 		return *r, true
@@ -217,7 +219,7 @@ func (st *State) takeCopied() (entries numberRange) {
 }
 
 // discard prepares the state for the deletion of the log's segments, so that no reference points into a deleted segment. It
-// empties the state if the state has references, or if the caller insists. It then flushes in either case, because a crash could
+// empties the state if the state has references, or if always is set. It then flushes in either case, because a crash could
 // otherwise bring back a recently deleted reference.
 func (st *State) discard(always bool) error {
 	defer st.endExports()()

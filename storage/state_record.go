@@ -123,8 +123,11 @@ func (m *stateMetadata) parse(name, value []byte) (err error) {
 	return err
 }
 
-// watermark returns the durable applied index, for the watermark file. An import or State.discard can lower the applied index,
-// which Open would mistake for damage. Both therefore set watermarkLimit first, which caps the result.
+// watermark returns the applied index to record in the watermark file. Open reports damage if it finds the state's applied index
+// below the recorded one.
+//
+// The result is normally the durable applied index. But an import or State.discard can lower the applied index on purpose, so
+// both first set watermarkLimit, which caps the result.
 func (st *State) watermark() (uint64, error) {
 	m, err := st.durableMeta()
 	return min(m.applied, st.watermarkLimit.Load()), err

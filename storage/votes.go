@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The votes file holds each group's hard state: the Raft term, the vote, and the log's generation. The file is overwritten in
-// place (see slotFormat), so a node can still vote when the disk is full and other writes are blocked. It has room for as many
-// groups as the watermark file.
+// The votes file holds each Raft group's hard state: the term, the vote, and the log's generation. The file has two fixed slots,
+// and each write overwrites the older slot in place (see slotFormat). A node can therefore still vote when the disk is full and
+// other writes are blocked. The file has room for as many groups as the watermark file (watermarks.go), which records how much
+// has been synced.
 var votesFormat = slotFormat{name: disk.Votes, magic: "PHVOTES1", size: 256 << 10}
 
 func encodeVotes(groups map[uint32]hardState) []byte {

@@ -25,7 +25,7 @@ import (
 // An update takes one sync, and a torn update leaves the previous watermarks; see slotFormat.
 var watermarkFormat = slotFormat{name: disk.Watermarks, magic: "PHMARKS1", size: 64 << 10}
 
-// watermark records what one group has synced.
+// watermark records what one Raft group has synced.
 type watermark struct {
 	generation uint64 // number of times that the log has been discarded, as by Log.Reseed
 	index      uint64 // index of the last entry

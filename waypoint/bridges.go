@@ -10,14 +10,14 @@ const (
 	// leaderlessTakeover is how long a shard may have no leader before this member runs the broker rules of the shard's
 	// addresses. Normally the shard's leader runs these rules.
 	leaderlessTakeover = 3 * time.Second
-	// handoverOverlap is how long a member keeps forwarding direct messages to a broker after the rule has moved to another
-	// member. The overlap covers the time that the other member needs to connect to the broker.
+	// handoverOverlap is how long a member keeps forwarding direct messages (those that are not stored) to a broker after the
+	// rule has moved to another member. The overlap covers the time that the other member needs to connect to the broker.
 	handoverOverlap = time.Second
 )
 
-// BridgeAssigner decides which bridges a member runs. A bridge is one direction of a broker rule. A rule runs at the leader of
-// the shard that stores the rule's address, so the rule is close to the stored messages, and fails over with the leader when a
-// member fails, stalls or is drained.
+// BridgeAssigner decides which bridges a member runs. A broker rule moves messages between a Posthouse address and an external
+// broker, and a bridge is one direction of such a rule. A rule runs at the leader of the shard that stores the rule's address, so
+// the rule is close to the stored messages, and fails over with the leader when a member fails, stalls or is drained.
 //
 // A member without a quorum cannot know which other members run a rule, but direct messages must flow without a quorum (G9). So
 // when a shard has had no leader for leaderlessTakeover (3 s), the member runs all rules of that shard. Running a rule on several

@@ -364,8 +364,8 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 	}
 	text := fmt.Sprintf("the cluster has not formed: a new cluster needs ALL %d of its nodes at its first start, and there is "+
 		"no contact with %s", len(roster.Nodes), strings.Join(s.WaitingFor, ", "))
-	// Suggest `cluster add` if the silent nodes could be an existing cluster. With TLS, a one-member cluster refuses unknown
-	// nodes, so even a single silent node could be a cluster.
+	// Suggest `cluster add` if the nodes that do not respond (s.WaitingFor) could be an existing cluster. With TLS, a one-member
+	// cluster refuses unknown nodes, so even a single such node could be a cluster.
 	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 {
 		text += "; to join an existing cluster instead, " + add
 	}
@@ -399,8 +399,8 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
 		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: admin.Sentences(zoneWarnings(roster)),
 	}
-	// A member that was just added has not been polled yet, so it looks down, and moves to it look blocked. Hide that false
-	// alarm, including on the same shard's later moves.
+	// A member that was just added has not been polled yet, so it looks down, and a move of a replica to that member looks
+	// blocked. Clear this false alarm, both on that move and on the later moves of the same shard.
 	unpolled := map[uint32]bool{}
 	for i, m := range change.Moves {
 		if unpolled[m.Shard] || slices.ContainsFunc(req.Add, func(p admin.Peer) bool { return p.Name == m.To }) {

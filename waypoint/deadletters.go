@@ -24,9 +24,9 @@ import (
 // any other publisher.
 type deadLetterPublisher struct{ w *Waypoint }
 
-// DeadLetterAddress returns the dead-letter address for address, or "" if there is none. It first consults the local replica of
-// meta, which opens before the shards and the store client. That replica may lag, so if the replica gives no address, the store
-// client's copy of the policy decides.
+// DeadLetterAddress returns the dead-letter address for address, or "" if there is none. It first consults this node's replica of
+// meta (the Raft group that holds the policy), because at startup that replica opens before the shards and the store client. The
+// replica may lag, so if it gives no address, the store client's copy of the policy decides.
 func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
 	expired := isExpiry(cause)
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
@@ -49,8 +49,8 @@ func (m deadLetterPublisher) IsDeadLetterAddress(address string) bool {
 }
 
 // CheckDeadLetter keeps dead letters from bypassing permissions (G13). A user who may not receive from an address could otherwise
-// set up a backlog there, and read its messages from the dead-letter queue. The move is therefore denied if the user behind the
-// backlog may read the dead-letter queue, but not the message's original address.
+// create a queue or subscription there, let its messages expire, and read them from the dead-letter queue. The move is therefore
+// denied if the user who is responsible for cur may read the dead-letter queue, but not the message's original address.
 func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
 	guard := m.w.cfg.Guard
 	user := cur.Payer // the owner of a subscription, or the creator of a queue
@@ -67,7 +67,7 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 		return nil
 	case !m.hasLease():
 		// Without a lease, this node may have missed a change of the roles. Allowing and denying could both be wrong, and neither
-		// can be undone, so return an error that is not a denial.
+		// can be undone. So return an error other than move.ErrDenied, which means that the check cannot be made yet.
 		return errNoLease
 	}
 	permissions := guard.User(user)
@@ -167,8 +167,9 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	return errs
 }
 
-// rewordForRequeue returns errTargetGone if the letter is being requeued for a specific subscription that no longer accepts the
-// letter, because err is then worded for publishers and not for the operator. In all other cases it returns err.
+// rewordForRequeue replaces an error that is worded for publishers with one that helps the operator who requeues l. If l is meant
+// for a specific subscription, and err shows that the subscription is gone or no longer accepts l, the result is errTargetGone.
+// Otherwise the result is err.
 func rewordForRequeue(l *leader.MovedMessage, err error) error {
 	refusal, _ := errors.AsType[*amqp.Error](err)
 	if l.TargetSub != 0 && (err == errNotStored || (refusal != nil && refusal.Condition == amqp.ErrCondNotFound)) {

@@ -7,14 +7,18 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
+// This file combines the disk reports of a shard's replicas into one answer for the shard: how much space is free, and whether
+// the shard is low on space. A write needs only a majority of the voters, so the answers describe the best majority, and not the
+// fullest disk. With three voters, one full disk does not make the shard low on space.
+
 // disks returns a function that lists the latest reports of a shard's members, which include the state of their disks. The
 // function also works for a shard that this node does not store.
 func (w *Waypoint) disks() func(*shardReplica) []raft.Report {
 	if w.isPlaced() {
 		return func(s *shardReplica) []raft.Report { return s.group.Survey() }
 	}
-	// Every member stores every shard, so all groups have the same disks. Use meta's reports for all shards, so that the shards
-	// count as low on space at the same moment.
+	// Every member stores every shard, so all groups have the same disks. Use the meta group's reports for all shards, so that
+	// the shards count as low on space at the same moment.
 	reports := w.meta.group.Reports()
 	return func(*shardReplica) []raft.Report { return reports }
 }
@@ -32,13 +36,14 @@ func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 	return quorumSpaceOf(w.disks()(w.shards[shard-1])) == spaceShort
 }
 
-// quorumFree returns the free bytes that a majority of the voters reach. Voters that are not live count as 0.
+// quorumFree returns the largest n such that a majority of the voters each have at least n bytes free. Voters that are not live
+// count as 0.
 func quorumFree(reports []raft.Report) int64 {
 	return quorumValue(reports, 0, func(r raft.Report) int64 { return r.DiskFree })
 }
 
-// quorumValue returns the highest value that a majority of the voters reach: for voters with 10, 40 and 70, the result is 40.
-// Voters that are not live get the fallback value, absent, which is also the result if there are no voters.
+// quorumValue returns the highest value that a majority of the voters reach: for voters with 10, 40 and 70, the result is 40. The
+// argument absent is the value of a voter that is not live, and is also the result if there are no voters.
 func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) int64) int64 {
 	var values []int64
 	for _, r := range reports {
@@ -65,9 +70,9 @@ const (
 	spaceShort
 )
 
-// quorumSpaceOf classifies the voters' disks. A disk counts as short as soon as its free space falls to the setting disk.warn,
-// well before publishers are throttled at disk.low. The space between the two settings remains for the Raft log, for dropped
-// messages that are not deleted yet, and for the small backlogs that may still grow.
+// quorumSpaceOf classifies the voters' disks. A disk counts as short of space as soon as its free space falls to the setting
+// disk.warn, well before publishers are throttled at disk.low. The space between the two settings remains for the Raft log, for
+// dropped messages that are not deleted yet, and for the small backlogs that may still grow.
 func quorumSpaceOf(reports []raft.Report) quorumSpace {
 	var voters, live, sufficient, aboveLow int
 	for _, r := range reports {

@@ -25,8 +25,7 @@ const (
 	// surveyTimePerFeed spaces out the measurements of the backlogs while disk space is low, because measuring visits every feed
 	// (a shard's message log for one address and selector). With 100,000 feeds, the measurements are 1 s apart.
 	surveyTimePerFeed = 10 * time.Microsecond
-	// idleSurveyInterval is how often the backlogs are measured while no shard is short. A shard is short if its quorum is low on
-	// disk space.
+	// idleSurveyInterval is how often the backlogs are measured while no shard is low on disk space.
 	idleSurveyInterval = 5 * time.Second
 	// comparisonRequestTimeout bounds the wait for another member's comparison of backlog sizes.
 	comparisonRequestTimeout = time.Second
@@ -34,8 +33,12 @@ const (
 	reclaimTime = 10 * time.Second
 )
 
-// diskSurveyor decides which backlogs stop growing while a quorum of their shard's voters is low on disk space (G15). A shard's
-// leader cannot decide alone, because all replicas on a member share one volume. Every surveyInterval, the surveyor:
+// diskSurveyor keeps a few large backlogs from filling the disks for all users (guarantee G15, isolation). When disk space runs
+// low, it decides which backlogs must stop growing. A shard's leader cannot decide alone, because it sees only its own shard,
+// whereas the replicas of all shards on a member share one volume.
+//
+// A shard is "short" if a quorum of its voters is low on disk space. A disk counts as low from the setting disk.warn, which is
+// reached before publishers are throttled at disk.low. Every surveyInterval, the surveyor:
 //
 //  1. Classifies the disks of each shard (quorumSpaceOf).
 //  2. Compares the backlogs in this member's replicas, if some shard is short. Shards whose quorum has space are left out,
@@ -45,9 +48,9 @@ const (
 // For example, a volume of 100 GiB holds backlogs of 50, 20, 6 and 4 GiB on four addresses. The two largest are needed to cover
 // three quarters of the 80 GiB, so the threshold is 20 GiB, and the two small backlogs may keep growing.
 //
-// A leader uses the comparison of its own node, with one exception. If the shards are placed and the leader's own disk has space,
-// the short disks belong to members that store a different set of shards. The surveyor then requests the comparison of such a
-// member.
+// A leader normally uses the comparison of its own node. But if shards are stored on only some of the members
+// (Waypoint.isPlaced), each volume can hold different backlogs. If the leader's own disk has space in that case, the surveyor
+// requests the comparison from a voter whose disk is low.
 //
 // A limit can drop messages, so the surveyor gives no result when it is in doubt. The existing limits then stay unchanged.
 type diskSurveyor struct {
@@ -61,7 +64,7 @@ type diskSurveyor struct {
 	measured    time.Time
 	feeds       int // the number of feeds at the last measurement
 	backlogs    reclaimTracker
-	recoverable reclaimTracker // tracks the recoverable dropped messages
+	recoverable reclaimTracker // tracks the dropped messages that are kept on disk so that they can be redelivered
 	drops       dropAllocator
 }
 
@@ -147,8 +150,8 @@ func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.Upl
 	return nil // the free space is unknown, or the full disks refuse all uploads
 }
 
-// limit updates a shard's diskLimits. A short shard gets the threshold from c, which may be nil. The cap on one user's backlogs
-// starts later, when the quorum's free space is less than halfway from disk.low to disk.warn.
+// limit updates a shard's diskLimits. A short shard gets the threshold from c, which may be nil. The shard also gets c.share, the
+// cap on one user's backlogs, once the quorum's free space is below the midpoint between disk.warn and disk.low.
 func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
 	case s.space == spaceSufficient:
@@ -370,7 +373,8 @@ func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
 		}
 		if quorumFree(s.disks) >= d.warn {
 			// The free space is above disk.warn again, and the shard is short only because of hysteresis. Recoverable messages
-			// may have caused the shortage, so keep their peak, which postpones the limits.
+			// may have caused the shortage, so do not let their peak expire. While there is a peak, erasingMayEndShortage can
+			// postpone the limits.
 			return
 		}
 		// Count the messages as erased, so that their peak expires after reclaimTime. Otherwise a shard that cannot erase them
@@ -401,8 +405,9 @@ type reclaimTracker struct {
 // observe records a measurement, and reports whether space is being reclaimed: the needed bytes are more than a tenth below the
 // peak.
 //
-// Deleted subscriptions that are still on disk count as removed instead of needed, because meta purges them when space is low.
-// Once needed plus removed has stayed that low for reclaimTime, the peak is reset.
+// needed is the bytes that must stay on disk. removed is the bytes that are still stored but expendable, such as the backlogs of
+// deleted subscriptions, which meta purges when space is low. Once the sum has stayed more than a tenth below the peak for
+// reclaimTime, the peak is reset.
 func (r *reclaimTracker) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
 	if !r.fellAt.IsZero() && now.Sub(r.fellAt) >= reclaimTime {
 		*r = reclaimTracker{}

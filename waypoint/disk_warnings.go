@@ -82,9 +82,9 @@ func memberDiskWarnings(roster raft.Roster, groups []Group, node string, canStor
 			node, groupNames(incomplete), (needed+mib-1)/mib)
 		return []admin.Condition{c.WithRemedy("enlarge its volume, or run `posthouse cluster replace %s NEW=HOST`", node)}
 	case disk.DiskLevel == storage.SpaceFull && canStore:
-		// Use a condition that degrades the cluster, which tells operators not to stop another member, because that could stop
-		// all publishing. Once publishing has stopped anyway, the next case gives only a warning, so that operators can restart
-		// nodes to enlarge the volumes.
+		// Publishing still works, but could stop if another member stopped. NotReady marks the cluster as degraded, which tells
+		// operators not to stop one. Once publishing has stopped anyway, the next case gives only a warning, so that operators
+		// can restart nodes to enlarge the volumes.
 		c := admin.NotReady.Newf("the disk of node %s is full, so it cannot take over from a member that fails", node)
 		return []admin.Condition{c.WithRemedy("%s", remedyOneFullDisk)}
 	case disk.DiskLevel == storage.SpaceFull:

@@ -8,13 +8,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 )
 
-// dropAllocator divides the disk space and memory that a node has for dropped messages among the node's shards (G17). A shard may
-// use whatever the other shards leave unused, and at least an equal part. For example, with 9 GiB for three shards, a shard may
-// use 7 GiB if the other two use 2 GiB together, and 3 GiB if they use 8 GiB.
+// dropAllocator limits what a node spends on dropped messages. Each subscription records its drops in a drop log, and a dropped
+// message can stay on disk for a while, so that an operator can redeliver it (G17). Such a message is called recoverable. The
+// messages take disk space and the drop logs take memory, and dropAllocator divides both among the node's shards.
+//
+// A shard may use whatever the other shards leave unused, and at least an equal part. For example, with 9 GiB for three shards, a
+// shard may use 7 GiB if the other two use 2 GiB together, and 3 GiB if they use 8 GiB.
 //
 // Only the goroutine of diskSurveyor.run uses a dropAllocator.
 type dropAllocator struct {
-	warn int64 // the setting disk.warn
+	warn int64 // the setting disk.warn: the free bytes at which a disk counts as short of space
 	// extents is the maximum number of extents in all drop logs together. An extent is an entry for a range of consecutive drops.
 	extents          uint64
 	next             time.Time // the earliest time of the next allocation
@@ -42,11 +45,11 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 	}
 	a.recoverableBytes = sum.Bytes
 	// Divide the node's extents:
-	//   - Recoverable extents may take seven eighths.
-	//   - Closed extents have no recoverable messages, and get the rest. They come last, because folding them into the log's
-	//     totals loses no message.
-	//   - A redelivery can split extents. Splitting stops when recoverable extents take six eighths, which leaves a margin for
-	//     stale measurements.
+	//   - Extents whose messages are recoverable may take seven eighths.
+	//   - Closed extents, whose messages are no longer recoverable, get whatever the recoverable extents leave unused. They have
+	//     the lower priority because no message is lost when a drop log saves memory by merging them into its totals.
+	//   - Redelivering part of an extent splits the extent, and so needs spare extents. There are none once recoverable extents
+	//     take six eighths. The eighth up to their limit is a margin for stale measurements.
 	reserve := a.extents / 8
 	recoverableExtents := a.extents - reserve
 	closedExtents := a.extents - min(sum.RecoverableExtents, recoverableExtents)
@@ -64,7 +67,8 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 }
 
 // diskSpace returns the bytes that recoverable messages may occupy on a quorum of the disks: a tenth of the volume, but at most
-// half of the free space above disk.warn. The allowance thus shrinks as the disks fill, and is zero when the disks become short.
+// half of the free space above disk.warn. The allowance thus shrinks as the disks fill, and is zero when the free space falls to
+// disk.warn.
 func (a *dropAllocator) diskSpace(disks []raft.Report) uint64 {
 	space := quorumRoom(disks, func(r raft.Report) int64 { return min(r.DiskTotal/10, (r.DiskFree-a.warn)/2) })
 	return uint64(max(space, 0))
@@ -77,8 +81,9 @@ func (a *dropAllocator) lacksSpaceForCopies(disks []raft.Report) bool {
 	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < a.warn+a.warn/4
 }
 
-// quorumRoom is quorumValue for disk space. An unmeasured disk counts as unlimited, because an underestimate would erase messages
-// for good. If the quorum is known to be short anyway, the disk counts as 0.
+// quorumRoom returns the highest value of room that a majority of the voters' disks reach. A disk whose space is unknown counts
+// as unlimited, because an underestimate would erase recoverable messages for good. But if the reports already show that the
+// quorum is short of space, such a disk counts as 0.
 func quorumRoom(disks []raft.Report, room func(raft.Report) int64) int64 {
 	unknown := int64(math.MaxInt64)
 	if quorumSpaceOf(disks) == spaceShort {

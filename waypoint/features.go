@@ -12,6 +12,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// A feature level is a version number for the formats of a cluster's files, commands and records. The cluster runs at a level
+// that all its members support. After upgrading every member, the operator raises the level with `posthouse cluster
+// finish-upgrade`, and can then no longer roll back. This file works out whether the level can rise, and reports that.
+
 // featureLevel returns the cluster's feature level, as far as this node knows. The level only rises, so a stale value is too low,
 // which merely delays the use of newer formats.
 func (w *Waypoint) featureLevel() uint32 {

@@ -14,6 +14,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// This file authorizes the RPC requests that other routers send to this node. Cluster members are trusted. Any other router is
+// limited by its grant (auth.Grant), which lists the users and addresses that the router may act for. The grant also says whether
+// the router is an interior router, which talks to the store itself, or an edge, which goes through an interior router.
+
 // QueryPing is the only operation of CallNode that a router outside the cluster may send. Because any router may send QueryPing,
 // its handler must not reveal or change anything.
 const QueryPing = "ping"
@@ -70,9 +74,9 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		if m.Identity.GetBound() {
 			err = cmp.Or(err, p.Check(auth.Receive, model.QueueAddress(m.Identity.Name)))
 		}
-		// Meta opens a subscription only if its address is one of these two, so no other address needs a check. If a client
-		// attaches by name alone, both are empty. Meta then refuses and names the subscription's address, and the router retries
-		// with that address in MayReplace.
+		// Checking Address and MayReplace is enough, because meta refuses to open a subscription on any other address. That also
+		// covers a client that attaches by name alone, with both fields empty: meta's refusal names the subscription's address,
+		// and the router retries with that address in MayReplace, which is then checked here.
 		for _, address := range []string{m.Address, m.MayReplace} {
 			if address != "" {
 				err = cmp.Or(err, p.Check(auth.Receive, address))

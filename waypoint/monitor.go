@@ -17,16 +17,18 @@ import (
 // sampleInterval is how often the monitor measures progress.
 const sampleInterval = 500 * time.Millisecond
 
-// monitor measures progress on the data path, and reports stalls to the watchdog (raft/stall.go), which decides whether a leader
-// must transfer its leadership. The monitor has three sources, and progress in one source never cancels a stall in another:
+// monitor detects a node that is alive but no longer gets work done. It measures progress on the data path, and reports stalls to
+// the watchdog (raft/stall.go), which decides whether a leader must transfer its leadership. The monitor watches three things,
+// and progress in one never cancels a stall in another:
 //
 //   - The requests that this node's store client has sent to each leader.
-//   - The traffic between this node and each member. A consumer that waits for deliveries has no request outstanding, and a node
-//     that leads no group receives no requests, but a stuck path or router must be detected in both cases.
-//   - The steps that this node's leaders are executing. A remote node cannot tell a leader's stuck read from an empty backlog.
+//   - The traffic between this node and each member. This reveals a stuck network path or router when there are no requests to
+//     watch: a consumer that waits for deliveries sends none, and a node that leads no group receives none.
+//   - The steps (loop iterations, commands and reads) that this node's leaders are executing. Only this node can see a stuck
+//     read, because to a remote consumer it looks like an empty backlog.
 //
-// A duration grows by at most one sampleInterval per sample, so that a pause of the whole process does not count as a stall. For
-// example, a pause of 20 s adds only 500 ms, whereas a real stall reaches raft.StallTimeout (5 s) after ten samples.
+// The measured length of a stall grows by at most one sampleInterval per sample, so that a pause of the whole process does not
+// count. For example, a pause of 20 s adds only 500 ms, whereas a real stall reaches raft.StallTimeout (5 s) after ten samples.
 type monitor struct {
 	raft   *raft.Node
 	hub    *rpc.Hub

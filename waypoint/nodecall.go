@@ -56,8 +56,9 @@ func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) (
 	return response.GetBody(), err
 }
 
-// These constants bound the JSON in a response from an edge, because an edge is not trusted. The longest legitimate list from an
-// edge has 1 MiB, which is about 70,000 items in at most 17,000 rows.
+// These constants bound the JSON in a response from an edge router, which is not trusted. A few bytes of JSON can take hundreds
+// of bytes once decoded, so the bounds count rows (array elements) and items (array elements and object members). The longest
+// legitimate response has 1 MiB, which is about 70,000 items in at most 17,000 rows.
 const (
 	maxEdgeResponseItems = 100_000
 	maxEdgeResponseRows  = 20_000

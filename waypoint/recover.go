@@ -24,14 +24,15 @@ import (
 type RecoveryConfig struct {
 	// The embedded RecoveryConfig is passed to raft.Recover. Store and Fatal are required, and Recover sets Machines and Repair.
 	raft.RecoveryConfig
-	// Shards and Policy have the same meaning as in Config, and apply only if the data directory has no state of meta.
+	// Shards and Policy have the same meaning as in Config, and apply only if the data directory has no state of meta, the Raft
+	// group that holds the subscriptions, the policy and the users.
 	Shards uint32
 	Policy model.Policy
 }
 
-// Recover makes an open data directory the only member of a new cluster, and repairs the directory's state, as DESIGN.md
-// describes. Recover writes only through cfg.Store, which must not be in use by a Waypoint. A recovery that fails or is
-// interrupted must be repeated.
+// Recover is for a cluster that has lost its quorum for good, or is restored from a backup. It makes an open data directory the
+// only member of a new cluster, and repairs the directory's state, as DESIGN.md describes. Recover writes only through cfg.Store,
+// which must not be in use by a Waypoint. A recovery that fails or is interrupted must be repeated.
 func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	if cfg.Clock == nil {
@@ -152,8 +153,9 @@ func (r *recovery) cause() model.Cause {
 	return model.CauseRecovered
 }
 
-// newID returns the recovery ID. The new cluster starts its sequence numbers, stream IDs and link generations above this ID.
-// Routers and clients may remember numbers from the old cluster, so the ID must exceed even the numbers in the lost data.
+// newID returns the recovery ID. The new cluster starts its counters above this ID: message sequence numbers, stream IDs and link
+// generations. Routers and clients may remember numbers from the old cluster, so the ID must exceed even the numbers in the lost
+// data.
 //
 // The wall clock in microseconds is high enough, because no shard sustains a million messages per second. The clock also keeps
 // two restores of one backup from using the same numbers. If the clock is evidently wrong, newID adds a wide margin to the last
@@ -170,8 +172,10 @@ func (r *recovery) newID() uint64 {
 	return last + margin
 }
 
-// repair implements raft.RecoveryConfig.Repair. It reconciles meta with the shards' cursors, aborts undecided transactions, and
-// gives every cursor a gap. Repeating repair is safe, because each step decides from the current state.
+// repair implements raft.RecoveryConfig.Repair. The groups may have been recovered to different instants, so repair makes meta's
+// subscriptions agree with the cursors, which are the shards' records of those subscriptions. It also aborts undecided
+// transactions, and gives every cursor a gap, which tells the subscriber that messages may be missing. Repeating repair is safe,
+// because each step decides from the current state.
 func (r *recovery) repair(apply func(group uint32, command []byte) (any, error)) error {
 	r.apply = apply
 	id, cursors := r.newID(), map[uint32][]meta.Cursor{}

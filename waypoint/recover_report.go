@@ -79,7 +79,8 @@ type RecoveryReport struct {
 	Warnings []string `json:"warnings,omitempty"` // what the operator must check
 }
 
-// Repair is a change that Recover has made to a subscription or queue, because meta and the subscription's shard disagreed.
+// Repair is a change that Recover has made to a subscription or queue, because two Raft groups disagreed about it: meta, which
+// records the subscriptions, and the shard that stores the subscription's messages.
 type Repair struct {
 	// Action is rebuilt, recreated, removed, replaced, limits-raised or limits-capped.
 	Action       string `json:"action"`
@@ -169,9 +170,9 @@ func brokerRulesWarning(before []model.BrokerRule) string {
 	return text
 }
 
-// overMaxAge returns the quoted names of the subscriptions and histories whose oldest message has exceeded max-age, or will
-// exceed max-age within five minutes. The cluster's downtime starts to count toward the age of messages five minutes after the
-// node starts, so these messages are dropped then.
+// overMaxAge returns the quoted names of the subscriptions and histories (hidden subscriptions that retain messages for replay)
+// whose oldest message has exceeded max-age, or will exceed max-age within five minutes. Such messages survive for only five
+// minutes after the node starts, because the cluster then adds its downtime to the age of every message.
 func (r *recovery) overMaxAge() (names []string, err error) {
 	const clockJumpDelay = 5 * time.Minute
 	for _, s := range r.shards {

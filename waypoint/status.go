@@ -14,9 +14,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
 
-// Status is the part of a node's health that its waypoint determines.
+// Status is the part of a node's health that its waypoint (the component that stores durable messages) determines.
 type Status struct {
-	Partitioned bool          // the node has no lease
+	Partitioned bool          // the node has no lease from the leader of meta, the Raft group for cluster-wide state
 	Stale       time.Duration // for how long the node may have missed changes to the policy
 	NotReady    []string      // reasons why the node cannot serve all durable traffic
 }
@@ -78,7 +78,8 @@ func (w *Waypoint) Status() (s Status) {
 	return s
 }
 
-// Conditions returns the conditions that concern the shards which this node leads. It may scan all subscriptions of these shards.
+// Conditions returns the conditions (problems to show to operators) that concern the shards which this node leads. It may scan
+// all subscriptions of these shards.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	var dropping, suspended, rejecting []leader.NamedSubscription
 	var outOfMemory []uint32
@@ -150,8 +151,9 @@ func (w *Waypoint) lacksLeaderSession(shard storeclient.ShardStatus) bool {
 	if !watch.Placed() {
 		return shard.Leader == ""
 	}
-	// With placement, one shard can be down while the others work. Blame this node only if the shard has a steady leader.
-	// Otherwise every node would become unready, and a load balancer would cut clients off from the healthy shards too.
+	// Some shards are stored on only some members, so one shard can be down while the others work. Blame this node only if the
+	// shard has had a leader for long enough that a healthy node would have connected. Otherwise every node would become unready,
+	// and a load balancer would cut clients off from the healthy shards too.
 	return shard.Leaderless && watch.Steady(shard.Shard)
 }
 

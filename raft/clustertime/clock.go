@@ -1,7 +1,8 @@
 package clustertime
 
-// Clock provides a raft.Group's elapsed time (its replicated clock, in milliseconds) and its Timeline (its record of wall-clock
-// jumps). Elapsed times stay comparable across changes of leader.
+// Clock is the time source of a raft.Group. Now returns the group's "elapsed time": a replicated, monotonic count of
+// milliseconds, whose values stay comparable across changes of leader. Timeline returns the group's record of wall-clock jumps,
+// which is needed to convert elapsed times to ages and to wall-clock times.
 type Clock interface {
 	Now() int64
 	Timeline() *Timeline
@@ -10,5 +11,5 @@ type Clock interface {
 // Age returns the age in milliseconds of something that was stored when the elapsed time was start.
 func Age(c Clock, start int64) int64 { return c.Timeline().Age(start, c.Now()) }
 
-// WallNow returns the quorum's wall-clock time in Unix milliseconds.
+// WallNow returns the wall-clock time that a quorum of the group's members agrees on, in Unix milliseconds.
 func WallNow(c Clock) int64 { return c.Timeline().Wall(c.Now()) }

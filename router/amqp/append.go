@@ -93,7 +93,6 @@ func appendSize(b []byte, code8, code32 byte, n int) []byte {
 
 // cleanString makes v valid UTF-8. Otherwise an error description that quotes invalid bytes from one client could cause a
 // decoding error at the client that receives the description.
-
 func cleanString(v string) string {
 	if utf8.ValidString(v) {
 		return v

@@ -15,9 +15,9 @@ var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 // without this check one publisher could disconnect every subscriber. Errors that leave the structure intact are tolerated, such
 // as invalid UTF-8 or a symbol in place of a string.
 //
-// A publisher must not be able to forge the server's annotations. So if a client could read a key as starting with
-// [ReservedPrefix], an [Edit] must be able to remove that key later. CheckMessage rejects such a key if it is in the footer or is
-// not valid text.
+// A publisher must not be able to forge the server's annotations, whose keys start with [ReservedPrefix]. Normally an [Edit]
+// removes such keys later. CheckMessage rejects the keys that an Edit cannot remove: a reserved key in the footer, and a key that
+// is not valid text but that a client could read as reserved.
 //
 // If complete is false, payload is only the start of a message, and truncation is not an error. CheckMessage does not allocate
 // for a valid message.

@@ -1,7 +1,7 @@
 package amqp
 
-// A fields value reads a composite, which is a described list of named fields, in order (1.3). Its methods take the field name
-// for error messages. Missing trailing fields read as null, and extra fields are ignored.
+// A fields value reads a composite, which is a described list of named fields, in order (AMQP 1.0, section 1.3). Its methods take
+// the field name for error messages. Missing trailing fields read as null, and extra fields are ignored.
 type fields struct {
 	reader
 	remaining int

@@ -26,8 +26,8 @@ func (d Delay) Remaining(now int64) int64 { return max(d.Until-now, d.Millis) }
 
 // Delay returns the message's delivery delay. If the message has both annotations, AnnotationDeliveryTime takes precedence.
 //
-// It is an error if the same annotation occurs twice. The annotation must be removed if the message becomes a dead letter, and an
-// Edit cannot remove a duplicate key.
+// Delay returns an error if the same annotation occurs twice. The reason is that the annotation must be removed if the message
+// later becomes a dead letter, and an Edit cannot remove a key that occurs twice.
 func (s *Sections) Delay() (Delay, error) {
 	if !s.Has(SectionMessageAnnotations) {
 		return Delay{}, nil

@@ -18,15 +18,16 @@ import (
 // at the next transfer frame (budget_wait.go). Frames before that transfer are still processed, and connections with
 // Config.Internal set do not stop.
 //
-// Pausing would deadlock if memory could be released only by reading frames that are behind the paused transfer. The engine
+// Pausing would deadlock if memory could be released only by reading frames that are behind the paused transfer. This package
 // avoids that for each kind of memory:
 //   - A payload that is being written is released when the write completes. A peer that does not read is disconnected after
 //     Config.WriteTimeout, which is not extended while the Budget is exhausted.
-//   - A queued payload may need the peer's next flow, and an unsettled delivery needs the peer's disposition. A connection with
-//     queued or many unsettled outgoing deliveries therefore resumes reading when none of the user's readers has advanced for two
-//     seconds, and refuses incoming deliveries until memory is available.
-//   - A message that waits in the application for a consumer may need that consumer's flow or disposition. [Receiver.HoldBack]
-//     therefore also turns a long pause into refusals.
+//   - A queued outgoing payload may be waiting for credit in the peer's next flow, and an unsettled delivery waits for the peer's
+//     disposition. So if a connection has queued deliveries or many unsettled ones, the pause ends once none of the user's
+//     connections has made progress for two seconds. The connection then reads on, but refuses incoming deliveries until memory
+//     is available.
+//   - A message that waits in the application for a consumer may need that consumer's flow or disposition. The application
+//     reports such messages with [Receiver.HoldBack], so that a long pause ends in refusals too.
 //   - A partly received message can complete only if the reader continues, so the connections take turns to finish a message. If
 //     no message can finish, the link with the largest unfinished message is detached with amqp:resource-limit-exceeded
 //     (budget_partials.go).

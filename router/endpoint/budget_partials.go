@@ -59,13 +59,14 @@ func (s *partialSet) startEviction() bool {
 	return true
 }
 
-// evict frees memory for a stalled user, whose readers are waiting without progress. It picks the user who holds the most memory,
-// and detaches that user's link with the largest unfinished message. A user who holds less than the stalled user is never chosen.
+// evict frees memory when a user is stalled: the user's connections are waiting for memory to read their next frames, and none
+// makes progress. evict picks the user who holds the most memory, and detaches that user's link with the largest unfinished
+// message. A user who holds less than the stalled user is never chosen.
 //
-// A link is spared if the engine itself is delaying the sender, by withholding the session window or pausing the reader. There
-// are two exceptions:
-//   - The stall has lasted for deadlockTimeout, so the caller reports a deadlock.
-//   - The link belongs to another user, who holds more than half of the limit. No user may starve another (G15).
+// A link is spared if its sender is not to blame, because this package is delaying the sender by withholding the session window
+// or pausing the reader. Even such a link can be detached in two cases:
+//   - deadlocked is true, which means that the stall has lasted for deadlockTimeout.
+//   - The link belongs to another user, who holds more than half of the limit. No user may starve another (guarantee G15).
 //
 // The caller holds no lock.
 func (s *partialSet) evict(stalled *Budget, deadlocked bool) {

@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// A connection's reader pauses at a transfer frame for which the Budget has no room. If all frames paused at the same usage, the
-// memory could fill with unfinished (partly received) messages, none of which could finish. Frames therefore pause in three
-// steps, shown here for a limit of 100 MiB:
+// The Budget limits the memory that messages use. When the Budget has no room for a transfer frame, the connection's reader
+// goroutine pauses at that frame. If all frames paused at the same memory usage, the memory could fill with unfinished (partly
+// received) messages, none of which could finish. Frames therefore pause in three steps, shown here for a limit of 100 MiB:
 //  1. At 92 MiB, the frames of unfinished messages pause.
 //  2. Up to 96 MiB, one connection of each user has the "turn", which lets the connection read on until it has finished a
 //     message. The turn then passes to the connection whose message has waited longest.
@@ -48,9 +48,9 @@ const (
 	turnTimeout = time.Second
 	// budgetWaitTimeout is how long all of a user's readers must go without progress to count as stalled.
 	budgetWaitTimeout = 2 * time.Second
-	// deadlockTimeout is how long a user's readers may be stalled before partialSet.evict may detach any unfinished message's
-	// link, even if the engine itself is throttling the sender. The timeout exceeds the time that the store needs for a leader
-	// failover.
+	// deadlockTimeout is how long a user's readers must be stalled before partialSet.evict may detach any link that has an
+	// unfinished message, even a link whose sender this package is itself throttling. The timeout exceeds the time that the store
+	// needs for a leader failover.
 	deadlockTimeout = 10 * time.Second
 )
 
@@ -241,10 +241,11 @@ func (r *Receiver) SetBacklogged(on bool) {
 // the link for lack of memory (see [Budget]). The setting does not apply to the deliveries of a transaction.
 func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.closeWhenOutOfMemory.Store(on) }
 
-// HoldBack is like SetBacklogged, but for messages that wait for a consumer. The consumer may use the same connection, so a pause
-// could block the very frames that let the consumer continue. The effect depends on the connection:
-//   - If the connection cannot carry such frames, HoldBack acts like SetBacklogged.
-//   - If it can, the reader pauses only when the Budget is nearly exhausted. After budgetWaitTimeout, the reader refuses the
+// HoldBack is like SetBacklogged, but for messages that wait for a consumer. The consumer may use the same connection as the
+// publisher. Pausing the reader would then also block the consumer's flow and disposition frames, without which the backlog
+// cannot shrink. The effect therefore depends on the connection:
+//   - If a pause cannot block a consumer (see pausableLocked), HoldBack acts like SetBacklogged.
+//   - Otherwise the reader pauses only when the Budget is nearly exhausted. After budgetWaitTimeout, the reader refuses the
 //     link's messages in order to reach the frames behind them.
 //   - On a trunk (Config.Trunk), HoldBack withdraws the link's credit instead. Routers tolerate that, but some clients do not.
 //

@@ -29,9 +29,9 @@ type Config struct {
 	// default is 4096.
 	MaxLinks int
 	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet detached. A
-	// further refusal ends the session, which stops a peer that keeps attaching without reading. The names of refused links may
-	// exceed MaxAttachBytes by 1 KiB times MaxRefusedLinks. The default is 64. If Conn.LimitBuffers was called, the number of
-	// refused links is limited only by the memory that they use.
+	// further refusal ends the session, which stops a peer that keeps attaching without reading. The names of refused links count
+	// toward MaxAttachBytes, with an extra allowance of MaxRefusedLinks KiB. The default is 64. If Conn.LimitBuffers was called,
+	// the number of refused links is limited only by the memory that they use.
 	MaxRefusedLinks int
 	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live sessions and
 	// links. Each frame counts as the larger of its encoded and decoded size. If a frame exceeds this limit or the limit of the

@@ -17,8 +17,10 @@ import (
 //  2. Lock Conn.mu and process the complete frames. Handler calls are only queued, as events.
 //  3. Unlock, and make the queued Handler calls.
 //
-// If a frame cannot be processed yet, the reader pauses. It waits for the Handler to answer an attach, for the forwarding of a
-// Stream to catch up, or for room in the Budget.
+// If a frame cannot be processed yet, the reader pauses. It waits for one of three things:
+//   - The Handler answers an attach.
+//   - The links that forward a Stream (a large message that is still arriving) catch up with the bytes received.
+//   - The Budget, which limits memory, has room for the frame.
 type reader struct {
 	c            *Conn
 	chunk        *chunk
@@ -49,7 +51,7 @@ type reader struct {
 
 	bytes   uint64 // bytes read but not yet added to Conn.stats
 	reads   uint64 // number of socket reads so far, for Delivery.Read
-	stretch uint64 // a counter that only Conn.markMore uses
+	stretch uint64 // numbers the runs of presettled deliveries, for Conn.markMore
 
 	handling   []event
 	tapScratch []*Tap

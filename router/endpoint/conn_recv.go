@@ -11,7 +11,7 @@ import (
 func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	if len(f.Body) == 0 {
 		c.rd.unproductiveFrames++
-		return true // 2.4.5: a heartbeat
+		return true // a heartbeat (AMQP 1.0, section 2.4.5)
 	}
 	code, err := amqp.PerformativeCode(f.Body)
 	switch {

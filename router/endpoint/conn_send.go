@@ -9,6 +9,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
+// This file encodes a connection's outgoing frames. Other goroutines record what must be sent, in sendQueue and in flags such as
+// link.needFlow. The connection's writer goroutine turns that state into frames, and sends many frames in one write. Numbers such
+// as 2.4.1 are sections of the AMQP 1.0 specification.
+
 // sendQueue holds the pending work of the writer. It is guarded by Conn.mu.
 type sendQueue struct {
 	encoded *Message             // Frames of small deliveries that Sender.Send has encoded itself (sender_encode.go), or nil.
@@ -284,8 +288,8 @@ func (w *writer) linkLocked(l *link) {
 		l.snd.finishDrainLocked()
 	}
 	// Do not send a flow in the middle of a delivery. A flow carries the delivery-count, and peers disagree on whether a delivery
-	// is counted at its first frame or its last, so no value is right in between. Proton mistakes the difference for a drain, and
-	// never grants credit again. transferLocked appends the flow after the last frame instead.
+	// is counted at its first frame or its last, so no value is right in between. Qpid Proton mistakes the difference for a
+	// drain, and never grants credit again. transferLocked appends the flow after the last frame instead.
 	withinDelivery := l.snd != nil && l.snd.withinDeliveryLocked()
 	if l.needFlow && l.remote != nil && l.usableLocked() && !withinDelivery {
 		w.linkFlowLocked(l)
@@ -305,7 +309,7 @@ func (w *writer) linkLocked(l *link) {
 }
 
 // startFlowLocked initializes w.flow with the session's fields. Every flow renews the incoming window, unless the window is being
-// withheld because a Tap lags or the application has called Session.Throttle.
+// withheld because the reader of a large incoming message (a Tap) lags, or the application has called Session.Throttle.
 func (w *writer) startFlowLocked(s *Session) {
 	s.needFlow = false
 	s.renewWindowLocked()

@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// transferLocked appends one frame of the sender's first queued delivery, and reschedules the sender.
+// transferLocked appends one frame of the sender's first queued delivery, and reschedules the sender. If the delivery has a tap,
+// it forwards a Stream (a large message that is still arriving), and its payload is read from the tap.
 func (w *writer) transferLocked(snd *Sender) {
 	snd.ready = false
 	if !snd.sendableLocked() || !snd.usableLocked() {
@@ -141,6 +142,8 @@ func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	}
 	d.releasePrefixLocked()
 	d.tail = nil
+	// The peer sends no outcome for a presettled delivery, so report the write itself as the outcome that Outgoing.Track asks
+	// for.
 	if d.tracked {
 		written := event{kind: evOutcome, link: &snd.link, id: d.id, cookie: d.cookie, state: amqp.Accepted{}, final: true, sent: true}
 		w.c.events = append(w.c.events, written)
@@ -149,6 +152,7 @@ func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	if d.settled {
 		snd.freeLocked(d)
 	} else if d.cookie == (forgotten{}) {
+		// Sender.Forget was called before the last frame, and had to leave the settlement until now.
 		snd.settleLocked(d, nil)
 	}
 }

@@ -134,7 +134,8 @@ func traceReceived(traces []*Trace, f amqp.Frame) {
 func (w *writer) trace(traces []*Trace) {
 	now := time.Now()
 	pieces := w.pieces
-	// A frame's bytes may be spread over w.buf and w.pieces (the large payloads). This holds the frame's slices after the first.
+	// A frame's bytes may be spread over w.buf and w.pieces (the large payloads). The loop collects each frame's first slice in
+	// first, and the remaining slices in extra.
 	var extra [][]byte
 	for at := 0; at < len(w.buf); {
 		f := TracedFrame{Time: now, Sent: true, Channel: binary.BigEndian.Uint16(w.buf[at+6:]),

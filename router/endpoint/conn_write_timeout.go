@@ -19,7 +19,7 @@ const minWriteRate = 1 << 10
 // more data only after a third of the send buffer, possibly a MiB, has drained.
 //
 // The extensions cannot go on forever: a write is complete once the socket buffers have drained enough, which takes a bounded
-// time at minWriteRate. The deadline is not extended while the Budget is exhausted.
+// time at minWriteRate. The deadline is not extended while the connection's memory limit (Config.Budget) is exhausted.
 type writeProgress struct {
 	probe func() (bytes uint64, ok bool) // returns the bytes that the peer has received; nil if unavailable
 
@@ -135,9 +135,11 @@ func (c *Conn) checkWriteProgress() {
 	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	now := time.Now()
 	isReading := p.sufficient(c.stats.Writes, bytes, now)
-	// An extension must not outlast BusyTimeout, so count the added WriteTimeout as inactive time. A tolerance of zero treats any
-	// unanswered TCP probe as a dead host. A false alarm only skips one extension, and several more checks run before the
-	// deadline.
+	// A busy peer may be inactive for at most BusyTimeout. The new deadline would be WriteTimeout from now, so add that time to
+	// the inactivity so far.
+	//
+	// The second argument, 0, makes isBusy treat any unanswered TCP probe as a dead host. If the host is in fact alive, only this
+	// extension is skipped, and several more checks run before the deadline.
 	isBusy := c.isBusy(now.Sub(p.lastTime)+c.cfg.WriteTimeout, 0)
 	if (isReading || isBusy) && !c.cfg.Budget.Exhausted() {
 		_ = c.nc.SetWriteDeadline(now.Add(c.cfg.WriteTimeout))

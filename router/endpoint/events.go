@@ -103,8 +103,9 @@ func (c *Conn) handleEvents() {
 	}
 }
 
-// markMore sets event.more on each delivery that is followed by another delivery of the same link in the same stretch. A stretch
-// is a run of consecutive events that are all pre-settled, complete deliveries without a state.
+// markMore sets event.more, which lets the Handler batch its work (Delivery.More). A delivery is marked if another delivery of
+// the same link follows in the same stretch. A stretch is a run of consecutive events that are all pre-settled, complete
+// deliveries without a state. For example, in a stretch of deliveries on links A, B and A, only the first is marked.
 //
 // markMore scans the events backward, numbers the stretches, and records the current number on the link of each delivery. If the
 // link already has that number, a later delivery of the link is in the same stretch.

@@ -7,7 +7,8 @@ type freeList[T any] struct {
 	items  []*T
 	minLen int // shortest length since the last trim, so this many objects went unused
 
-	// The user's account, which pays for the cached objects in groups of freeListStep. The first group is free. May be nil.
+	// bufferAccount is the user's account, which is charged for the cached objects in groups of freeListStep. The first group is
+	// free, so 20 objects are charged as two groups of 8. It may be nil.
 	bufferAccount *account.Account
 	steps         int // number of groups charged to bufferAccount
 }

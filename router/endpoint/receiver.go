@@ -7,12 +7,14 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A Receiver is a [Link] on which the peer sends and this side receives.
+// A Receiver is a [Link] on which the peer sends and this side receives. A large message reaches the [Handler] as a [Stream],
+// which can be read while the message is still arriving. Numbers such as 2.6.7 are sections of the AMQP 1.0 specification.
 type Receiver struct {
 	link
 
-	// stretch lets Conn.markMore detect that a run of pre-settled deliveries has several for this link. It is the number of the
-	// last run that included the link. Owned by the reader.
+	// stretch is scratch state for Conn.markMore, which numbers the runs of consecutive pre-settled deliveries in order to find
+	// the links that have several deliveries in one run. It is the number of the last run that included this link. Only the
+	// connection's reader goroutine uses it.
 	stretch uint64
 
 	count           uint32 // delivery-count (2.6.7)
@@ -28,7 +30,7 @@ type Receiver struct {
 	streamThreshold uint64              // a larger message, in bytes, becomes a Stream; 0 disables Streams
 	streamHead      uint64              // bytes that the Handler needs in one piece (SetStreamHead); 0 if not set
 	checkStreams    bool                // check that each Stream is a well-formed message
-	joinStreams     bool                // deliver a Stream in one piece if it ends during the read-ahead
+	joinStreams     bool                // deliver a Stream in one piece if it ends within Config.StreamReadAhead
 	errantAfter     uint64              // once Session.transfers exceeds this, the peer must have seen our detach
 
 	unsettled list[inDelivery, *inDelivery]

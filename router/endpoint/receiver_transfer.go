@@ -34,8 +34,9 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
 		frame.heldBack = frame.first && l.rcv.holdsReaderBack()
 		frame.pausable = frame.heldBack && c.pausableLocked()
-		// This link's messages may be waiting for a consumer (Receiver.HoldBack). Once we refuse them, keep refusing until that
-		// wait ends. Otherwise the link would use up any free memory and stall the reader again.
+		// While this link's earlier messages wait for a consumer (Receiver.HoldBack), the reader may have waited too long for
+		// memory, and begun to refuse the link's new messages. Keep refusing them until HoldBack ends. Otherwise the link would
+		// use up any free memory and stall the reader again.
 		l.rcv.refusing = l.rcv.refusing && l.rcv.holdsReaderBack()
 		refuses := c.rd.refusing || (frame.heldBack && l.rcv.refusing)
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {

@@ -129,6 +129,7 @@ func (x scramExchange) verify(proof string, passwords []SCRAMKeys) (user, signat
 	return "", "", errSCRAMProof
 }
 
+// scram returns the client side of a SCRAM exchange.
 func (k *Credentials) scram(mechanism amqp.Symbol) (saslStep, error) {
 	client, err := scramHash(mechanism).NewClient(k.User, k.Password, "")
 	if err != nil {

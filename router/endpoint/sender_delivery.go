@@ -5,7 +5,8 @@ import "github.com/posthouse/posthouse/router/amqp"
 // outDelivery is the record of an outgoing delivery that is queued, or written and unsettled. The payload has two parts: a prefix
 // that is typically specific to this receiver, and a tail that receivers can share.
 //
-// Records are reused. Incrementing gen makes the existing SendRefs stale, so that they have no effect.
+// Records are reused. The application refers to a record by a SendRef, so gen is incremented when the delivery ends. That makes
+// the existing SendRefs stale, and keeps them from affecting the record's next delivery.
 type outDelivery struct {
 	listNode[outDelivery]
 	conn          *Conn

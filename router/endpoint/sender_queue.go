@@ -1,15 +1,17 @@
 package endpoint
 
-// Send queue limits. Link credit says how much the peer's application accepts, and the session window says how much the peer's
-// session accepts (2.5.6). A peer may grant a million credits but no window, or stop reading. Deliveries queued beyond the window
-// would then stay in the connection indefinitely, outside the application's limits. So the queue admits only enough deliveries
-// beyond the window to keep the writer busy, and the application holds the remainder.
+// This file limits a Sender's queue of deliveries that wait to be written. Link credit alone is not a sufficient limit, because a
+// peer may grant a million credits and then stop reading, or keep its session window closed (the number of frames that the peer's
+// session accepts, AMQP 2.5.6). The queued deliveries would then stay in the connection indefinitely, outside the application's
+// limits. So the queue admits what fits into the window, plus enough deliveries to keep the connection's writer busy. The
+// application holds the remainder.
 //
 // For example, with the default Config.SendQueue of 1024, a link queues up to 1024 deliveries if the window is closed, 1524 if
 // the window is 500 frames, and never more than 5120.
 
-// queueCapacity records that the send queue, rather than link credit, has limited the application. No flow from the peer would
-// wake such an application, so when the queue has room again, Handler.Credit is called as if the peer had granted credit.
+// queueCapacity records that the send queue, rather than link credit, has limited the application. The application then waits for
+// Handler.Credit, but the peer has no reason to send more credit. So the Sender calls Handler.Credit itself when the queue has
+// room again.
 type queueCapacity struct {
 	refused   bool  // Send failed because the queue was full
 	reported  bool  // Sender.Credit returned the queue's free capacity, which was less than the link credit
@@ -75,8 +77,8 @@ func (s *Sender) creditLocked() uint32 {
 }
 
 // notifyCapacityLocked calls Handler.Credit, through an event, when the send queue has room again. To batch notifications, it
-// waits until the queue is at most half full. Unless a Send has failed, it also waits while the application knows of room for
-// more than half a queue.
+// waits until the queue is at most half full. It also skips the call if the application has no need of it: no Send has failed,
+// and the unused part of the capacity that Sender.Credit reported is still more than half the queue's limit.
 func (s *Sender) notifyCapacityLocked() {
 	if !s.capacity.refused && !s.capacity.reported {
 		return

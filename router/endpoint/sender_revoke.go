@@ -15,12 +15,12 @@ type Revoked struct {
 //
 // What happens to a selected delivery depends on how far it has got:
 //   - If it is not completely written, it is canceled. The Handler gets no Outcome.
-//   - If it is written, and awaitOutcome or Outgoing.HoldSettle is set, settling waits for the peer's outcome. The Handler gets
-//     that outcome with Outcome.Revoked set, and the peer is answered with the given state.
+//   - If it is written, and awaitOutcome or Outgoing.HoldSettle is set, it stays unsettled until the peer sends an outcome. The
+//     Handler gets that outcome with Outcome.Revoked set, and the peer is answered with the given state.
 //   - Otherwise, Revoke settles it at once with the given state (2.6.12, 3.4.5). The Handler gets no Outcome.
 //
-// Waiting matters for go-amqp, which accepts only one disposition per delivery. If we settled first, go-amqp would wait forever
-// for the answer to its own outcome.
+// awaitOutcome is needed for the client library go-amqp, which accepts only one disposition per delivery. If we settled first,
+// go-amqp would wait forever for the answer to its own outcome.
 //
 // Revoke returns the selected deliveries. It also returns how many revoked deliveries still await the peer's outcome, including
 // those of earlier calls.

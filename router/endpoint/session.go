@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// A Session is an AMQP session (2.5), begun by either side. Its methods do not block and, except for Data and SetData,
-// are safe for concurrent use.
+// A Session is an AMQP session (2.5), begun by either side. Its methods do not block and, except for Data and SetData, are safe
+// for concurrent use. Numbers such as 2.5 are sections of the AMQP 1.0 specification.
 type Session struct {
 	conn         *Conn
 	localChannel uint16
@@ -105,8 +105,8 @@ func (s *Session) endLocked(err *amqp.Error) {
 	s.conn.signalWriterLocked(nil)
 }
 
-// failLocked ends the session with an error (2.5.4) and notifies the Handler without waiting for the peer. Only the reader calls
-// failLocked.
+// failLocked ends the session with an error (2.5.4) and notifies the Handler without waiting for the peer. Only the connection's
+// reader goroutine calls failLocked.
 func (s *Session) failLocked(err *amqp.Error) {
 	s.endLocked(err)
 	s.notifyEndedLocked(err)
@@ -156,7 +156,8 @@ func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
 }
 
 // remainingWindow returns how many transfers may still be sent (2.5.6): the peer's window, minus our transfers that the peer had
-// not received when it announced that window.
+// not received when it announced that window. from is the transfer-id that the peer expected next at that time, and next is the
+// ID of our next transfer.
 func remainingWindow(from, window, next uint32) uint32 {
 	inFlight := next - from
 	if serialLess(next, from) {

@@ -8,17 +8,18 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Incoming session flow control (2.5.6). The window counts frames of any size, but memory must be bounded in bytes, and a window
-// sized for the largest frames would throttle a peer that sends small messages. The window is therefore a number of bytes divided
-// by the recent frame size. The bytes are Config.WindowBytes plus any loan, which is extra window for a busy session
-// (session_loan.go). For example, with a WindowBytes of 1 MiB, the window is 16 frames of 64 KiB, or 1024 frames of 1 KiB.
+// This file manages a session's incoming window, which is the number of transfer frames that the peer may send (AMQP 2.5.6). The
+// window counts frames of any size, but memory must be bounded in bytes, and a window sized for the largest frames would throttle
+// a peer that sends small messages. The window is therefore Config.WindowBytes divided by the recent frame size. For example, 1
+// MiB gives 16 frames of 64 KiB, or 1024 frames of 1 KiB. A busy session can borrow further bytes, which is called a loan
+// (session_loan.go).
 //
 // A granted window is reduced only when a loan expires. Reductions are avoided because, if transfers are in flight, some peers
 // underflow an unsigned counter and ignore the window until the next flow.
 //
-// The window also slows the sender of a Stream (a large message that is forwarded while it arrives). Each Tap (read position in
-// the Stream) that falls too far behind is "lagging", and stops the renewal of the window. A Tap that falls behind by a further
-// margin is "overrun", and makes the reader stop reading the socket.
+// The window also slows the sender of a Stream (a large message that is forwarded while it arrives). Each receiver reads the
+// Stream through a Tap. A Tap that falls too far behind is "lagging", and stops the renewal of the window. A Tap that falls
+// behind by a further margin is "overrun", and makes the connection's reader goroutine stop reading the socket.
 
 // incomingWindow is the state of a session's incoming window. The backpressure counters are updated by Taps on other
 // connections; the other fields are guarded by Conn.mu.
@@ -89,8 +90,8 @@ func (s *Session) Throttle(on bool) {
 	}
 }
 
-// adjustLagCount counts a Tap that starts or stops being too far behind. n counts such Taps in one Stream. The shared counter
-// counts the source's Streams that have such a Tap, and adjustLagCount reports whether it dropped to zero.
+// adjustLagCount updates two counters when a Tap falls too far behind (increment) or catches up. n counts such Taps in one
+// Stream, and streams counts the Streams that have at least one such Tap. The result is true if streams has dropped to zero.
 func adjustLagCount(n *int, increment bool, streams *atomic.Int32) (none bool) {
 	if increment {
 		if *n++; *n == 1 {

@@ -9,10 +9,10 @@ import (
 // bytes per round trip, and the client library Proton copies all of a large message each time that the window reopens. So with
 // Config.WidenWindow, a session that uses its window quickly borrows extra window, called a loan.
 //
-// The spare memory is half of the Budget's limit, minus the bytes in use. All loans together take at most half of the spare
-// memory, and a session borrows half of the amount that the other sessions have left. For example, an unused Budget of 256 MiB
-// has 128 MiB spare, so loans can total 64 MiB: the first busy session borrows up to 32 MiB, and the second up to 16 MiB. Each
-// byte that arrives repays one byte of the loan.
+// Loans come out of the spare memory, which is half of the limit of Config.Budget, minus the bytes in use. All loans together
+// take at most half of the spare memory, and a session borrows half of the amount that the other sessions have left. For example,
+// an unused Budget of 256 MiB has 128 MiB spare, so loans can total 64 MiB: the first busy session borrows up to 32 MiB, and the
+// second up to 16 MiB. Each byte that arrives repays one byte of the loan.
 //
 // Giving every session a wide window was rejected, because a few publishers then filled the memory during an outage, and could be
 // stopped only by not reading their connections. Growing the window slowly, as TCP does, was rejected because Proton's copying

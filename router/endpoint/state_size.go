@@ -1,8 +1,9 @@
 package endpoint
 
-// A single outcome from the peer can apply to thousands of deliveries, as the state of a disposition range or as a link's default
-// outcome, and is copied or encoded for each delivery. To bound the total cost, an outcome is shortened if its footprint (its
-// size in memory, in bytes) exceeds these limits.
+// A peer could use much of our memory by sending one large outcome, such as a rejection with a long error. A single outcome can
+// apply to thousands of deliveries, as the state of a disposition range or as a link's default outcome, and is copied or encoded
+// for each delivery. amqp.ShortenState therefore shortens an outcome whose footprint (its size in memory, in bytes) exceeds these
+// limits.
 const (
 	// maxOutcomeFootprint limits an outcome that the Handler gets.
 	maxOutcomeFootprint = 32 << 10

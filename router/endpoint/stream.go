@@ -21,7 +21,7 @@ type Stream struct {
 	source        streamSource  // the receiver's session, or the Feed
 	pressure      *backpressure // the source's counts of Streams whose Taps are too far behind
 	maxLag        int64         // lag allowed for a Tap after Sender.Send (Config.MaxStreamLag)
-	overrunMargin int64         // lag beyond the allowed lag at which a Tap is overrun, and the socket is no longer read
+	overrunMargin int64         // a Tap that exceeds its allowed lag by more than this is "overrun", which pauses the reader
 	data          any
 	eventQueued   bool // an event that reports new bytes is queued; guarded by the receiver's Conn.mu
 
@@ -33,7 +33,7 @@ type Stream struct {
 	segments    queue.FIFO[segment]
 	first       int   // sequence number of the first buffered segment
 	size        int64 // bytes received; written with the receiver's Conn.mu held as well
-	loan        int64 // the most extra window (windowLoan) that the session has had; adds to overrunMargin
+	loan        int64 // the largest extra window, in bytes, that the session has borrowed (windowLoan); adds to overrunMargin
 	state       streamState
 	delivered   bool // Handler.Delivered has returned, so bytes that no Tap needs are dropped
 	taps        []*Tap
@@ -81,8 +81,8 @@ func (st *Stream) announce() *Message {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	head := st.segments.Front().m
-	// The bytes that were buffered before this announcement count as lag for every new Tap. Widen the margin by those bytes, so
-	// that the reader does not pause for a sender that has respected the window.
+	// Bytes that arrived before this announcement count as lag for every new Tap, which could be overrun at once. Widen the
+	// margin by those bytes, so that the reader does not pause for a sender that has respected the session window.
 	st.overrunMargin += st.size - int64(len(head.data))
 	return head.Retain()
 }

@@ -6,9 +6,9 @@ import (
 	"sync"
 )
 
-// A Feed is an outgoing message whose first bytes are in memory, and whose tail (the remaining bytes) is read from a [FeedSource]
-// while the delivery is written. Fill reads the tail into a Stream, and the connection's writer takes the bytes out through a
-// [Tap] (a read position in the Stream).
+// A Feed sends a large message without holding all of it in memory. Only the message's first bytes are in memory at the start.
+// The tail (the remaining bytes) is read from a [FeedSource], such as the store, while the delivery is written. Fill reads the
+// tail into a Stream, and the connection's writer takes the bytes out through a [Tap] (a read position in the Stream).
 //
 // A Feed supplies exactly one delivery. It reads nothing until the deliveries ahead of it on the link have been written.
 type Feed struct {
@@ -29,9 +29,9 @@ type FeedSource interface {
 	// Read must not block. If no data is available it returns 0, nil, and the source calls [Feed.Fill] once there is
 	// more. Any error other than io.EOF aborts the delivery.
 	io.Reader
-	// Written reports that the engine has released n of the bytes that Read returned. These bytes are not charged to the Budget,
-	// so the source must account for them until Written is called. Written may run with a connection's lock held, and so must not
-	// block or call into any connection.
+	// Written reports that this package has released the memory of n of the bytes that Read returned. These bytes are not charged
+	// to the Budget, so the source must account for them until Written is called. Written may run with a connection's lock held,
+	// and so must not block or call into any connection.
 	Written(n int)
 }
 
@@ -41,8 +41,8 @@ const feedReadAhead = 256 << 10
 // NewFeed returns a Feed for a message that starts with b and continues with the bytes of tail. b must be a slice of m, which
 // NewFeed retains.
 //
-// When reading stops, the Feed calls the callback once, with true if tail reached io.EOF. Closing the Feed after a failed Send
-// skips the callback. Both tail.Read and the callback may run on any goroutine, with no connection lock held.
+// When reading stops, the Feed calls end once, with true if tail reached io.EOF. Closing the Feed after a failed Send skips that
+// call. Both tail.Read and end may run on any goroutine, with no connection lock held.
 func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Feed {
 	f := &Feed{tail: tail, end: end}
 	st := &f.stream
@@ -52,8 +52,8 @@ func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Fe
 	st.overrunMargin = 1 << 62
 	st.segments.Push(segment{m: m.Retain(), b: b})
 	st.size = int64(len(b))
-	// With a negative lag limit, the Tap always counts as lagging, so Fill reads nothing. Tap.take raises the limit when the
-	// writer reaches the delivery.
+	// Fill reads only while the Tap's lag (the bytes that the writer has not taken yet) is within a limit. Start with a negative
+	// limit, so that Fill reads nothing. Tap.take raises the limit when the writer reaches this delivery.
 	f.Tap = st.Tap(0, -1)
 	st.delivered = true
 	return f

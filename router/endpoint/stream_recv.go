@@ -9,8 +9,8 @@ import (
 // SetStreamThreshold overrides Config.StreamThreshold for later messages on this link. size is in bytes; zero disables streaming.
 //
 // A message that exceeds the threshold becomes a [Stream], which can be forwarded while it is still arriving. The bytes received
-// up to that point are the Stream's first part. The Stream is first "read ahead", which means buffered without the Handler's
-// knowledge, and then "announced" with Handler.Delivered.
+// up to that point are the Stream's first part. A Stream has two phases. It is "read ahead" while the link buffers further frames
+// without telling the Handler. It is "announced" once the link has passed it to Handler.Delivered.
 func (r *Receiver) SetStreamThreshold(size uint64) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -31,10 +31,11 @@ func (r *Receiver) SetStreamHead(size uint64) {
 // connection interleaves many large messages, because each message is buffered up to the threshold.
 const pressureStreamThreshold = 1 << 20
 
-// bufferingHeadroom is the free memory, in percent of the Budget, below which memory counts as short for every user.
-// Budget.UnderPressure alone is not enough, because it exempts light users, who each hold less than a sixteenth of the limit,
-// until memory is nearly exhausted. Several light users with large unfinished messages could together use up the memory that
-// remains after heavy users are throttled, and so block everyone else.
+// bufferingHeadroom is the free memory, in percent of the Budget, below which no user's unfinished messages are read ahead.
+//
+// Budget.UnderPressure alone is not enough. It throttles heavy users, but exempts light users (who each hold less than a
+// sixteenth of the limit) until memory is nearly exhausted. Several light users with large unfinished messages could together use
+// up the remaining memory, and so block everyone else.
 const bufferingHeadroom = 25
 
 // isShortOfMemoryLocked reports whether unfinished messages should be passed to the Handler as early as possible.
@@ -52,10 +53,10 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	case after > r.streamThreshold:
 		return true
 	}
-	// Below the threshold, a Stream starts only while memory is short. On a link from another router, it must not start before
-	// the head has arrived. That router has checked only that the head fits within its own threshold, which may exceed
-	// pressureStreamThreshold. An earlier start could cut the head short. The Handler parses the head from the Stream's first
-	// part, and would then reject a valid message.
+	// Below the threshold, a Stream starts only while memory is short. The Handler parses the message's head (see SetStreamHead)
+	// from the Stream's first part, and rejects the message if the head is cut short. A client's message may be cut at
+	// pressureStreamThreshold anyway. But another router may have accepted a longer head, up to its own threshold, so a message
+	// from a router must wait until the whole head has arrived.
 	cfg := &r.session.conn.cfg
 	isClient := !cfg.Internal && !cfg.Trunk
 	hasHead := r.streamHead > 0 && before >= r.streamHead
@@ -147,7 +148,7 @@ func (r *Receiver) checkStreamLocked(st *Stream, payload []byte, last bool) bool
 	return true
 }
 
-// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's Taps.
+// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's readers (Taps).
 func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.stream
 	if !r.checkStreamLocked(st, payload, last) || len(payload) == 0 {

@@ -10,8 +10,10 @@ func (s *Sender) FramesWritten() uint64 {
 	return s.framesWritten
 }
 
-// checkTapLocked reports whether the writer may go on forwarding a Stream in d. If the incoming message was aborted, or has grown
-// beyond the peer's max-message-size, it aborts d and returns false.
+// checkTapLocked reports whether the writer may go on sending d, a delivery that forwards a Stream. A Stream is a large message
+// that is still arriving, and d.tap is the delivery's read position in that Stream.
+//
+// If the incoming message was aborted, or has grown beyond the peer's max-message-size, it aborts d and returns false.
 func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	maxSize := s.remote.MaxMessageSize
 	switch {
@@ -38,8 +40,8 @@ func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState
 	s.cancelLocked(d)
 }
 
-// tapPayloadLocked adds the next n bytes of a forwarded Stream to the frame being written: first the rest of d's prefix, and then
-// bytes from the Tap.
+// tapPayloadLocked adds the next n bytes of a forwarded Stream to the frame being written: first the unsent part of d.prefix,
+// which precedes the Stream's bytes, and then bytes from the Tap.
 func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	k := min(n, d.remaining())
 	snd.queuedBytes -= int64(k)
@@ -56,16 +58,16 @@ func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	}
 }
 
-// closeTapLocked closes d's Tap, and resumes the Stream's source if the source was waiting for this Tap. Resuming must happen
-// outside Conn.mu, so it is deferred.
+// closeTapLocked closes d's Tap. If the Stream's source was paused because this Tap lagged too far behind, the source is resumed.
+// That must happen outside Conn.mu, so a new goroutine or the connection's writer does it.
 func (d *outDelivery) closeTapLocked() {
 	t, c := d.tap, d.conn
 	d.tap = nil
 	switch {
 	case !t.close():
 	case t.stream.receiver != nil:
-		// The source is an incoming session. Unlike a Feed, it must not wait for our writer, which may be blocked on a peer that
-		// does not read.
+		// The source is an incoming session, and not a Feed (a local reader). Do not leave the session waiting for this
+		// connection's writer, which may be blocked on a peer that does not read.
 		go t.stream.source.resume()
 	default:
 		c.out.unblocked = append(c.out.unblocked, t.stream.source)

@@ -2,8 +2,9 @@ package endpoint
 
 import "io"
 
-// A Tap is a read position in a [Stream]. Bytes are released once all Taps have read them. Either pass the Tap to [Sender.Send]
-// as Outgoing.Tap, which transfers ownership to the engine, or call Read and then Close.
+// A Tap is one reader's position in a [Stream], which is a large message that is forwarded while its bytes still arrive. The
+// Stream releases bytes once all its Taps have read them. Either pass the Tap to [Sender.Send] as Outgoing.Tap, which transfers
+// ownership to the sending connection, or call Read and then Close.
 //
 // A Tap's lag is the bytes that have arrived and that the Tap has not read. The lag has a limit: the value passed to [Stream.Tap]
 // or, after Send, Config.MaxStreamLag. While the lag exceeds the limit, the Stream's source is under backpressure: an incoming
@@ -117,8 +118,9 @@ func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	m = p.m.Retain()
 	t.pos += int64(len(b))
 	if st.receiver == nil {
-		// A Feed's Tap starts with a negative limit, which keeps the Feed from reading. The delivery is now being written, so let
-		// the Feed read ahead.
+		// The bytes come from a Feed, which reads them from a source such as the store. A Feed's Tap starts with a negative
+		// maxLag, so that the Feed reads nothing while earlier deliveries are being written. Now it is this delivery's turn, so
+		// let the Feed read ahead.
 		t.maxLag = st.maxLag
 	}
 	t.advanceLocked()

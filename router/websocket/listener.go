@@ -11,7 +11,7 @@ import (
 	"github.com/coder/websocket"
 )
 
-// Subprotocol is the WebSocket subprotocol that clients must request (section 2.1 of the binding).
+// Subprotocol is the WebSocket subprotocol that clients must request (section 2.1 of the OASIS AMQP WebSocket Binding).
 const Subprotocol = "amqp"
 
 // Listener upgrades HTTP requests to WebSockets and returns them from Accept. It is safe for concurrent use.

@@ -33,7 +33,8 @@ type BrokerList struct {
 	Unreachable []Unreachable      `json:"unreachable,omitempty" doc:"Nodes whose bridges are missing from the list."`
 }
 
-// BrokerRuleStatus is a broker rule, together with the state of its bridges. A bridge runs one direction of the rule.
+// BrokerRuleStatus is a broker rule, together with the state of its bridges. A broker rule moves messages between a Posthouse
+// address and an external broker, and a bridge runs one direction of the rule.
 type BrokerRuleStatus struct {
 	model.BrokerRule
 	Bridges []Bridge `json:"bridges" doc:"One bridge per direction, or more while the rule moves to another node."`
@@ -110,7 +111,8 @@ type BrokerRuleChange struct {
 	OnlyHistory string `json:"onlyHistory,omitempty" doc:"With mode in: a history's pattern, if the rule waits with only that."`
 }
 
-// WaitsFor explains why the rule will not take messages from the broker yet, or returns "" if the rule does not wait.
+// WaitsFor explains why the rule will not take messages from the broker yet, or returns "" if the rule does not wait. It covers
+// one case: no subscription would get the messages, and only a history (the messages retained for replay) would store them.
 func (c *BrokerRuleChange) WaitsFor() string {
 	if c.OnlyHistory == "" {
 		return ""

@@ -6,9 +6,10 @@ import (
 	"time"
 )
 
-// DropFilter selects some of a subscription's dropped messages. The zero value selects all. The drop log records drops in
-// extents, which are consecutive drops with the same cause and state. An extent that overlaps the period from Since to Until is
-// selected as a whole.
+// DropFilter selects some of a subscription's dropped messages. The zero value selects all.
+//
+// The filter by time is approximate. A subscription's drop log does not record single drops, but extents: consecutive drops with
+// the same cause and state. An extent that overlaps the period from Since to Until is selected as a whole.
 type DropFilter struct {
 	Since string `json:"-" query:"since" doc:"Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."`
 	Until string `json:"-" query:"until" doc:"Only drops up to this time, in the same form."`

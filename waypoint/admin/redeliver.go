@@ -26,19 +26,22 @@ type Redelivery struct {
 	TooLarge    uint64 `json:"tooLarge,omitempty"` // the skipped messages that each exceed max-bytes
 }
 
-// RedeliverAll counts the recoverable messages that req selects, and redelivers them page by page. During a failover, it retries
-// a request for up to a minute.
+// RedeliverAll puts dropped messages back into a subscription's backlog. Only recoverable messages qualify, which are the dropped
+// messages that are still on disk. RedeliverAll counts the messages that req selects, and then redelivers them page by page.
+// During a failover, it retries a request for up to a minute.
 //
 // When the backlog is full, RedeliverAll returns with Redelivery.Full set and a nil error. With req.LeaveRoom, it waits for a
-// consumer to make room instead, unless consuming cannot help: the subscription is suspended, or the drop log lacks memory
-// ([FullOfRuns]). With req.DryRun, it changes nothing, and returns the result that a redelivery would have now.
+// consumer to make room instead, unless consuming cannot help: the subscription is suspended, or the nodes lack memory for the
+// subscription's record of dropped messages ([FullOfRuns]). With req.DryRun, it changes nothing, and returns the result that a
+// redelivery would have now.
 //
 // The function progress is called after each page, and may be nil. After an error, the result holds the progress that is known so
 // far.
 func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progress func(Redelivery)) (Redelivery, error) {
 	r := redeliverer{client: c, req: req}
-	// Start with a dry run, which counts the messages and pins the range of drops. The dry run also gives a baseline for
-	// RedeliverPage.Total, so that we can measure progress even if a later response is lost.
+	// Start with a dry run, which counts the messages and fixes the range to redeliver (see redeliverer.page). The dry run also
+	// returns RedeliverPage.Total, the number of messages ever redelivered to the subscription. The growth of that number
+	// measures our progress even if a later response is lost.
 	count, err := r.count(ctx)
 	done := Redelivery{DryRun: req.DryRun, Through: r.req.Through, Selected: count.Amount}
 	if err != nil || count.Messages == 0 {
@@ -116,8 +119,9 @@ func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) 
 	}
 }
 
-// page requests one page, with retries, and pins r.req to the returned range of drops. A non-nil counted makes the request a dry
-// run, and holds the total of the earlier pages.
+// page requests one page, with retries. It copies the subscription's ID and the range of seqs and times from the response into
+// r.req, so that all later pages refer to the same dropped messages. If counted is not nil, the request is a dry run, and counted
+// is the total of the earlier pages.
 func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (RedeliverPage, error) {
 	req := r.req
 	req.From = from

@@ -30,9 +30,9 @@ type Gap struct {
 	// never stored: direct messages, and messages with CausePartitioned.
 	Ranges []GapRange `json:"ranges,omitempty"`
 
-	// If PartitionedUnknown is not 0, further messages may be missing. While a node is cut off from the quorum, messages
-	// published there can bypass a subscription that the node does not know. The node reports their number later.
-	// PartitionedUnknown counts the nodes that have not reported yet.
+	// PartitionedUnknown is the number of nodes that have yet to report their losses after a network partition. If it is not 0,
+	// further messages may be missing: a node that is cut off from the quorum may not know the subscription, so messages
+	// published at that node can bypass the subscription.
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 	// UnknownCause, if not empty, is why an unknown number of further messages may be missing. Messages can then be 0.
 	UnknownCause Cause `json:"unknownCause,omitempty"`
@@ -164,7 +164,7 @@ func gapRangeOf(value any) GapRange {
 // The filter compares running totals. For example, the old link's last gap had Total 100, and the new link's first gap has
 // Messages 30 and Total 110. Only 10 of these drops are new, so the application gets a gap with Messages 10.
 type gapFilter struct {
-	// allowsRepeats turns off the removal of repeats, where totals cannot identify a repeat:
+	// allowsRepeats turns off the removal of repeats. It is set in two cases, in which totals cannot identify a repeat:
 	//   - With competing consumers, the total includes drops that were reported to another consumer. If that consumer crashes,
 	//     the drops are reported again. They do not raise the total, but are new to this consumer.
 	//   - In a replay, each link has its own total.
@@ -189,8 +189,8 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	}
 	f.wasUnattached = false
 	if g == nil || isDirect {
-		// A gap on a direct message needs no filtering. Such a consumer has no durable subscription, so each link counts from
-		// zero and never repeats the drops of an earlier link.
+		// A direct (not stored) message goes to a consumer without a durable subscription. Each link of such a consumer counts
+		// from zero and never repeats the drops of an earlier link, so the gap needs no filtering.
 		return g
 	}
 	// Keep only the drops by which the total has grown. If the total has fallen instead, the counters have restarted, for example

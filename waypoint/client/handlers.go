@@ -47,8 +47,9 @@ func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Deli
 	return err
 }
 
-// slowHandler is the running time at which a handler counts as slow. After a slow handler, a competing consumer with the default
-// prefetch stops fetching ahead for a while, and leaves the messages to idle consumers.
+// slowHandler is the running time at which a handler counts as slow. It matters only if a consumer shares its subscription with
+// others and has the default prefetch. After a slow handler, such a consumer stops fetching ahead for a while, and so leaves the
+// messages to idle consumers.
 const slowHandler = time.Second
 
 // handlerPool runs the handlers of one call of Consume, each in its own goroutine.
@@ -57,9 +58,9 @@ const slowHandler = time.Second
 // queued while its group has a running handler, and other groups can overtake. For example, if A1, A2 and B1 arrive with a
 // Concurrency of 2, then A1 and B1 run at once, and A2 starts when A1 ends.
 //
-// To bound the queues, the pool stops receiving when too many direct messages are queued. Stored messages do not count, because
-// max-in-flight already bounds them. If they counted, the messages behind one hung handler could fill the pool and block all
-// other groups.
+// To bound the queues, the pool stops receiving when too many direct messages (those that the cluster forwards without storing)
+// are queued. Stored messages do not count, because the subscription's limit max-in-flight already bounds them. If they counted,
+// the messages behind one hung handler could fill the pool and block all other groups.
 type handlerPool struct {
 	consumer *Consumer
 	handler  func(*Delivery) error
@@ -72,8 +73,8 @@ type handlerPool struct {
 	queued   int                      // the number of direct messages that are queued in handlerPool.groups
 	// fastHandlerStreak counts the handlers that have ended since the last slow handler, up to defaultSharedPrefetch.
 	fastHandlerStreak int
-	// gap saves the Gap reports of queued deliveries that were released unhandled, because the Consumer reports each gap only
-	// once. The next delivery to start carries the saved reports.
+	// gap saves the reports of missed messages (Delivery.Gap) from queued deliveries that were released without being handled.
+	// The Consumer reports each gap only once, so the pool attaches the saved reports to the next delivery that starts.
 	gap *Gap
 }
 

@@ -77,7 +77,7 @@ func (f *Fabric) DropLarger(from, to string, size int) {
 	f.change(false, []direction{{from, to}}, func(p *path) { p.maxSize = size })
 }
 
-// Block holds back the packets of one group between two nodes, like a link without credit.
+// Block holds back the packets of one Raft group between two nodes until Heal, like an AMQP link without credit.
 func (f *Fabric) Block(a, b string, group uint32) {
 	f.change(false, both(a, b), func(p *path) { p.blocked = append(p.blocked, group) })
 }
@@ -106,8 +106,8 @@ func (f *Fabric) Delay(a, b string, d time.Duration) {
 	f.change(false, both(a, b), func(p *path) { p.delay = d })
 }
 
-// Crash simulates the death of a node's process. Packets in transit to and from the node are lost, and the node's advertisements
-// are withdrawn.
+// Crash simulates the death of a node's process. Packets in transit to and from the node are lost, and the node is no longer
+// advertised as the leader of any Raft group.
 func (f *Fabric) Crash(name string) {
 	f.mu.Lock()
 	n := f.nodes[name]

@@ -24,8 +24,8 @@ type Publisher struct {
 	request   func(context.Context, client.Message) error // if set, sends each message instead of Link
 }
 
-// Run sends count messages, and waits for their outcomes. The second context stops only the sending, and ctx stops the wait. If a
-// message cannot be sent, Run stops and returns the error.
+// Run sends count messages, and waits for their outcomes. Canceling publishing stops only the sending of further messages,
+// whereas canceling ctx stops the wait for outcomes. If a message cannot be sent, Run stops and returns the error.
 func (p *Publisher) Run(ctx, publishing context.Context, count int) error {
 	var outcomes errgroup.Group
 	outcomes.SetLimit(p.Window)

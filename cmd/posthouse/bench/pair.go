@@ -14,8 +14,9 @@ import (
 const (
 	// expiry is how long a subscription remains if its run is killed before the cleanup.
 	expiry = time.Minute
-	// backlogWindows is the backlog capacity that a subscription needs, as a multiple of Config.Window. One window is not enough,
-	// because a delivered message leaves the window at once, but stays in the backlog until its acknowledgment is stored.
+	// backlogWindows is the backlog capacity that a subscription needs, as a multiple of Config.Window. The window bounds the
+	// messages that are published but not yet delivered. One window is not enough, because a delivered message leaves the window
+	// at once, but stays in the backlog until its acknowledgment is stored.
 	backlogWindows = 4
 	// spareBytes is backlog capacity in addition to backlogWindows. With a small window, many windows of messages can be
 	// delivered before the first acknowledgment is stored.
@@ -101,8 +102,8 @@ func (p *pair) close(ctx context.Context) (err error) {
 	return err
 }
 
-// run publishes count messages, and waits for their delivery. The second context stops only the publisher, and ctx stops the wait
-// too.
+// run publishes count messages, and waits for their delivery. Canceling publishing stops only the publisher. Canceling ctx also
+// ends the wait.
 func (p *pair) run(ctx, publishing context.Context, count int) error {
 	ctx, finish := context.WithCancelCause(ctx)
 	publishing, stop := context.WithCancel(publishing)

@@ -4,6 +4,6 @@
 // A node's certificate is valid for both servers and clients. Its DNS names include the node's name, by which nodes authenticate
 // each other regardless of their addresses.
 //
-// A user's certificate has the user name as the common name. It must not pass as a node's certificate. So if users and nodes
-// share a CA, a user's certificate must have no DNS name, or be valid only for clients.
+// A user's certificate has the user name as the common name. A user must not be able to pose as a node with that certificate. So
+// if users and nodes share a CA, a user's certificate must have no DNS name, or be valid only for clients.
 package certs

@@ -25,7 +25,8 @@ type Group struct {
 	previous, found map[string]bool
 }
 
-// NewGroup returns a Group of the given Sets, ignoring nil Sets, and logs their certificates. node is the Set from LoadNode.
+// NewGroup returns a Group of the given Sets, ignoring nil Sets, and logs their certificates. node is the Set from LoadNode: the
+// certificate that this node presents to other nodes.
 func NewGroup(log *slog.Logger, node *Set, others ...*Set) *Group {
 	g := &Group{log: log, found: map[string]bool{}}
 	for _, s := range append([]*Set{node}, others...) {

@@ -5,8 +5,10 @@
 // # Terms
 //
 //   - directory: a node's data directory, named "name/directory ID". An emptied directory gets a new ID.
-//   - promise: an empty directory's commitment to form a cluster with only one list of directories.
-//   - formation: besides the glossary's sense, the lifetime of a cluster until the next recovery or restore.
+//   - promise: a commitment that a node with an empty directory makes during formation. The node will form a cluster only with
+//     one particular list of directories.
+//   - formation: the step in which the nodes of a new cluster agree on its member list. The word also means the resulting
+//     lifetime of the cluster, which lasts until the next recovery or restore.
 //   - Roster: the cluster's versioned member list (membership.Roster).
 //   - configuration: Raft's list of one group's replicas.
 //   - observation: the highest term and commit index that a peer's replica has reported. Observations reveal a peer whose

@@ -12,10 +12,11 @@ import (
 )
 
 // Formation lets nodes with empty data directories start in any order and create exactly one cluster, without an operator's
-// command. Each directory moves through these states:
+// command. The participants are data directories, each with its own ID, so that a node that has lost its data is not mistaken for
+// its former self. Each directory moves through these states:
 //
 //	empty           -> promised  all configured peers are live, have the same peer list, and have never been in a
-//	                             cluster; this node promises to form only with the directories that it sees
+//	                             cluster; this node promises to form only with the list of directories that it now sees
 //	promised        -> formed    all peers have promised the same list, or a peer has formed with that list
 //	empty, promised -> joined    a peer belongs to a formed cluster that does not include this directory
 //	restored        -> formed    all configured peers are live, have the same peer list, and are empty or promised

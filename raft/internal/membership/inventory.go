@@ -6,18 +6,19 @@ import (
 	"time"
 )
 
-// Inventory describes the data directory of a stopped node, so that a recovery can compare directories. It is stored as JSON.
+// Inventory describes the data directory of a stopped node. When a cluster has lost its quorum, raft.Recover compares the
+// inventories of the surviving directories to find the best copy of each Raft group. An Inventory is stored as JSON.
 type Inventory struct {
 	Cluster   string
-	Formation string // the formation's ID
+	Formation string // identifies one lifetime of the cluster; each recovery or restore starts a new formation
 	Directory string // "name/directory ID"
 	// NextRun is the incarnation number (the count of starts) that the directory will have at its next start. Seen holds the
 	// latest incarnation number that this node knows for each other directory.
 	NextRun uint64
 	Seen    map[string]uint64 `json:",omitempty"`
 	Roster  Roster
-	// Copies holds the replicas that the node had when it stopped, by group. Replaced holds the copies with which a recovery has
-	// since overwritten those replicas.
+	// Copies describes the replicas that the node had when it stopped, by group. If a recovery has since overwritten a replica
+	// with another node's copy, Replaced describes that copy.
 	Copies   map[uint32]Copy
 	Replaced map[uint32]Copy `json:",omitempty"`
 	// Commits holds the highest commit index that another member has reported for each group.

@@ -5,6 +5,10 @@ import (
 	"slices"
 )
 
+// When a cluster has lost its quorum, an operator recovers it from the data directories of stopped nodes, each described by an
+// Inventory. Several directories may have a copy of the same Raft group. This file chooses the newest copy, and determines how
+// certain it is that the copy has every committed entry.
+
 // Inventories describes the directories that a recovery can choose from. The first element is the directory being recovered.
 type Inventories []Inventory
 
@@ -18,8 +22,8 @@ type Choice struct {
 	// Confirmed means that the copy has every committed entry: a majority of the copy's voters have nothing newer, so the copy
 	// could win an election.
 	Confirmed bool
-	// Stale means that the copy may be left over from before a move. The only evidence that it is Complete comes from nodes that
-	// no longer store the group.
+	// Stale means that the copy may be outdated, because the group has since moved to other nodes: the replicas that make the
+	// copy Complete are all on nodes that no longer store the group.
 	Stale bool
 
 	Holders   []string // the members that stored the group, sorted
@@ -27,8 +31,9 @@ type Choice struct {
 	Commit    Commit   // the highest commit index in any inventory
 }
 
-// Check returns an error unless all directories belong to the same cluster and formation as the first directory. Log indexes, and
-// the IDs stored in the groups' replicated states, are comparable only within one formation.
+// Check returns an error unless all directories belong to the same cluster and formation as the first directory. A formation is
+// one lifetime of the cluster; each recovery or restore starts a new one. Log indexes, and the IDs stored in the groups'
+// replicated states, are comparable only within one formation.
 func (s Inventories) Check() error {
 	own := s[0]
 	for _, v := range s[1:] {
@@ -43,7 +48,7 @@ func (s Inventories) Check() error {
 	return nil
 }
 
-// Roster returns the newest Roster in any of the inventories.
+// Roster returns the newest Roster (the list of members, and of the groups that each stores) in any of the inventories.
 func (s Inventories) Roster() Roster {
 	newest := s[0].Roster
 	for _, v := range s[1:] {

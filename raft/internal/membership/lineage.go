@@ -7,24 +7,27 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// A formation is one life of a cluster. A recovery or a restore creates a new formation at the addresses of an old formation,
-// whose members may return. Replicas of different formations never exchange entries or votes (see package stream). That is not
-// enough, because both formations could accept messages, which is a split brain. So when two formations meet, one supersedes the
-// other, and the loser's members yield (stop serving):
+// This file prevents a split brain after an operator has rebuilt a cluster, either by a recovery (from one surviving node's data
+// directory) or by a restore (from a backup). The rebuilt cluster uses the old addresses, and the old members may return.
+//
+// Each lifetime of a cluster, begun by the first start, a recovery or a restore, is called a formation. Replicas of different
+// formations never exchange entries or votes (see package stream), but both formations could still accept messages from clients.
+// So when two formations meet, one supersedes the other, and the loser's members yield (stop serving):
 //
 //   - A recovered formation supersedes its predecessors, the formations that it was recovered from.
 //   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member with the
-//     same name and address. A recovered node that no peer has joined yields to a rival that peers have joined. Otherwise the
-//     later rival wins. A formation that started from empty directories never wins against a recovered formation.
+//     same name and address. If peers have joined only one of two recovered rivals, that rival wins. Otherwise the later rival
+//     wins. A formation that started from empty directories never wins against a recovered formation.
 //
 // Two rules protect a working cluster from a mistaken recovery:
 //
-//   - A recovered node is pending until it has polled the members in its Roster, and has waited for calls from members that the
-//     Roster lacks. All nodes ignore a pending node. If the pending node finds a predecessor that still has a leader, the pending
-//     node yields. The node syncs the end of the pending state before reporting it, so the two formations never yield to each
-//     other.
-//   - A node rejects a formation that was recovered from a directory that the node knows to be removed or replaced. The node
-//     never yields to the rejected formation. Instead, that formation's members yield while the node has a leader.
+//   - A recovered node is pending until it has polled the members in its Roster (member list), and has waited for calls from
+//     members that the Roster lacks. All nodes ignore a pending node. If the pending node finds a predecessor that still has a
+//     leader, the pending node yields. A node writes to disk that it is no longer pending before it tells any peer. Otherwise a
+//     crash could make the node pending again, and each formation could yield to the other.
+//   - An operator may recover from an obsolete directory, whose node had been removed or had got a new directory. A node that
+//     knows this never yields to the recovered formation. Instead, if that node has a leader, the recovered formation's members
+//     yield.
 //
 // A superseded directory is fenced: it never serves again, but retains its files. A directory without data joins the winner
 // instead.

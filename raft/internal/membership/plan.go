@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
-// A cluster with more members than Roster.Replicas stores each group on only some members, so replicas must move when members
-// come and go. A move passes through three versions of the Roster:
+// A cluster with more members than Roster.Replicas stores each Raft group on only some members, so replicas must move when
+// members come and go. A move passes through three versions of the Roster, the cluster's member list:
 //
 //  1. An operator's change adds the move to Roster.Planned. A node that is down never causes a plan, because the node may return
 //     sooner than its replicas could be copied.
@@ -22,7 +22,8 @@ import (
 // The groups therefore know nothing of plans. Each group only follows Placement, and a new plan can replace Planned at any time.
 //
 // A repair is a move off a leaving node. That node may be dead, in which case one more failure could cost its groups the quorum.
-// So repairs come first in a plan, avoid the nodes that cannot take a copy, and overtake blocked moves.
+// So repairs come first in a plan, and avoid destinations that cannot receive a copy of the group now. If a started move is stuck
+// on such a destination and delays a repair, replan undoes that move.
 
 // ValidReplicas reports whether n is a valid Roster.Replicas. An even number is invalid, because it would tolerate no more
 // failures than n-1.
@@ -103,7 +104,7 @@ func withZones(peers []Peer, nodes []*NodeStatus) []Peer {
 // isRepair reports whether m takes a replica off a leaving node.
 func (r Roster) isRepair(m placement.Move) bool { return Departing(r, m.From) }
 
-// needsRepair reports whether the group of a started move still has to move a replica off a leaving node.
+// needsRepair reports whether the given move is a repair, or its group has another replica on a leaving node.
 func (r Roster) needsRepair(started placement.Move) bool {
 	isLeaving := func(name string) bool { return Departing(r, name) }
 	return r.isRepair(started) || slices.ContainsFunc(r.Placement[started.Group], isLeaving)
@@ -166,8 +167,8 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 		}
 		k.next.Replicas = *c.Replicas
 	}
-	// An operator combines Rebalance with Resume to give a drained member its share of the leaders back after maintenance. That
-	// combination must not move replicas.
+	// An operator combines Rebalance with Resume when a member returns from maintenance, so that the member leads its share of
+	// the groups again. That combination must not move replicas.
 	spreadsReplicas := c.Rebalance && len(c.Resume) == 0
 	affectsPlacement := len(k.added) > 0 || len(k.removed) > 0 || spreadsReplicas || k.next.Replicas != old.Replicas
 	usesPlacement := old.Placement != nil || k.next.needsPlacement()

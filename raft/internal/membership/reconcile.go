@@ -10,6 +10,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
+// An operator's change to the Roster (the replicated member list) only plans the work. This file decides how the leader of
+// RosterGroup carries the plan out, one Roster version at a time. A move transfers one group's replica from the node Move.From to
+// the node Move.To, or only removes the replica if To is "". Moves wait in Roster.Planned, and run in Roster.Moving; plan.go
+// gives an example.
+
 // NeedsReconcile reports whether Reconcile may change r. The check is cheap, because an idle leader makes it several times a
 // second. groups holds the IDs of all groups. Only the Self and Zone fields of nodes are read.
 func NeedsReconcile(r Roster, groups []uint32, nodes []*NodeStatus) bool {
@@ -50,7 +55,8 @@ func Reconcile(r Roster, nodes []*NodeStatus) Roster {
 	return next
 }
 
-// lacksPlacement reports whether any of the groups is still on all members, although the cluster needs placement.
+// lacksPlacement reports whether any of the groups is still stored on all members, although the cluster has more members than
+// r.Replicas. RosterGroup does not count.
 func (r Roster) lacksPlacement(groups []uint32) bool {
 	return r.needsPlacement() && slices.ContainsFunc(groups, func(id uint32) bool { return id != RosterGroup && !Placed(r, id) })
 }
@@ -160,8 +166,9 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	started := slices.Contains(r.Moving, m)
 	// Removing a running replica without a replacement is safe only while all remaining replicas are running.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
-	// A move that removes a voter needs every node that should store the group, because the leader makes them all voters first. A
-	// source that does not vote, such as a lost node after a recovery, is removed without that wait.
+	// Before the group's leader removes a voter, it makes voters of all nodes that should store the group, so each of these nodes
+	// must be able to join. If m.From does not vote, as with a lost node after a recovery, the leader removes it without that
+	// wait.
 	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)

@@ -18,12 +18,12 @@ type Peer struct {
 	Router  string `json:",omitempty"` // address of the node's router, which package raft only stores
 
 	Drained bool `json:",omitempty"` // the node votes, but leads only if no other voter can
-	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
+	Leaving bool `json:",omitempty"` // the node is being removed, so each Raft group is removing its replica there
 
 	// The leader of RosterGroup, the Raft group that commits the member list, sets these fields.
 	Zone  string `json:",omitempty"` // the Config.Zone that the node last reported
-	Since uint64 `json:",omitempty"` // the Roster version that added the node; 0 for a founder
-	Moved bool   `json:",omitempty"` // The name had other addresses before, so its addresses in Config.Peers are ignored.
+	Since uint64 `json:",omitempty"` // the Roster version that added the node; 0 for a node that formed the cluster
+	Moved bool   `json:",omitempty"` // This name had other addresses before, so those in Config.Peers are ignored.
 }
 
 // Roster is the cluster's member list. Config.Peers provides the initial list, and afterwards only Node.ChangeRoster changes the
@@ -146,8 +146,8 @@ func SeedRoster(self string, peers []Peer) Roster {
 }
 
 // WithAddresses returns r with the members' addresses replaced by the configured addresses, except for Moved members. The
-// configuration takes precedence so that a whole cluster can move to new addresses. The Roster cannot be updated in that case,
-// because the members could not reach a quorum at the old addresses.
+// configuration takes precedence so that a whole cluster can move to new addresses. Such a move cannot be recorded in the Roster
+// first, because a change of the Roster needs a quorum, and the members no longer reach each other at the old addresses.
 func WithAddresses(r Roster, configured []Peer) Roster {
 	r.Nodes = slices.Clone(r.Nodes)
 	for i, p := range r.Nodes {
@@ -158,8 +158,8 @@ func WithAddresses(r Roster, configured []Peer) Roster {
 	return r
 }
 
-// Contacts returns the configured nodes that are neither members nor former members. They are polled too, because they may have a
-// newer Roster.
+// Contacts returns the configured nodes that are neither members nor former members. A node polls them for their status, as it
+// does the members, because they may have a newer Roster.
 func Contacts(r Roster, configured []Peer) []Peer {
 	return slices.DeleteFunc(slices.Clone(configured), func(p Peer) bool { return Staying(r, p.Name) || Departing(r, p.Name) })
 }

@@ -4,17 +4,19 @@ package membership
 // reports its stalls: work that it has sent to a node, and that makes no progress. The rules in this file use these reports to
 // decide whether a leader should hand over the leadership, and to which follower.
 //
-// A report does not say which end is at fault, so the stall counts against both ends. The senders are the nodes whose reports
-// count: the voters, and the live members that do not store the group. A node's score is the number of senders, itself included,
-// with which the node has a stall. A leader hands over only to a follower with a lower score. With leader a and followers b and
-// c:
+// A report does not say which end is at fault, so the stall counts against both ends. Only the reports of certain nodes count,
+// and the code calls these nodes the senders: the group's voters, and the live members that do not store the group. A node's
+// score is the number of senders with which the node has a stall, in either direction. A node can also have a stall with itself.
+// A leader hands over only to a follower with a lower score.
+//
+// In these examples, a is the leader, b and c are followers, and "a-b" is a stall between a and b:
 //
 //	fault                      stalls           scores of a, b, c   result
 //	a's loop or router         a-a, a-b, a-c    3, 1, 1             b or c leads
 //	the path between a and b   a-b              1, 1, 0             c leads
 //	b's router                 a-b, b-c         1, 2, 1             a stays
 //
-// Requiring a quorum of reports would be simpler, but would miss the second case.
+// Handing over only when a quorum reports the leader would be simpler, but would miss the second case.
 
 import (
 	"slices"
@@ -36,8 +38,9 @@ type Stall struct {
 	Group   uint32
 	For     time.Duration // time without progress
 	NoRoute bool          `json:",omitempty"` // nothing can be sent to Node at all
-	// Recovered marks a stall that has just ended, and still counts against a prospective leader. The stalls caused by one fault
-	// also end at different times, so a faulty follower could otherwise look healthy while the leader's last stall remains.
+	// Recovered marks a stall that has just ended. Such a stall still counts against a prospective leader, because the stalls
+	// caused by one fault end at different times. Otherwise a faulty follower whose stalls end first would look healthier than
+	// the leader, and be made leader.
 	Recovered bool `json:",omitempty"`
 }
 

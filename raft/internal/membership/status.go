@@ -9,8 +9,11 @@ import (
 
 // NodeStatus is the message in which a node describes itself, as JSON. Nodes poll each other on control streams, and both the
 // request and the response are a NodeStatus. A received NodeStatus is shared, and must not be modified.
+//
+// A formation is one lifetime of the cluster, begun by the first start, a recovery or a restore. The Roster is the cluster's
+// member list. doc.go defines the other terms.
 type NodeStatus struct {
-	Self        string // "name/directory ID"
+	Self        string // the node's name and the ID of its data directory, as "name/ID"
 	Incarnation Incarnation
 	Names       []string // the configured nodes
 	Membership  Membership
@@ -27,7 +30,7 @@ type NodeStatus struct {
 	Groups      []GroupStatus
 	Stalls      []Stall `json:",omitempty"` // work that this node has sent and that makes no progress
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
-	Excluded    bool    `json:",omitempty"` // the directory may never serve again; see Node.Excluded
+	Excluded    bool    `json:",omitempty"` // the data directory must never serve again; see Node.Excluded
 	Serving     bool    `json:",omitempty"` // at least one of the node's groups has a leader
 	Disowns     bool    `json:",omitempty"` // in a response: the responder rejects the requester's formation; see lineage.go
 	// In a request: the sender is not running (see raft.Assess and raft.OccupiedPeers), so the request must have no effect.
@@ -83,7 +86,7 @@ type GroupStatus struct {
 	MemberAt uint64
 	// Opened is the durable state that the replica had when opened, or nil if the replica was too damaged to vote.
 	Opened *DurableState `json:",omitempty"`
-	// Handover is the latest handover by a stalled leader that the replica knows of.
+	// Handover is the latest case, as far as this replica knows, in which a leader made no progress and gave up the leadership.
 	Handover Handover `json:",omitzero"`
 	// Comparison is the replica's part in the latest comparison of the group's replicas.
 	Comparison ComparisonStatus `json:",omitzero"`
@@ -113,9 +116,9 @@ func (s *NodeStatus) Group(id uint32) *GroupStatus {
 	return nil
 }
 
-// IdleSince reports whether the node has been idle since an earlier status, or false if that status is nil. An idle node is a
-// member without stalls whose disk space level, Roster version and replicas' progress are unchanged. It may have a damaged
-// replica or a full disk.
+// IdleSince reports whether the node has been idle since an earlier status, or false if that status is nil. A node is idle if it
+// is a member, reports no stalls, and has the same disk space level, Roster version and replica progress as before. An idle node
+// may still have a damaged replica or a full disk.
 func (s *NodeStatus) IdleSince(before *NodeStatus) bool {
 	return before != nil && s.Membership.Member() && len(s.Stalls) == 0 && s.Level == before.Level &&
 		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b GroupStatus) bool {
@@ -135,8 +138,8 @@ func (s *NodeStatus) groupIDs() []uint32 {
 // estimate, and at least Received.
 type Transfer struct{ Received, Size int64 }
 
-// ElapsedReport is a replica's estimate of the group's elapsed time, in milliseconds. The estimate is based on the last applied
-// command, which Term and N identify.
+// ElapsedReport is a replica's estimate of the group's elapsed time (the Raft group's monotonic clock), in milliseconds. The
+// estimate is based on the last applied command, which Term and N identify.
 type ElapsedReport struct {
 	Term, N uint64
 	Time    int64

@@ -5,13 +5,15 @@ import (
 	"slices"
 )
 
-// Each leader moves its group's configuration towards the Roster, one step at a time. The leader adds a replica as a non-voter,
-// promotes the replica once it has caught up, and removes surplus replicas, which the Roster no longer wants. For example,
-// replacing the running voter c of {a, b, c} with d takes three steps: add d, promote d, and remove c.
+// This file decides how a Raft group follows changes to the Roster, the cluster's member list, which also says which nodes should
+// store each group. The leader changes the group's configuration (Raft's list of replicas) one step at a time. It adds a replica
+// as a non-voter, promotes the replica once it has caught up, and removes surplus replicas, which the Roster no longer wants. For
+// example, replacing the running voter c of {a, b, c} with d takes three steps: add d, promote d, and remove c. Such a relocation
+// of one replica is called a move; see plan.go.
 //
-// A replica's identity is its data directory and log generation. When a member appears with a new identity, the leader removes
-// the old replica and adds the new replica. The new replica must not reuse the old ID, because it lacks the entries and votes
-// that were acknowledged under that ID.
+// A replica's identity is its data directory and its log generation, which counts how often the group's log was discarded there.
+// When a member appears with a new identity, the leader removes the old replica and adds the new replica. The new replica must
+// not reuse the old ID, because it lacks the entries and votes that were acknowledged under that ID.
 //
 // No step costs the quorum. Only running replicas are promoted, and removing a stopped voter cannot lower the share of running
 // voters. A running voter is removed only if the remaining intact voters are a quorum.
@@ -78,9 +80,9 @@ func (v GroupView) NextStep() (Step, bool) {
 		return v.nextRemoval()
 	}
 	if leader, moves := v.movingLeader(); moves && step.Kind == AddVoter {
-		// The leader's own replica is moving away, so hand over before promoting its replacement. Otherwise the handover would
-		// fall between the promotion and the removal, and prolong a state in which one zone may have half of the voters. The next
-		// leader can take both steps without a pause.
+		// The leader's own replica is moving away, so hand over the leadership before promoting the replacement. Between the
+		// promotion and the removal of the old replica, the group has an extra voter, and one zone may hold half of the voters. A
+		// handover at that point would prolong the risk, whereas the next leader can take both steps without a pause.
 		return Step{StepDown, leader.Replica}, true
 	}
 	return step, true
@@ -98,9 +100,9 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 	case v.replica(m).Running || !Departing(v.Roster, m.Node):
 		return false
 	case isMoving:
-		// m is a stopped voter on a departing node. Keep m during a move, because the copy can take hours and the node may only
-		// be restarting. But if the move only shrinks the group, no new voter will come. Then remove m now, because stopped
-		// voters must go before running voters.
+		// m is a stopped voter on a node that is leaving or was removed. If the move has a target node, keep m, because copying
+		// the replica can take hours and m's node may only be restarting. A move without a target only shrinks the group, so no
+		// new voter will come. Then remove m now, because stopped voters must go before running voters.
 		return move.To == ""
 	}
 	return v.surplus(m) && !v.awaitsMoves(m)
@@ -166,8 +168,9 @@ func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
-	// A group of two voters stops if either fails, so a sole voter tries to go straight to three. It waits until two replicas are
-	// ready and their nodes have copied all groups. It settles for one if no other live, intact replica is catching up.
+	// A group of two voters stops if either fails, so a sole voter tries to go straight to three. It promotes nobody until two
+	// replicas have caught up, and their nodes have copied all groups. But if no second live, intact replica is catching up, the
+	// sole voter promotes the one that is ready.
 	sole := len(v.Members) > 0 && !slices.ContainsFunc(v.Members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.Candidates)) {
 		c := v.Candidates[node]
@@ -194,8 +197,9 @@ func (v GroupView) nextAddition() (Step, bool) {
 			behind++
 		}
 	}
-	// With a Placement, waiting for a second replica could deadlock. That replica may lack disk space, and the move that would
-	// free the space cannot start until the current move has finished.
+	// Do not wait for a second replica if groups are stored on only some members (Roster.Placement), because that could deadlock.
+	// The second replica may lack disk space, and the move that would free the space cannot start until the current move has
+	// finished.
 	awaitsSecondCandidate := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
 	if len(ready) == 0 || awaitsSecondCandidate {
 		return Step{}, false

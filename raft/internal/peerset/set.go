@@ -17,8 +17,9 @@ import (
 // raft.ErrNotAdded.
 var ErrNotAdded = errors.New("the peer does not list this node as a member")
 
-// Set holds the peers that this node polls, and their latest responses. The peers are the other members of the Roster, and the
-// contacts. A contact is a node that only raft.Config.Peers names, and is polled only to learn of a newer Roster.
+// Set holds the peers that this node polls for their status, and their latest responses. The peers are the other nodes in the
+// Roster (the cluster's member list), and the contacts. A contact is a node that is listed in raft.Config.Peers but not in the
+// Roster, and is polled only to learn of a newer Roster.
 type Set struct {
 	ctx         context.Context
 	liveTimeout time.Duration

@@ -5,8 +5,9 @@ import (
 	"slices"
 )
 
-// network computes a minimum-cost flow by successive shortest paths (Ahuja, Magnanti and Orlin, "Network Flows", sections 9.7 and
-// 14.4). After each call of send, the flow is the cheapest way to route all units sent so far.
+// network finds the cheapest assignment of Raft groups to nodes, which the type assignment expresses as a flow problem. It
+// computes a minimum-cost flow by successive shortest paths (Ahuja, Magnanti and Orlin, "Network Flows", sections 9.7 and 14.4).
+// After each call of send, the flow is the cheapest way to route all units sent so far.
 type network struct {
 	vertices int
 	edges    []*edge

@@ -58,9 +58,9 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 	return moves
 }
 
-// Retarget finds another destination for a move that cannot wait until m.To is usable. The new destination must spread the group
-// over the zones as well as m.To does. If there is none, m is returned unchanged. The two layouts are the one with m applied, and
-// the final one.
+// Retarget finds another destination for an urgent move, such as a move off a leaving node, whose destination m.To is not usable
+// now. The new destination must spread the group over the zones as well as m.To does. If there is none, m is returned unchanged.
+// after is the layout with m already applied, and target is the layout that all planned moves lead to.
 func Retarget(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
 	domains := map[string]Node{}
 	for _, n := range nodes {

@@ -4,10 +4,10 @@
 // # Terms
 //
 //   - layout: the nodes that store each group ([Layout]).
-//   - move: one replica's change of node ([Move]). Unlike in the glossary, a move may also only add or only remove a replica.
+//   - move: one replica's change of node ([Move]). Here, merely adding or merely removing a replica also counts as a move.
 //   - failure domain: a node's zone, or the node alone if it has no zone.
-//   - network: the graph of a minimum-cost flow problem (flow.go), not the glossary's network of nodes. One unit of flow stands
-//     for one replica or one leader.
+//   - network: the graph of a minimum-cost flow problem (flow.go), not a network of routers. One unit of flow stands for one
+//     replica or one leader.
 package placement
 
 import (
@@ -54,8 +54,9 @@ const (
 // For example, 4 groups with 3 replicas each are on 3 nodes without zones. When a fourth node is added, Plan moves one replica
 // off each old node, so that every node has 3.
 //
-// A greedy choice for one group at a time would be shorter, but misses the last two goals: the emptiest node may already have the
-// group that needs another replica. So Plan solves a minimum-cost flow, in which a unit is a replica:
+// Placing one group at a time on the emptiest nodes would be simpler, but can miss the last two goals: the emptiest node may
+// already have a replica of the group, and cannot take a second. So Plan solves a minimum-cost flow, in which a unit is a
+// replica:
 //
 //	group --> the group's share of a zone --> node --> sink
 func Plan(current Layout, nodes []Node, replicas int) Layout {

@@ -15,8 +15,8 @@ import (
 // compares with ==. With a wrapped error Raft would never send a snapshot, and the follower would never catch up.
 //
 // The log allows no gaps between indexes, but Log deliberately does not declare that by implementing MonotonicLogStore. If it
-// did, Raft would drop the whole log after installing a snapshot, including later entries, but keep its cached last index
-// (hashicorp/raft#697). ReconcileLog truncates the log instead.
+// did, Raft would drop the whole log after installing a snapshot, even the entries beyond the snapshot, while its cached last
+// index still counted them (hashicorp/raft#697). ReconcileLog truncates the log instead.
 type Log struct {
 	log    *storage.Log
 	writes *Writes
@@ -87,7 +87,7 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 func (s *Log) append(entries []storage.Entry) error {
 	s.writes.begin()
 	// Only commands may be synced in the background. A configuration entry takes effect at once, and may make this replica the
-	// only voter. Its unsynced copy would then be enough to commit.
+	// only voter. The leader could then commit the entry alone, before the entry is on disk.
 	isNoCommand := func(e storage.Entry) bool { return e.Type != uint8(hraft.LogCommand) }
 	if slices.ContainsFunc(entries, isNoCommand) || !s.writes.mayDefer() {
 		defer s.writes.end()
@@ -122,8 +122,8 @@ func (s *Log) DeleteRange(low, high uint64) error {
 	case last == 0 || high < first || low > last:
 		return nil
 	case low <= first:
-		// The range is a prefix, or the whole log. When removing a prefix, keep the entries that a follower is replaying after a
-		// snapshot transfer.
+		// The range is a prefix, or the whole log. When removing a prefix, keep the entries from firstNeeded on, which a follower
+		// needs to catch up after a snapshot transfer.
 		end := high + 1
 		// Apply firstNeeded only if the range ends before the last entry. Raft always retains the last entry after a snapshot, so
 		// a range that includes that entry is a conflict with the leader's log, and must be removed entirely.
@@ -145,8 +145,9 @@ func (s *Log) DeleteRange(low, high uint64) error {
 }
 
 // ReconcileLog discards the log unless the log continues the snapshot at (index, term). hashicorp/raft would keep a conflicting
-// suffix forever (hashicorp/raft#697). ReconcileLog runs after a snapshot is installed, and at every open in case of a crash in
-// between. It reports whether the log extended past the snapshot, in which case Raft's cached last index may be wrong.
+// suffix forever (hashicorp/raft#697). ReconcileLog runs after a snapshot is installed, and again at every open, in case the
+// process crashed between the installation and that call. It reports whether the log extended past the snapshot, in which case
+// Raft's cached last index may be wrong.
 //
 // The snapshot must already be durable, because ReconcileLog may discard acknowledged entries.
 func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {

@@ -10,11 +10,13 @@ package raftstore
 //     its copy counts at once.
 //  2. The transport delays a follower's successful response until the leader has synced the same entries. The commit index
 //     therefore never passes the leader's last synced entry.
-//  3. Every later write waits for the sync. That includes a new term, because a deposed leader acknowledges entries that are
-//     already in its log without storing them again.
+//  3. Every later write waits for the sync. That includes the write of a new term, which a deposed leader makes before it follows
+//     the new leader. As a follower, it acknowledges entries that are already in its log without storing them again, so those
+//     entries must be synced by then.
 //
-// Waiting in Apply instead of rule 2 would be too late: followers, and the detection of rolled-back directories, would already
-// have seen the commit index.
+// Replacing rule 2 with a wait in the state machine's Apply would not work, because the peers would already have seen the commit
+// index. If the leader then crashed before the sync, its log would end below that index, and the peers would conclude that its
+// data directory had been reverted to an older copy (see membership/rollback.go).
 
 import (
 	"math"

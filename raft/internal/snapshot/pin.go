@@ -16,9 +16,10 @@ import (
 //	installing  replaces its state            grows by what is published
 //	replaying   appends the pinned entries    is truncated behind the follower
 //
-// The pin therefore peaks at the end of the copy. A copy that is faster than the publishers pins less than its own size, and a
-// replay that is faster than the publishers eventually ends. For example, while publishers write 16 MiB/s, a copy of 10 GiB at 80
-// MiB/s takes 128 s and pins 2 GiB.
+// The pin (the entries kept for this reason) is therefore largest at the end of the copy. If the copy transfers more bytes per
+// second than the publishers write, the pin stays smaller than the snapshot. If the replay is faster than the publishers too, the
+// follower eventually catches up. For example, while publishers write 16 MiB/s, a copy of 10 GiB at 80 MiB/s takes 128 s and pins
+// 2 GiB.
 //
 // Only the leader's free disk space bounds the pin; that bound is called the room (see pinRoom). A fixed bound was rejected: with
 // a large enough backlog, the publishers would always reach the bound before the copy ends, and the copy would restart forever.
@@ -65,10 +66,12 @@ func (o *Sender) pinUsage() (used, room int64) {
 // pinRoom returns how many bytes a group may pin. free is the disk space that would be free without the pin. warn and full are
 // the amounts of free space at which the disk reaches storage.SpaceWarn and storage.SpaceFull.
 //
-// The pin may use three quarters of the space above warn, because below warn the largest backlogs stop growing and may drop
-// messages. With 100 GiB free and warn at 20 GiB, the room is 60 GiB. A leader whose disk is already near warn must still be able
-// to send a copy. The group then gets share bytes, its equal part of the SpaceWarn range, but at most half of the space above
-// full.
+// Normally the pin may use three quarters of the free space above warn, because below warn the largest backlogs stop growing and
+// may drop messages. With 100 GiB free and warn at 20 GiB, the room is 60 GiB.
+//
+// That leaves almost nothing on a disk that is already near warn, but such a leader must still be able to send a copy. So the
+// room is at least share, provided that this takes no more than half of the free space above full. share is the width of the
+// SpaceWarn range, divided by the number of groups.
 func pinRoom(free, warn, full, share int64) int64 {
 	ample := (free - warn) / 4 * 3
 	short := min(share, (free-full)/2)
@@ -198,8 +201,9 @@ func (s *transfer) observe(r Progress, leads bool) {
 // reached reports whether the follower has ever responded.
 func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
 
-// NeedsRecord reports whether the leader must put off its next snapshot. Raft would start another transfer if the snapshot record
-// changed before the follower has appended an entry after its snapshot.
+// NeedsRecord reports whether a transfer still needs the current snapshot record (the index and term of the latest snapshot), so
+// that the leader must put off its next snapshot. The need ends when the follower has appended an entry that follows the
+// snapshot. If the record changed earlier, Raft would send the follower another snapshot.
 func (o *Sender) NeedsRecord() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -34,8 +34,9 @@ type Follower interface {
 	RequestDiscard(size int64)
 }
 
-// Receiver receives snapshots from a leader. It stages a snapshot beside the live state, and replaces the live state only when
-// Raft has accepted the leader's InstallSnapshot RPC. A Receiver is safe for concurrent use.
+// Receiver receives snapshots from a leader. It first stages a snapshot, which means writing it to disk beside the live state
+// (the state database that the replica is using), and replaces the live state only when Raft has accepted the leader's
+// InstallSnapshot RPC. A Receiver is safe for concurrent use.
 type Receiver struct {
 	cfg      Config
 	follower Follower
@@ -296,7 +297,8 @@ func (in *Receiver) CanInstall(index uint64) bool {
 }
 
 // Install durably replaces the live state with the staged state. It must run on the apply goroutine, within
-// Store.WithRecordLocked. If the live state covers the snapshot already, Install only advances the snapshot record (see Store).
+// Store.WithRecordLocked. If the live state has already reached the snapshot's index, Install only advances the snapshot record,
+// which gives the index up to which the log may be truncated (see Store).
 func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 	r := MakeRecord(meta)
 	if im := in.takeStaged(meta.Index); im != nil && !in.hasApplied(meta.Index) {

@@ -49,8 +49,12 @@ type Request struct {
 	Install func() error                            // sends the InstallSnapshot RPC
 }
 
-// Sender sends snapshots to followers, and pins the log after each snapshot until the follower has caught up; see pin.go. A
-// Sender is safe for concurrent use.
+// Sender sends snapshots to followers. It first sends the follower an offer, which describes the snapshot. The follower then
+// requests the state chunk by chunk, and stages it (stores it without using it yet). Finally, Raft's InstallSnapshot RPC makes
+// the follower install the staged state.
+//
+// The follower also needs the log entries that follow the snapshot. So the Sender pins these entries (keeps them from truncation)
+// until the follower has caught up; see pin.go. A Sender is safe for concurrent use.
 type Sender struct {
 	cfg           Config
 	leader        Leader
@@ -67,8 +71,8 @@ func NewSender(cfg Config, leader Leader) *Sender {
 	return &Sender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
 }
 
-// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The export, a copy of
-// the state that is read in chunks, may be closed while a chunk is being read, and the read then fails.
+// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The field export is
+// the copy of the state from which the chunks are read. Closing the export during a read is allowed, and makes the read fail.
 type transfer struct {
 	index   uint64        // the index of the snapshot
 	attempt chan struct{} // A semaphore that serializes attempts, because an attempt from an older term may still be running.
@@ -180,7 +184,9 @@ func (o *Sender) Sending() bool {
 	return false
 }
 
-// SourceTerm returns the term of the latest offer among the transfers that can be resumed, or 0. It does not block.
+// SourceTerm returns the Raft term in which this replica last offered a snapshot whose transfer can still be resumed, or 0. Only
+// this replica can resume the transfer, so a new leader uses the term to find this replica and hand the leadership back
+// (yieldToSource in package raft). SourceTerm does not block.
 func (o *Sender) SourceTerm() uint64 { return o.sourceTerm.Load() }
 
 func (o *Sender) updateSourceLocked() {

@@ -17,12 +17,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Store implements hashicorp/raft's SnapshotStore without snapshot files. The state database is the snapshot, and a record in the
-// database gives the index up to which the log may be truncated. With NoSnapshotRestoreOnStart Raft trusts the index that List
-// returns, so only a durable record is listed. The record shares a database with the state, and so is never ahead of the state.
+// Store implements hashicorp/raft's SnapshotStore without snapshot files. The replicated state is already in a database on disk,
+// so taking a snapshot only makes that database durable and writes a small record into it. The record gives the index up to which
+// the log may be truncated.
 //
-// InstallSnapshot RPCs have no body either. The state is transferred beforehand on a separate stream (see Sender), so that Raft's
-// main goroutine never reads from the network.
+// Raft runs with NoSnapshotRestoreOnStart: at startup it restores nothing, and assumes that the state includes every entry up to
+// the index that List returns. That is safe because List returns only a durable record, which is in the same database as the
+// state and so is never ahead of the state.
+//
+// An InstallSnapshot RPC carries no state either. The state is transferred beforehand on a separate stream (see Sender), so that
+// Raft's main goroutine never reads from the network.
 type Store struct {
 	state    *storage.State
 	ctx      context.Context // ends disk waits when the group closes

@@ -23,9 +23,14 @@ import (
 // Every protocol version must keep this layout, so that any two nodes can explain a refusal. Fields may be appended to the
 // preamble.
 //
-// Numbers are big endian. The "to" field names the exact replica, because hashicorp/raft does not check which replica an RPC
-// reaches: an emptied directory at the old address would otherwise acknowledge and vote as its predecessor. The incarnations
-// detect rollbacks; see raft/rollback.go.
+// Numbers are big endian.
+//
+// The "to" field names the exact replica, because hashicorp/raft does not check which replica an RPC reaches. Without the field,
+// a node that restarts at the same address with an empty data directory would acknowledge entries and vote in the name of the
+// replica that was lost.
+//
+// An incarnation identifies one run of a process on a data directory. Peers use it to detect a node that was restarted on an
+// older copy of its directory; see raft/rollback.go.
 
 const (
 	preambleMagic   = "PHRF"

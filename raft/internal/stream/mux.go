@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
-// Mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on a separate
-// goroutine, so a silent client delays no other client.
+// Mux shares one listener among all Raft groups and stream types. Each connection's TLS handshake and Preamble (the dialer's
+// first message, which says what the connection is for) are read on a separate goroutine, so a silent client delays no other
+// client.
 type Mux struct {
 	ln      net.Listener
 	timeout time.Duration

@@ -13,8 +13,8 @@ import (
 //
 // hashicorp/raft backs off for up to 10 s after repeated failed appends. A follower that comes back would get no entries for that
 // long, and a failover in that time would be slower. Heartbeats back off for at most half a heartbeat timeout, which is 300 ms by
-// default. The transport therefore delays returning an append's error until a heartbeat succeeds. Raft then sees few failures,
-// and retries soon after the follower is back.
+// default. So when an append fails, the transport does not return the error to Raft until a heartbeat to that follower succeeds.
+// Raft then sees few failures, and retries soon after the follower is back.
 type heartbeatAcks struct {
 	mu      sync.Mutex
 	latest  map[hraft.ServerID]HeartbeatAck
@@ -100,9 +100,9 @@ func (t *Transport) replicate(target hraft.ServerAddress, args *hraft.AppendEntr
 	}
 	received := time.Now()
 	t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)
-	// Raft also takes the response as proof that this replica still leads, and the wait has aged that proof. A short wait is
-	// harmless, because the follower elects no other leader for a heartbeat timeout. After a long wait, repeat the append to get
-	// a fresh response. The follower does not store the entries twice.
+	// Raft also takes the response as proof that the follower still accepts this leader, which may have changed during the wait.
+	// A short wait is harmless, because after an append the follower elects no other leader for a heartbeat timeout. After a long
+	// wait, repeat the append to get a fresh response. The follower does not store the entries twice.
 	if isStale := time.Since(received) > t.cfg.HeartbeatTimeout/10; isStale {
 		return t.call(target, rpcRequest{Append: args})
 	}

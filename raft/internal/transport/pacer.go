@@ -51,9 +51,11 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	}
 	for start := time.Now(); ; delayed = true {
 		due, changed := p.due(id, args, start)
-		// Never delay an append while the log has entries beyond its commit index, because they would wait behind it. A write
-		// that p.last does not show yet is not missed: if it has begun, p.due returned no delay, and if it begins later, it wakes
-		// the select below.
+		// Never delay an append while the log has entries beyond the append's commit index, because those entries could not be
+		// replicated until the append returned.
+		//
+		// p.last does not show a log write that is unfinished, but that is safe. If the write has already begun, p.due has
+		// returned no delay. If the write begins later, it closes changed, which wakes the select below.
 		if !due.After(time.Now()) || (!isHeartbeat(args) && args.LeaderCommitIndex != p.last()) {
 			return delayed
 		}

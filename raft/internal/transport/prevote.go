@@ -1,5 +1,8 @@
 package transport
 
+// This file prevents split votes by staggering the pre-votes (the trial votes that a replica must win before it starts an
+// election).
+//
 // All followers notice a silent leader at the same moment; see raft/election.go. If all campaigned at once, each would vote for
 // itself, and the next attempt would come an election timeout later. So the followers take turns, in the order of
 // Replica.CampaignRank. With the default turn of 60 ms, the voters of rank 0, 1 and 2 request pre-votes after 10, 70 and 130 ms,

@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// Replica is the local end of a Transport, and makes every decision that depends on the log, the state or the cluster. The
-// methods are called concurrently.
+// Replica is the local member of the Raft group that a Transport serves. The Transport only carries RPCs, and asks the Replica
+// for every decision that depends on the log, the state or the cluster. The methods are called concurrently.
 type Replica interface {
 	// Dial opens a stream to the replica with the given server ID. It fails if another replica is at that address.
 	Dial(ctx context.Context, to string) (net.Conn, error)
@@ -36,7 +36,7 @@ type Replica interface {
 	Leads(id hraft.ServerID, term uint64) bool
 	// WritesFor reports whether the replica is writing to its log as a follower of leader in term. It must not block.
 	WritesFor(leader hraft.ServerID, term uint64) bool
-	// Reach returns the node's contact with the other members, which is sent in heartbeat responses. It must not block.
+	// Reach reports how well this node can reach the other members, for heartbeat responses. It must not block.
 	Reach() Reach
 	// SendSnapshot copies the state to a follower's disk, and then returns the result of install, which sends the InstallSnapshot
 	// RPC.
@@ -171,9 +171,9 @@ func (t *Transport) Serve(accepted net.Conn) {
 // That goroutine cannot answer heartbeats while it writes the leader's entries, so a slow sync could make the leader lose its
 // lease and step down. During such a write, submit therefore answers that leader's heartbeats itself.
 //
-// This is safe because, unlike the library's fast path, the response changes no state. It also keeps Raft's promises. The
-// follower has not voted in a later term. Nor will it campaign for a heartbeat timeout, because the end of the write counts as
-// contact with the leader.
+// This is safe because, unlike the library's fast path (see SetHeartbeatHandler), the response changes no state. The two things
+// that a leader concludes from a successful heartbeat also hold. First, the follower has not voted in a later term. Second, the
+// follower will not campaign during the next heartbeat timeout, because the end of the write counts as contact with the leader.
 func (t *Transport) submit(rpc hraft.RPC) {
 	req, isAppend := rpc.Command.(*hraft.AppendEntriesRequest)
 	for {
@@ -319,8 +319,8 @@ func (t *Transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *h
 	return err
 }
 
-// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. As in AppendEntries, an error is
-// delayed until the follower responds again.
+// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. After a failure, InstallSnapshot
+// returns only when the follower answers a heartbeat again or this replica stops leading, as AppendEntries does.
 func (t *Transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
 	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
 	err := t.replica.SendSnapshot(string(id), args, func() error {

@@ -6,8 +6,8 @@ import (
 	"unsafe"
 )
 
-// Work is an estimate of processor time, and these constants give the work of each basic operation. Work is computed by counting
-// operations instead of reading a clock, so the estimate is the same on every node.
+// In this package, "work" is the estimated processor time of evaluating a selector. These constants give the work of each basic
+// operation. Work is computed by counting operations instead of reading a clock, so the estimate is the same on every node.
 const (
 	nodeWork      = 15 * time.Nanosecond  // evaluating an operator or operand
 	lookupWork    = 30 * time.Nanosecond  // finding and decoding an application property
@@ -28,8 +28,8 @@ type Cost struct {
 	// Weight is the worst-case work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
 	// work grows at most in proportion. A comparison with a literal weighs 75, and LIKE '%text%' about 800.
 	//
-	// A long selector is costly in itself, because a shard hashes its text for each batch, and rewrites the text when deleting
-	// old messages. So Weight is at least the length of the text in bytes.
+	// Weight is at least the length of the selector's text in bytes, because a long text is costly even if it is quick to
+	// evaluate: a shard of the store hashes the text for each batch, and rewrites the text when deleting old messages.
 	Weight int
 	// Memory is the size of the parsed selector in bytes.
 	Memory int

@@ -7,8 +7,10 @@ import (
 )
 
 // FromFilters looks for a selector filter in a source's filter set (AMQP 3.5.8), and returns the unparsed, trimmed text. An empty
-// text counts as found, and matches every message. It is an error if the filter's value is not a string, or begins with the
-// NO-LOCAL prefix that only the server may write (see CheckNoExclusion).
+// text counts as found, and matches every message.
+//
+// It is an error if the filter's value is not a string, or begins with the NO-LOCAL prefix. The server adds that prefix to a
+// selector to exclude a client's own messages, and clients may not write it (see CheckNoExclusion).
 func FromFilters(filters amqp.FilterSet) (text string, found bool, err *amqp.Error) {
 	f, found := filters.Find(amqp.FilterSelectorCode, amqp.FilterSelectorName)
 	if !found {

@@ -23,7 +23,8 @@ func plainID(r amqp.Raw) value {
 //
 //   - An ID that is not a string gets a type prefix, such as "ID:AMQP_UUID:".
 //   - A string that already begins with a type prefix is escaped with "ID:AMQP_STRING:".
-//   - A string that does not begin with "ID:" gets noPrefix prepended.
+//   - A string that does not begin with "ID:" gets the argument noPrefix prepended, which is "ID:AMQP_NO_PREFIX:" for a
+//     message-id, and empty for a correlation-id.
 func jmsID(r amqp.Raw, noPrefix string) value {
 	v := decodeValue(r)
 	if v.kind == null || len(r) > MaxValueLength {

@@ -111,7 +111,8 @@ func (n *node) compare(v value, m *Message) truth {
 	}
 	w := n.args[1].value(m)
 	if shorter := min(len(v.s), len(w.s)); shorter > int(equalityWork)*bytesPerNanosecond {
-		// Long strings take more time to compare than the equalityWork that Selector.fixedWork includes, so charge by length.
+		// m.work estimates the processor time that selectors spend on the message. Selector.fixedWork allows a constant time for
+		// a comparison (equalityWork). Long strings take more, so add time in proportion to their length.
 		m.work += time.Duration(shorter / bytesPerNanosecond)
 	}
 	return compare(n.op, v, w)

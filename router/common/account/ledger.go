@@ -37,7 +37,8 @@ func (k Kind) Resource() Resource { return resources[k] }
 // Amounts holds an amount for each Kind.
 type Amounts [numKinds]uint64
 
-// Ledger counts what each user holds at one node. It is safe for concurrent use.
+// Ledger counts the connections, links and memory that each user holds at one node, and enforces two kinds of limit. A cap limits
+// one user, and a bound limits all users together. A Ledger is safe for concurrent use.
 type Ledger struct {
 	bounds Amounts
 	caps   func(user string) Amounts
@@ -85,8 +86,7 @@ func (l *Ledger) Forget(user string) {
 	delete(l.accounts, user)
 }
 
-// Usage reports how much one user holds of one resource. Cap is the limit for this user, and Bound is the limit for all users
-// together.
+// Usage reports how much one user holds of one resource.
 type Usage struct {
 	User     string
 	Resource Resource
@@ -133,7 +133,7 @@ func (l *Ledger) Usage() []Usage {
 	return rows
 }
 
-// Account is one user's part of a Ledger. It is safe for concurrent use. A nil *Account grants every claim.
+// Account is one user's part of a Ledger. It is safe for concurrent use. On a nil *Account, Take always succeeds.
 type Account struct {
 	Publishes Rate // limits published messages; see the policy's max-publish-rate
 	Overhead  Rate // limits work that moves no message, such as attaching links

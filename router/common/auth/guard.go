@@ -39,7 +39,8 @@ type Config struct {
 	Registerer prometheus.Registerer // default: no metrics
 }
 
-// Guard holds a node's copy of the State, and uses the State to authenticate and authorize clients and routers. A Guard is safe
+// Guard authenticates and authorizes the clients and routers that connect to a node. For that it holds the node's copy of the
+// State: the cluster's users, roles and grants. A Grant lists what a router that is not a cluster member may do. A Guard is safe
 // for concurrent use.
 type Guard struct {
 	cfg              Config
@@ -150,9 +151,10 @@ func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
 // Admit returns an error unless a router may connect to this node in the role that it asks for, interior router or edge.
 //
-// A non-member cannot check grants until it has a State, but may be able to get the State only through the connecting router. So
-// until then, it admits any router except a removed member, with an empty Grant that allows nothing. A node that requires logins
-// is stricter, and admits no edge until it has a State.
+// This node cannot check grants until it has a State. But if this node is not a cluster member, the connecting router may be its
+// only source of the State. So a non-member without a State admits any router except a removed member. Unless that router is
+// trusted, it gets an empty Grant, which allows nothing. A node that requires logins is stricter, and admits no edge until it has
+// a State.
 func (g *Guard) Admit(router string, interior bool) error {
 	switch grant := g.current().GrantOf(router); {
 	case g.Removed(router):

@@ -22,9 +22,9 @@ func (e *AmbiguousUserError) Error() string {
 	return fmt.Sprintf("the token matches several users (%.1000s); name one", strings.Join(e.Users, ", "))
 }
 
-// JWT checks an issuer's token. If user is empty, the client logs in as the only user whose User.Logins match the token. If there
-// are several such users, JWT returns an *AmbiguousUserError. Errors give the precise reason, and never contain the token. The
-// caller must require TLS.
+// JWT logs the client in with a token from an Issuer (an identity provider). Each user's User.Logins say which tokens may log in
+// as that user. If user is empty, JWT chooses the user that the token matches, and returns an *AmbiguousUserError if several
+// users match. Errors give the precise reason, and never contain the token. The caller must require TLS.
 func (l *Login) JWT(user, token string) error {
 	if err := l.begin(user); err != nil {
 		return err
@@ -80,8 +80,9 @@ func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed 
 	}
 	line := l.knownName() + " (token)"
 	if l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, false) != nil {
-		// Many logins under this name have failed from the client's address. Guard.hashing serves names round-robin, so queue
-		// under a separate name, where forged tokens do not hold up valid ones from elsewhere.
+		// Many logins under this name have failed from the client's address, so this token may be forged. Guard.hashing keeps one
+		// queue per name, and serves the queues round-robin. Wait in a separate queue, so as not to delay the same user's valid
+		// tokens from other addresses.
 		line += " (failing)"
 	}
 	l.reportProgress(Hashing)

@@ -18,12 +18,12 @@ type Members struct {
 	Source    string `json:"source,omitempty"`
 }
 
-// hasRemovedSourceOf reports whether the other list comes from a member that m's cluster has removed, and that now belongs to a
-// different cluster.
+// hasRemovedSourceOf reports whether other.Source, the member that produced the other list, was removed from m's cluster and now
+// belongs to a different cluster.
 //
-// That happens when a removed member is recovered as a cluster of its own. The recovery gives its list the higher version, so
-// versions cannot identify the real cluster's list. Lists with the same Formation do not count, because the member may simply
-// have been added again.
+// For example, c is removed from the cluster {a, b, c}, and is then recovered as a cluster of its own. The recovery gives c's
+// list the higher version, so versions cannot identify the real cluster's list. If both lists have the same Formation, the result
+// is false, because c may simply have been added again.
 func (m *Members) hasRemovedSourceOf(other *Members) bool {
 	return m.Formation != other.Formation && slices.Contains(m.Removed, other.Source)
 }
@@ -79,8 +79,8 @@ func (g *Guard) storeMembersLocked(m *Members) {
 	}
 }
 
-// TrustsAll reports whether every router is trusted, and so needs no grant. That is the case if routers do not prove their names
-// with certificates.
+// TrustsAll reports whether every router is trusted, and so needs no Grant (the permissions of a router that is not a cluster
+// member). That is the case if routers do not prove their names with certificates.
 func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
 
 // Trusts reports whether a router is exempt from grants. The result changes with the member list.

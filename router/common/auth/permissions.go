@@ -43,7 +43,8 @@ type Permissions struct {
 	via      []hop                // the routers between the principal and the cluster, except the trusted ones
 }
 
-// hop is a router that is limited by a grant.
+// hop is a router that is not a cluster member, together with its Grant. The grant lists the users and addresses that are allowed
+// through that router, whatever the users' roles permit.
 type hop struct {
 	router string
 	grant  *Grant
@@ -146,8 +147,9 @@ func (p *Permissions) CheckBacklog(addresses string) error {
 
 func (p *Permissions) checkElement(action Action, address string) error {
 	if action == Receive && model.IsUnbound(address) {
-		// A bound queue that has lost its last binding has this placeholder as its address. Allow it, so that the queue's
-		// consumers stay attached. That exposes nothing, because no client can send to the placeholder.
+		// A queue that is bound to RabbitMQ-style exchanges gets a placeholder address when it loses its last binding. Allow the
+		// placeholder, so that the queue's consumers stay attached. That exposes nothing, because no client can send to the
+		// placeholder.
 		return nil
 	}
 	if !matchAny(p.patterns[action], address) {
@@ -168,8 +170,8 @@ func (p *Permissions) checkElement(action Action, address string) error {
 	}
 	creates := action == Create || action == CreateQueue
 	if creates && p.User != "" {
-		// An anonymous client can connect even if the routers' grants do not list it, so check the creating user against the
-		// grants.
+		// The routers' grants must also list the user who creates something. Check that here, because an anonymous client can
+		// connect even if the grants do not list the user Anonymous.
 		return p.CheckUser(p.User)
 	}
 	return nil
@@ -210,8 +212,8 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 
 // CheckForwarded returns an error unless the principal may forward a scanned message from another cluster to an address.
 // Forwarding needs the Forward permission in addition to Send, even if the user-id is the sender's own. That is because a
-// forwarded message can do more than an ordinary one: it can report gaps, and the store keeps a long-lived record in memory to
-// detect its duplicates.
+// forwarded message can do more than an ordinary one: it can tell subscribers that messages were dropped (a gap report), and the
+// store keeps a long-lived record in memory to detect its duplicates.
 func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// A node that has just started may not know a user yet. The node may have no State, only the stale State that it persisted, or a
-// State from before the first administrator was created. The node would then reject a correct password, so logins wait briefly
-// for a newer State.
+// Logins are checked against the node's copy of the cluster's users and roles, the State. A node that has just started may have
+// no State, only the stale State that it persisted, or a State from before the first administrator was created. The node would
+// then reject a correct password, so logins wait briefly for a newer State.
 
 // These constants limit how long after Guard.Start a login waits for a State.
 const (

@@ -112,10 +112,11 @@ func BuiltInRole(name string) (Level, bool) {
 	return 0, false
 }
 
-// Grant limits a router or edge that is not a cluster member. A nil *Grant allows everything.
+// Grant admits a router that is not a cluster member, and lists the users and addresses that the router may serve. A nil *Grant
+// allows everything.
 type Grant struct {
 	// Interior admits the router as an interior router, which takes part in routing and talks to the shards. If Interior is
-	// false, the grant admits the router as an edge.
+	// false, the router is admitted as an edge, which only connects its clients to one interior router.
 	Interior  bool     `json:"interior,omitempty"`
 	Users     []string `json:"users,omitempty"`     // names; a final * matches any suffix
 	Addresses []string `json:"addresses,omitempty"` // patterns; see model.Match
@@ -126,9 +127,9 @@ func (g *Grant) AllowsUser(user string) bool {
 	return g == nil || (!strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) }))
 }
 
-// Payer returns the user to charge for a request that the router makes in a user's name. If the name is empty or the grant does
-// not allow it, Anonymous pays instead. So a router can neither use up the caps of a user outside its grant, nor evade the caps
-// by naming no user.
+// Payer returns the user whose caps (resource limits) a request counts against, when the router makes the request in a user's
+// name. If the name is empty or the grant does not allow it, the result is Anonymous. So a router can neither use up the caps of
+// a user outside its grant, nor evade the caps by naming no user.
 func (g *Grant) Payer(user string) string {
 	if user == "" || !g.AllowsUser(user) {
 		return Anonymous

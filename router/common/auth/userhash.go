@@ -2,8 +2,8 @@ package auth
 
 import "hash/fnv"
 
-// UserHash stands for a user's name where the name does not fit, as in the delivery tag of a message that an edge sends to its
-// interior router. The hash only determines whose resource caps are charged, and does not authenticate the user.
+// UserHash stands for a user's name where the name does not fit, as in the delivery tag of a message that an edge router sends to
+// its interior router. The hash only determines whose resource caps are charged, and does not authenticate the user.
 type UserHash uint64
 
 // HashUser returns the hash of a user's name.
@@ -20,7 +20,7 @@ type userHashes struct {
 }
 
 // Payer returns the user to charge for a request in which a router has sent a UserHash. The result is Anonymous if no user has
-// that hash, or if the router's grant does not allow the user (see Grant.Payer).
+// that hash, or if that router is not permitted to act for the user (see Grant.Payer).
 func (g *Guard) Payer(router string, user UserHash) string {
 	hashes := g.hashes.Load()
 	if state := g.current(); hashes == nil || hashes.state != state {

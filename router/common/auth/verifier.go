@@ -59,7 +59,7 @@ var errPasswordCharacter = errors.New("the password contains a character that SA
 func NewVerifier(password string) (*Verifier, error) { return NewVerifierWithSaltOf(nil, password) }
 
 // NewVerifierWithSaltOf is like NewVerifier, but reuses the salt and the iteration count of an existing verifier, so that both
-// passwords can be valid at once. Given a nil verifier, it picks a random salt.
+// passwords can be valid at once: a SCRAM login announces only one salt. Given a nil verifier, it picks a random salt.
 func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) {
 	if err := CheckPassword(password); err != nil {
 		return nil, err

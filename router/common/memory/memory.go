@@ -1,7 +1,8 @@
 // Package memory divides a node's `memory` setting into budgets, so that memory use is bounded (G7). No other package derives a
 // fraction of the setting.
 //
-// The budgets of an edge, or of a router without replicas, add up to at most the setting. The budgets of a member are
+// There are three kinds of node: edge routers, interior routers without replicas, and members, which are interior routers that
+// also hold replicas of the store. For the first two, the budgets add up to at most the setting. The budgets of a member are
 // deliberately overcommitted: with a setting of 1 GiB, the sum is 1.45 GiB. The five budgets Program, Messages, Connections,
 // Subscriptions and Dispatch alone take 1,000 of the 1,024 MiB. Making the sum fit would cut the capacity of every member by a
 // third, for the sake of the rare member that fills all budgets at once. test/e2e/isolation checks that a member stays within the

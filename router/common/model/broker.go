@@ -20,8 +20,9 @@ type Broker struct {
 	// ID is random and never changes. A bridge (one direction of a broker rule) derives a mark from the ID and adds the mark to
 	// each message, to detect messages that come back from this broker.
 	ID string `json:"id"`
-	// Site is this cluster's name at the broker, if the broker is a Posthouse hub. The subscriptions that hold this cluster's
-	// messages at the hub are named after Site by default, so a cluster that is reinstalled with the same Site resumes them.
+	// Site is this cluster's name at the broker, if the broker is a hub: another Posthouse cluster, with which this cluster
+	// exchanges messages through forwarding rules. The subscriptions that hold this cluster's messages at the hub are named after
+	// Site by default, so a cluster that is reinstalled with the same Site resumes them.
 	Site string `json:"site,omitempty"`
 	// URLs are the amqp:// or amqps:// URLs of the broker's nodes. A bridge connects to one URL at a time.
 	URLs []string `json:"urls"`
@@ -188,7 +189,7 @@ func (r *BrokerRule) Fills(address string) bool {
 }
 
 // Direct reports whether messages go to the broker without being stored, so that publishers wait for the broker's outcome. The
-// address of a direct rule is balanced, unless the policy makes the address closest.
+// address of a direct rule gives each message to only one consumer: its Distribution is Balanced, unless the policy sets Closest.
 func (r *BrokerRule) Direct() bool { return r.Mode != BrokerIn && !r.Stored() }
 
 // Check validates the rule without regard to other rules. The caller must have filled in the defaults; see SetDefaults.
@@ -302,9 +303,9 @@ func (p *Policy) applyBrokerRules() {
 // BrokerOut and BrokerWaypoint rules, the result is BrokerWaypoint. The policy must be prepared.
 func (p *Policy) Brokered(address string) BrokerMode { return p.brokered[address] }
 
-// waypointPrefix keeps messages from bypassing the broker of a BrokerWaypoint rule. Routers register the address's consumers
-// under a second, balanced address with this prefix, so that publishers cannot reach them directly. Clients cannot name that
-// address, because it begins with '$'.
+// waypointPrefix keeps messages from bypassing the broker of a BrokerWaypoint rule. With such a rule on "orders", publishers send
+// to "orders", but routers register the consumers under the balanced address "$waypoint/orders". So a publisher's message cannot
+// reach a consumer directly. Clients cannot name the second address, because it begins with '$'.
 const waypointPrefix = "$waypoint/"
 
 var waypointOutputRule = Rule{Distribution: Balanced}

@@ -7,8 +7,10 @@ import (
 	"strings"
 )
 
-// A forwarding rule is a BrokerRule between two Posthouse clusters. The site has the rule, and the hub acts as the rule's broker.
-// Messages wait in a durable subscription at the sending cluster, which is called the rule's backlog.
+// A forwarding rule is a BrokerRule that moves messages between two Posthouse clusters. The cluster on which the rule is
+// configured is called the site. The other cluster, the hub, takes the place of the external broker. With the mode out, messages
+// go from the site to the hub, and with the mode in, from the hub to the site. Until they are forwarded, messages wait at the
+// sending cluster in a durable subscription, which is called the rule's backlog.
 //
 // The rule's Address may be a pattern, and BrokerAddress is always Prefix followed by Address. For example, with Address
 // "orders.#" and Prefix "plant7/", the site's orders.eu is plant7/orders.eu at the hub.
@@ -48,7 +50,7 @@ func (r *BrokerRule) Reverses(other *BrokerRule) bool {
 }
 
 // ReverseBacklogs returns the backlogs of the rules that forward in the opposite direction to the named rule; see
-// BrokerRule.Reverses. The policy must be prepared.
+// BrokerRule.Reverses. Policy.Prepare must have been called.
 func (p *Policy) ReverseBacklogs(rule string) []string { return p.reverseBacklogs[rule] }
 
 func (p *Policy) findReverseBacklogs() {

@@ -65,9 +65,9 @@ func (p *Policy) DeadLetterAddresses() (list []string) {
 	return slices.Compact(list)
 }
 
-// SharedDeadLetterAddresses returns, sorted, the dead-letter queues in which one user's dead letters can evict another user's. A
-// dead-letter queue that serves a single source queue is omitted, because the consumers of the source queue share the messages
-// anyway.
+// SharedDeadLetterAddresses returns, sorted, the dead-letter queues that several users share, so that one user's dead letters can
+// evict another user's. It omits the addresses that end in UserVariable. It also omits a dead-letter queue that serves a single
+// source queue, because the consumers of the source queue share the messages anyway.
 func (p *Policy) SharedDeadLetterAddresses() []string {
 	shared := map[string]bool{p.Default.DeadLetterAddress: true}
 	for _, r := range p.Rules {
@@ -80,8 +80,9 @@ func (p *Policy) SharedDeadLetterAddresses() []string {
 	})
 }
 
-// checkDeadLetterVariable allows UserVariable only as the last of several segments. A user name can contain dots, so only a final
-// '#' matches every name. With the variable anywhere else, no rule could declare the queues of all users.
+// checkDeadLetterVariable allows UserVariable only as the last of several segments. The reason is that one rule must declare the
+// dead-letter queues of all users, with a pattern such as "failed.#". A user name can contain dots, and so span several segments,
+// which only a final '#' can match.
 func checkDeadLetterVariable(to string) error {
 	prefix, perOwner := strings.CutSuffix(to, UserVariable)
 	isWholeSegment := strings.TrimRight(prefix, separators) != prefix

@@ -114,8 +114,8 @@ func ruleOnly(f Field) Field {
 }
 
 // limitRows returns a Field for each numeric limit. The field's name is prefix plus the limit's name, and the field's number is
-// base plus the limit's number. An empty prefix means that the rows describe Rule.Caps, so limits that cannot be capped are
-// omitted.
+// base plus the limit's number. With the prefix "default-", the fields describe Rule.Defaults. With an empty prefix they describe
+// Rule.Caps, the highest limits that a client may request, and limits that cannot be capped are omitted.
 func limitRows(prefix string, base protowire.Number, limits func(*Rule) *Limits) (rows []Field) {
 	for _, l := range limitFields {
 		if isCap := prefix == ""; isCap && !l.HasCap() {

@@ -35,12 +35,12 @@ func namespaceDepthField(name string, number protowire.Number) Field {
 // Namespace returns the leading segments of an address, which determine the address's shard. The setting namespace-depth gives
 // the number of segments, and defaults to 1. For example, the namespace of "orders.eu.paid" is "orders" at depth 1, "orders.eu"
 // at depth 2, and "" at depth 0. An address with fewer segments than the depth is its own namespace. Namespace does not allocate
-// once the policy is prepared.
+// once Policy.Prepare has been called.
 //
 // The depth of "orders.eu.paid" comes from the rule "orders.#" or from the default rule, even if a more specific rule supplies
 // the address's other settings. All addresses with the same first segment and separator thus have the same depth. So if
-// Namespace(pattern) has no wildcard, all addresses that match the pattern share one namespace. An address list has the namespace
-// of its first element, and CheckStoredPattern requires the other elements to agree.
+// Namespace(pattern) has no wildcard, all addresses that match the pattern share one namespace. A comma-separated list of
+// addresses has the namespace of its first element, and CheckStoredPattern requires the other elements to agree.
 func (p *Policy) Namespace(address string) string {
 	address = firstElement(address)
 	depth := p.namespaceDepth(address)

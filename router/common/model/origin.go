@@ -11,7 +11,8 @@ import (
 // describes the protocol.
 type Stamp struct {
 	Subscription uint64 // the ID of the source subscription
-	// Generation increases with each seek and recovery. Values of Number are comparable only within one generation.
+	// Generation increases with each seek of the subscription, and each recovery of its cluster. Values of Number are comparable
+	// only within one generation.
 	Generation uint64
 	// Number counts the subscription's messages consecutively, from 1. Number is 0 in a notice, which is a stamp without a
 	// message.
@@ -21,8 +22,9 @@ type Stamp struct {
 	// Link increases whenever a bridge attaches to the subscription, so that the receiving cluster can refuse a late message from
 	// an earlier link.
 	Link uint64
-	// Takeover is the value of Link when the subscription was last taken over by another installation of the site: a reinstalled
-	// site, or a second site with the same name. Takeover is 0 if that has never happened.
+	// Takeover is the value that Link had when the site (the cluster that runs the rule) last attached with a different
+	// installation ID than before. That happens if the site was reinstalled, or if a second site uses the same name. Takeover is
+	// 0 if that has never happened.
 	Takeover uint64
 	// Floor is the Number up to which all messages have permanently left the backlog.
 	Floor uint64
@@ -58,8 +60,8 @@ type Origin struct {
 	Stamp
 	// Source identifies the combination of the source subscription, the source cluster and the forwarding user.
 	Source Digest
-	// Backlog is like Source, but stays the same when the subscription or the source cluster is replaced. Backlog is set only in
-	// a notice.
+	// Backlog lets the receiving cluster detect that the source subscription or the source cluster was replaced: Source then
+	// changes, but Backlog stays the same. Backlog is set only in a notice.
 	Backlog Digest
 	// Patterns match the addresses that the rule covers and that the rule's user has permission to forward to.
 	Patterns []string

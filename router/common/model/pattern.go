@@ -19,7 +19,8 @@ const maxPatternLen = 1024
 // maxPatternSegments bounds the segments of a pattern that has a wildcard.
 const maxPatternSegments = 32
 
-// ParsePattern validates a pattern and returns the canonical form. A list is an error.
+// ParsePattern validates a pattern and returns the canonical form. A comma-separated list, such as "a.b,c.#" (see list.go), is an
+// error.
 func ParsePattern(s string) (string, error) {
 	if err := CheckNotList(s); err != nil {
 		return "", err
@@ -150,8 +151,9 @@ func BeginsWithWildcard(address string) bool {
 	return word == "*" || word == "#"
 }
 
-// PatternShape is a pattern without its literal text: "a.*.b" and "c.*.d" have the same shape. A PatternMap lookup follows one
-// path for all patterns of a shape, so the total number of segments in the distinct shapes bounds the time of a lookup.
+// PatternShape is a pattern without its literal text: "a.*.b" and "c.*.d" have the same shape. Shapes measure how much patterns
+// slow down a PatternMap lookup. The lookup follows only one path for all patterns of a shape, so its time depends on the total
+// number of segments in the distinct shapes, not on the number of patterns.
 type PatternShape struct {
 	Segments int
 	stars    uint32 // a bit for each segment that is '*'

@@ -51,9 +51,10 @@ const (
 	// The message has a delivery delay, and would exceed the max-age of the queue, or of every subscription, before it is due.
 	ReasonDelay    Reason = 15
 	ReasonDeferred Reason = 16 // the router must resend the message later; never reported to publishers
-	ReasonUnwanted Reason = 17 // nobody would consume a message from a broker; reported only to broker rules
-	// A forwarded message is not a known duplicate, but its Stamp is older than what the shard has already seen from the source
-	// cluster. Either the message is late, from a lost connection, or the source's disk was rolled back or cloned.
+	ReasonUnwanted Reason = 17 // nobody would consume the message; only for broker rules and forwarding rules
+	// A message that another cluster has forwarded is not a known duplicate, but its Stamp is older than what the shard has
+	// already seen from that cluster. Either the message arrived late over a lost connection, or that cluster's disk was rolled
+	// back or cloned.
 	ReasonStale       Reason = 18
 	ReasonOriginsFull Reason = 19 // the shard has no memory left to deduplicate a forwarded message
 )

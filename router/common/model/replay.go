@@ -10,13 +10,14 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// RetentionOwner owns the hidden subscriptions that retain messages for replay. Each rule with retain-age or retain-bytes has
-// such a subscription, which is named after the rule's pattern. The subscription has no consumer, so messages stay in its
-// backlog, which serves as the history. No real user can have this name, because user names cannot begin with $.
+// RetentionOwner is the user name that owns the hidden subscriptions that retain messages for replay. Each policy rule with
+// retain-age or retain-bytes has such a subscription, which is named after the rule's pattern. The subscription has no consumer,
+// so messages stay in its backlog. That backlog is called the rule's history. No real user can have this name, because user names
+// cannot begin with $.
 const RetentionOwner = "$retention"
 
-// ReaderPrefix begins the name of a reader's subscription. A reader is a non-durable link with a start position, and gets a
-// subscription for the lifetime of the link. No other subscription may have such a name.
+// ReaderPrefix begins the name of a reader's subscription. A reader is a non-durable link that replays retained messages from a
+// start position, and gets a subscription for the lifetime of the link. No other subscription may have such a name.
 const ReaderPrefix = "$replay-"
 
 // IsReaderName reports whether name belongs to a reader's subscription. A name with a slash never does. Such a name has the form

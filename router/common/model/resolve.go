@@ -55,8 +55,9 @@ func (a Adjustment) String() string {
 	return fmt.Sprintf("%s %s is not allowed: %s", a.Limit, a.Requested, a.Reason)
 }
 
-// Resolve returns the effective limits of a subscription on address. Unset limits take the policy's defaults, and limits
-// above the policy's caps are lowered and listed as adjustments. Every field of the result is set.
+// Resolve returns the effective limits of a subscription on address. For each limit, such as max-bytes, the policy has a default
+// and may have a cap, which is the highest value allowed. Unset limits take the defaults, and limits above the caps are lowered
+// and listed as adjustments. Every field of the result is set.
 func (p *Policy) Resolve(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
 	return p.resolve(address, requested, &builtin)
 }
@@ -69,9 +70,9 @@ func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limit
 // ResolveBoundQueue is like ResolveQueue for a queue that is bound to exchanges. bindings is the queue's list of addresses and
 // patterns.
 //
-// The overflow mode is the exception, and is resolved as for a subscription to those addresses. The default for queues is reject,
-// so a full queue would reject all publishes that its bindings select. Any user who may read an exchange could then block the
-// exchange for all other users by letting a queue fill up (G15).
+// Only the overflow mode (what happens when the queue is full) is resolved differently: as for a subscription to those addresses.
+// With reject, the default for queues, a full queue would reject all publishes that its bindings select. Any user who may read an
+// exchange could then block the exchange for all other users by letting a queue fill up (G15).
 func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (effective Limits, adjusted []Adjustment) {
 	asSubscription, refusedMode := p.Resolve(bindings, Limits{Overflow: requested.Overflow})
 	requested.Overflow = OverflowUnset
@@ -123,8 +124,9 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	return effective, adjusted
 }
 
-// rulesToChange tells an operator, in words, which rules need allow-reject for an address, pattern or list. The advice never
-// names the default rule, which cannot have allow-reject, nor a list, which cannot be a rule's pattern.
+// rulesToChange tells an operator, in words, which rules need allow-reject. address may also be a pattern, or a comma-separated
+// list of addresses and patterns. The advice never names the default rule, which cannot have allow-reject, nor a list, which
+// cannot be a rule's pattern.
 func rulesToChange(address string) string {
 	switch {
 	case strings.HasPrefix(address, ExchangePrefix):
@@ -200,8 +202,8 @@ func (r *Rule) checkDefaults() error {
 	return nil
 }
 
-// LoweredDefaults describes each default that the operator has set and that a cap lowers. checkDefaults refuses such a pair
-// within one rule, so either one of the values is inherited, or the cap is the fixed maxInFlight.
+// LoweredDefaults describes each default that the operator has set and that a cap lowers. checkDefaults refuses a rule that sets
+// both values, so this happens only if the rule inherits the default or the cap, or if the cap is the fixed maxInFlight.
 func (p *Policy) LoweredDefaults() (lowered []string) {
 	for _, rule := range append([]Rule{p.Default}, p.Rules...) {
 		chosen := rule.Defaults.Or(p.Default.Defaults)
@@ -253,9 +255,9 @@ func (p *Policy) limitsRule(address string) *Rule {
 func (r *Rule) relaxDefaults(defaults Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
-		// An element that sets no default normally contributes the built-in default. A limit that only affects timing is exempt,
-		// because a strict value drops no messages. So one element's max-active-consumers: 1 wins over another element's built-in
-		// Unlimited.
+		// An element that sets no default normally contributes the built-in default. But for a limit that only affects the timing
+		// of deliveries, such an element is ignored, because a strict value drops no messages. For example, if one element sets
+		// max-active-consumers: 1 and another sets nothing, the list gets 1, not the built-in Unlimited.
 		if !f.onlyAffectsTiming {
 			value = cmp.Or(value, f.Default)
 		}

@@ -9,11 +9,12 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// GapReport informs a subscriber of messages that the subscription has dropped. The count for model.CausePartitioned is an upper
-// bound.
+// GapReport informs a subscriber of messages that the subscription has dropped.
+//
+// The report also counts the partition loss: publishes that never reached the subscription, because their router was partitioned
+// (had no quorum). That count has the cause model.CausePartitioned, and is an upper bound.
 type GapReport struct {
-	// Gap.Total includes the partition loss, which is the number of publishes that bypassed the subscription at partitioned
-	// routers.
+	// Gap.Total includes the partition loss.
 	model.Gap
 	// Mark says which drops the report covers, so that ReportedGaps can avoid repeating them.
 	Mark    GapMark

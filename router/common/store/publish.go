@@ -20,7 +20,8 @@ const (
 
 func (k AdmissionKind) String() string { return [...]string{"direct", "durable", "wait", "reject"}[k] }
 
-// Admission is the result of Store.Admit.
+// Admission is the result of Store.Admit, which the router calls for a published message to learn whether the message must be
+// stored.
 type Admission struct {
 	Kind AdmissionKind
 	// Err is set if Kind is Reject, or if Timeout or Partitioned is set. The error is shared, and must not be modified.
@@ -38,9 +39,9 @@ type Admission struct {
 	//
 	// If Kind is Durable, the publish will probably be rejected, so live subscribers must not get a copy yet.
 	Partitioned bool
-	// Reconnecting is set, with Durable, when an edge has just lost its interior router. The edge then admits the message only so
-	// that the edge's own subscribers get their copies. If none of those subscribers selects the message, the router must treat
-	// the admission as Wait.
+	// Reconnecting is set, with Durable, when an edge router has just lost the connection to its interior router. The edge admits
+	// the message anyway, but only so that the edge's own subscribers get their copies. If none of those subscribers selects the
+	// message, the router must treat the admission as Wait.
 	Reconnecting bool
 	// Queue reports, with Durable, that the address is a queue.
 	Queue bool
@@ -97,17 +98,18 @@ type Publish struct {
 	DeadLetterOf uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.
 	Cancel <-chan struct{}
-	// DiscardUnmatched lets the store discard a message that no consumer would get, and report Committed, instead of leaving the
-	// message at the external broker. The field applies only to messages from a broker rule, whose User is BridgeUser.
+	// DiscardUnmatched applies only to a message from an external broker (see BridgeUser). If no consumer would get the message,
+	// the store may discard it and report Committed, instead of leaving the message at the broker.
 	DiscardUnmatched bool
-	// HasReceiver reports that a non-durable receiver may want a message from BridgeUser. If no queue or durable subscription
-	// gets the message, the store leaves the outcome to that receiver: the result is Unmatched instead of Rejected, even if a
-	// history has stored a copy.
+	// HasReceiver also applies only to a message from an external broker, and reports that a non-durable receiver may want the
+	// message. If no queue or durable subscription gets the message, the result is then Unmatched instead of Rejected, so that
+	// the receiver decides the outcome. That holds even if a copy was retained for replay.
 	HasReceiver bool
 }
 
-// BridgeUser is the Publish.User of a message that a broker rule takes from an external broker. The broker still holds such a
-// message, so while every backlog that would store the message is full, the message waits instead of causing a drop.
+// BridgeUser is the Publish.User of a message that Posthouse takes from an external broker, as configured by a broker rule. If
+// every backlog that would store such a message is full, the message waits instead of causing a drop, because the broker still
+// holds it.
 const BridgeUser = model.BridgeUser
 
 // Tail is the streamed remainder of a large message.
@@ -148,8 +150,8 @@ type Result struct {
 	Kind  ResultKind
 	Err   *amqp.Error        // set with Rejected, and possibly with Unknown
 	State amqp.DeliveryState // set with Forwarded
-	// Exclusive reports, with Forwarded, that no subscriber at this edge could take the message. State is then the publisher's
-	// outcome as it stands, instead of being merged with the outcomes of local subscribers.
+	// Exclusive reports, with Forwarded, that no subscriber at this edge could take the message. The publisher then gets State
+	// unchanged, instead of State merged with the outcomes of local subscribers.
 	Exclusive bool
 	// Taken reports that a subscriber beyond this edge has taken the message. The router then no longer needs to withhold a unit
 	// of the publisher's credit for the message.

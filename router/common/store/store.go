@@ -26,9 +26,9 @@ type Store interface {
 	// as a gap. The router calls CountPartitioned before delivering the message. If the result is false, the publish must wait
 	// and be admitted again.
 	CountPartitioned(address string) bool
-	// WatchPattern returns a function that reports whether any queue or durable subscription currently overlaps pattern.
-	// Histories, removed subscriptions and the subscriptions that the caller excludes by name do not count. The function is not
-	// safe for concurrent use.
+	// WatchPattern returns a function that reports whether the address of any queue or durable subscription currently overlaps
+	// pattern. The function ignores histories (messages retained only for replay), removed subscriptions, and the subscriptions
+	// named in except. The function is not safe for concurrent use.
 	WatchPattern(pattern string, except []string) func() bool
 	// Publish stores a message admitted as Durable. Messages from one goroutine to one address are stored in order. The
 	// receipt may be called before Publish returns.
@@ -42,8 +42,9 @@ type Store interface {
 	// the first callback on c, either Consumer.Attached or Consumer.Refused.
 	Subscribe(r SubscribeRequest, c Consumer) Subscription
 
-	// ResolveQueue finds out whether an address is a queue, for an address whose Distribution is Multicast as far as this router
-	// knows. If r.AutoCreate is set, ResolveQueue creates the queue or fails.
+	// ResolveQueue finds out whether an address is a queue. The router calls it when Distribution returns Multicast, because the
+	// address may have a queue that this router does not know of yet. If r.AutoCreate is set, ResolveQueue creates the queue or
+	// fails.
 	//
 	// If ResolveQueue returns true, the answer is pending, and done is called once, in bounded time, from any goroutine. If
 	// ResolveQueue returns false, the result of Distribution stands. With r.AutoCreate, ResolveQueue always returns true.
@@ -98,8 +99,9 @@ const (
 	PolicyConfigured                     // from the node's configuration; the cluster may never have had this policy
 )
 
-// ErrQueueUnknown means that a router knows of no queue at an address, but cannot be sure that the queue is missing. The router
-// has no lease, so its list of queues may be incomplete. The error counts as an outage; see IsOutage.
+// ErrQueueUnknown means that a router knows of no queue at an address, but cannot be sure that the queue is missing. That happens
+// when the router has no lease, which is the cluster's time-limited promise that the router's list of queues is complete. The
+// error counts as an outage; see IsOutage.
 var ErrQueueUnknown = &amqp.Error{
 	Condition: amqp.ErrCondInternalError, Info: map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)},
 	Description: "cannot reach a quorum to find out whether the queue exists; try again",

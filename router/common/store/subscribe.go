@@ -32,18 +32,23 @@ type SubscribeRequest struct {
 	Global bool
 	// NoCreate refuses the link with amqp:unauthorized-access instead of creating or replacing a subscription.
 	NoCreate bool
-	// Reattach is set if an edge attaches again on behalf of a client whose own link has stayed attached. If the subscription is
-	// gone, the link is refused with amqp:resource-deleted, because a new subscription would silently repeat or skip messages.
+	// Reattach is set if an edge router attaches to its interior router again, on behalf of a client whose own link has stayed
+	// attached. If the subscription is gone, the link is refused with amqp:resource-deleted, because a new subscription would
+	// silently repeat or skip messages.
 	Reattach bool
-	// WaitsInOutage is set if the request needs no timeout, because the router would only retry a request that is refused for an
-	// outage.
+	// WaitsInOutage is set if the link waits for an outage to end instead of failing. The store need not time the request out,
+	// because the router would only retry it.
 	WaitsInOutage bool
-	// ReportedGaps holds the gaps that were already reported on the client's link, and applies only with Reattach.
+	// ReportedGaps holds the gaps (dropped messages) that were already reported on the client's link, and applies only with
+	// Reattach.
 	ReportedGaps ReportedGaps
-	// EarlierLink lets an edge's client displace a link, that is, take over its subscription and end it. An interior router
-	// cannot tell whether such a client is still connected, so HasLeft always returns true there, which forbids displacing. The
-	// link named here is the exception. The edge gets the name from SubscriptionInfo.Link of its previous attach, or from
-	// InfoDisplaces in a refusal.
+	// EarlierLink names a link that this request may displace, even if HasLeft returns true. To displace a link is to end the
+	// link and take over its subscription.
+	//
+	// EarlierLink is for the clients of an edge. Only the edge knows whether such a client is still connected, so at the interior
+	// router HasLeft always returns true, and the store refuses the takeover. If the client is connected, the edge attaches
+	// again, with the name from the refusal's InfoDisplaces. After a successful attach, the edge keeps SubscriptionInfo.Link as
+	// the name for its next attach.
 	EarlierLink string
 	// HasLeft reports whether the client has left, although the link may not be detached yet. A client that has left must not
 	// displace another link or replace a subscription, so such a request is refused, with InfoDisplaces in the error. HasLeft may
@@ -163,8 +168,8 @@ type Delivery struct {
 	Stamp *model.Stamp
 	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
 	Annotations []byte
-	// Encoded reports that the fields above have already been written into Payload, as when an edge gets the message from its
-	// interior router. Payload is then sent unchanged, with Format as its AMQP message format.
+	// Encoded reports that the metadata in the fields above has already been written into Payload, as when an edge gets the
+	// message from its interior router. Payload is then sent unchanged, with Format as its AMQP message format.
 	Encoded bool
 	Format  uint32
 	// ArrivedAt is when the delivery reached this router; see Stale. It is zero if the store can never reassign the message to
@@ -242,8 +247,9 @@ type Consumer interface {
 	Ended(*amqp.Error)
 }
 
-// CondQueueBound is the error condition that ends or refuses a queue's links when the queue gets its first binding. These links
-// have had no delivery, and can subscribe again.
+// CondQueueBound is the error condition that ends or refuses a queue's links when the queue gets its first binding to an
+// exchange. The binding replaces the queue with a new subscription. The old queue's links have had no delivery, and can subscribe
+// again.
 const CondQueueBound amqp.Symbol = "posthouse:queue-bound"
 
 // Subscription is the store's side of a subscriber link. The Subscription methods never block, and may be called from within a

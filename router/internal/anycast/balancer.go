@@ -16,14 +16,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// balancer distributes the messages of one address. The balancer gives each message to one consumer that can take the message
+// balancer distributes the messages of one anycast address. Such an address is either closest (the nearest consumer is preferred)
+// or balanced (the least busy consumer is preferred). The balancer gives each message to one consumer that can take the message
 // immediately, and queues the message while no consumer can. Nothing is dropped: publishers have credit only while the address
 // has consumers, and the queued messages get the outcome released when the last consumer leaves.
 //
 // The balancer sends a copy of the message to a receiver, which is a local consumer or the link to another router. A copy at
-// another router is tentative while that router may still send it back for lack of a free consumer (remote.go). A message waits
-// at the router where it was published, so that the first consumer with credit gets the message, at whichever router. A message
-// from another router goes only to local consumers.
+// another router is tentative while that router may still send it back for lack of a free consumer (remote.go). Messages wait
+// only at the router where they were published, so that a message can still go to whichever consumer in the network has credit
+// first. A message from another router goes only to local consumers.
 //
 // To bound the work, the balancer considers only the local consumers in the ready set, which are the consumers that may be able
 // to take a message (ready.go).
@@ -196,7 +197,7 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 		if chosen.peer == nil {
 			bl.next++
 		}
-		// With localOnly, the message came from another router, which has already counted the turn.
+		// With localOnly, the message came from another router, whose own fairScheduler has already recorded the choice.
 		if !localOnly {
 			bl.fairScheduler.take(*chosen)
 		}

@@ -16,8 +16,8 @@ type destination struct {
 	due      float64 // virtual time of the destination's next turn; see fairScheduler
 }
 
-// fairScheduler orders the destinations whose consumers have equal scores, so that each consumer gets the same share of the
-// messages, regardless of the consumer's router.
+// fairScheduler decides which router gets the next message when several are equally good (have the same score; see scoreLocked).
+// The goal is that each consumer gets the same share of the messages, regardless of the consumer's router.
 //
 // The algorithm is start-time fair queueing. Each destination is due at a virtual time, and the destination that is due first
 // goes first. A message postpones the destination's next turn by 1 divided by the destination's number of consumers. For example,

@@ -16,9 +16,11 @@ type Peers interface {
 	GrantCredit(node, address string, copies int) bool
 }
 
-// Group creates the balancers of one router, and tracks the balancers that have waiting messages. The tracking is needed because
-// a link to another router is shared by all addresses, so new credit on that link must wake every such balancer. New credit from
-// a client, in contrast, wakes only the balancer of the client's address.
+// Group creates the balancers of one router. A balancer distributes the messages of one address among the consumers.
+//
+// Group also tracks the balancers that have waiting messages. A link to another router is shared by all addresses, so new credit
+// on that link must wake every such balancer. New credit from a client, in contrast, wakes only the balancer of the client's
+// address.
 type Group struct {
 	peers       Peers
 	nearTimeout time.Duration
@@ -27,8 +29,8 @@ type Group struct {
 	busy  syncutil.Set[*balancer] // busy holds the balancers that have work waiting. The set's lock is taken before a balancer's lock.
 }
 
-// NewGroup returns an empty group. nearTimeout is how long a closest address waits for a nearer router before using a farther
-// router, and is normally NearTimeout.
+// NewGroup returns an empty group. nearTimeout is normally NearTimeout. For an address with the distribution "closest", it is how
+// long a message waits for a nearer router before going to a farther router.
 func NewGroup(peers Peers, nearTimeout time.Duration) *Group {
 	return &Group{peers: peers, nearTimeout: nearTimeout}
 }

@@ -8,12 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// The ready set holds the local consumers that may be able to take a message. It bounds the work of choosing a consumer, so that
-// a user with many consumers cannot stall other users (G15).
+// A balancer chooses one consumer for each message of an anycast address. Its ready set holds the local consumers that may be
+// able to take a message. The set bounds the work of choosing, so that a user with many consumers cannot stall other users (G15).
 //
-// A consumer is often chosen while serving a connection between routers, which all users share, so the work must not grow with
-// the number of consumers. A balancer therefore compares only consumers in the ready set, and at most maxCandidates of them. For
-// example, if 10,000 consumers are attached and only 3 are in the ready set, the balancer compares 3.
+// The choice often runs on the goroutine that serves a connection between routers. All users share that connection, so the work
+// must not grow with the number of consumers. A balancer therefore compares only consumers in the ready set, and at most
+// maxCandidates of them. For example, if 10,000 consumers are attached and only 3 are in the ready set, the balancer compares 3.
 //
 //   - A consumer leaves the set when it cannot take a message, and re-enters when it grants credit or sends an outcome.
 //   - A consumer can also be blocked by something that ends without a notification, such as a lack of memory. So all consumers

@@ -51,7 +51,7 @@ func indexOf(peers []*neighbor.Link, q delivery.Receiver) int {
 	return slices.Index(peers, link)
 }
 
-// remoteState is what a balancer knows about the consumers at another router.
+// remoteState is what a balancer, which distributes the messages of one address, knows about the consumers at another router.
 type remoteState struct {
 	credit      int       // granted and not yet used
 	tentative   int       // tentative copies, which the router may still send back
@@ -64,9 +64,11 @@ type remoteState struct {
 	full bool
 }
 
-// NearTimeout is how long a closest address waits for a nearer router to grant credit before using a farther router. The timeout
-// applies to each credit request, and also to each message's total wait. Without the second rule, a nearer router that answers
-// every request in time, but takes only one message each time, could delay the backlog indefinitely.
+// NearTimeout applies to a closest address, which sends each message to the nearest consumer that has credit. It is how long a
+// balancer waits for a nearer router to grant credit before using a farther router.
+//
+// The timeout applies to each credit request, and also to each message's total wait. Without the limit on the total wait, a
+// nearer router that answers every request in time, but takes only one message each time, could delay the backlog indefinitely.
 const NearTimeout = 200 * time.Millisecond
 
 // awaitingGrantLocked reports whether a closest address should wait for q's router to grant credit.
@@ -164,8 +166,8 @@ func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Deli
 	}
 }
 
-// endTentativeLocked records that d is no longer tentative. It normally returns true. It returns false if a grant from q was
-// waiting only for d, in which case the caller can resume sending to q (remoteState.awaitsTentative).
+// endTentativeLocked records that d is no longer tentative. It returns false if the caller should now resume sending to q: a
+// grant from q was on hold until no copy was tentative (remoteState.awaitsTentative), and d was the last such copy.
 func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
 	d.Tentative = false
 	remote := bl.remotes[q]
@@ -288,7 +290,8 @@ func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.B
 		d.Refuse(delivery.NoReceiver, nil, b)
 	}
 	if last {
-		// The reservation is used up, so retry the local messages and drains that it may have delayed.
+		// The reservation is used up, so retry what it may have delayed: local messages, and consumers' drain requests (see
+		// Drain).
 		bl.dispatch()
 	}
 }

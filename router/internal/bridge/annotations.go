@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// appendPortable appends the changes that convert Posthouse's own message annotations to strings and integers. ActiveMQ 5
-// converts annotations to JMS properties. If an annotation is a timestamp or a map, that broker loses all of the message's
-// headers, or rejects the message.
+// appendPortable prepares a message for an external broker: it appends to changes the edits that convert Posthouse's own message
+// annotations to strings and integers. The conversion is needed because ActiveMQ 5 turns annotations into JMS properties. If an
+// annotation is a timestamp or a map, ActiveMQ loses all of the message's headers, or rejects the message.
 func appendPortable(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	annotations := s.Map(amqp.SectionMessageAnnotations)
 	for annotations.Next() {
@@ -31,9 +31,10 @@ func appendPortable(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	return changes
 }
 
-// appendAppID appends the change that marks the group-id of a message from RabbitMQ as the name of the publishing application.
-// RabbitMQ has no message groups, and uses group-id for the app_id of AMQP 0-9-1. Without the mark, all messages of an
-// application would form one message group, and go to one consumer at a time.
+// appendAppID keeps the group-id of a message from RabbitMQ from being treated as a message group. RabbitMQ has no message
+// groups, and puts the publishing application's name (app_id in AMQP 0-9-1) in group-id. All messages of an application would
+// thus form one group, and go to one consumer at a time. To prevent that, appendAppID appends an edit that copies the group-id
+// into the annotation amqp.AnnotationAppID, which marks the value as an application's name.
 func appendAppID(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	raw, _ := s.Property(amqp.PropertyGroupID)
 	id, _ := raw.Text()

@@ -12,16 +12,20 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// requestedLimits returns the limits that a forwarding rule requests for its backlog (the durable subscription at the sending
-// cluster). Unless the rule says otherwise, the backlog keeps no dropped messages. By default it also never expires, whatever the
-// policy's default for expires-after, because the backlog must outlast any outage.
+// A forwarding rule moves messages between two Posthouse clusters: the site, which has the rule, and the hub. With the mode out,
+// the site sends, and with the mode in, the hub sends. Until they are forwarded, the messages wait in a durable subscription at
+// the sending cluster, called the rule's backlog.
+
+// requestedLimits returns the limits that a forwarding rule requests for its backlog. Unless the rule says otherwise, the backlog
+// keeps no dropped messages. By default it also never expires, whatever the policy's default for expires-after, because the
+// backlog must outlast any outage.
 func requestedLimits(rule *model.BrokerRule) model.Limits {
 	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited, KeepDroppedMS: model.Off, LastValue: model.Off})
 }
 
-// backlogNotes holds the notes that warn the operator when a forwarding rule's backlog was recreated or taken over, or lacks the
-// requested limits. Unlike Status.LastError, a note is not overwritten by later failures. backlogNotes is safe for concurrent
-// use.
+// backlogNotes holds warnings for the operator: that a forwarding rule's backlog was recreated, was taken over by another site
+// with the same name, or lacks the requested limits. Unlike Status.LastError, a note is not overwritten by later failures.
+// backlogNotes is safe for concurrent use.
 type backlogNotes struct {
 	mu     sync.Mutex
 	id     uint64   // the subscription's ID at the last attach, or 0

@@ -35,7 +35,11 @@ const (
 // ownRouter is the name by which error texts refer to the bridge's own router; see handler.peer.
 const ownRouter = "Posthouse"
 
-// bridge runs one direction of a rule, and reconnects after failures.
+// bridge moves messages in one direction between this router and an external broker, as a broker rule specifies. It connects as a
+// client to both, joins the two connections with a relay, and reconnects after failures.
+//
+// A forwarding rule (Rule.Forward) is a rule whose broker is another Posthouse cluster. That cluster is called the hub, and this
+// cluster is the site.
 type bridge struct {
 	cfg   *Config
 	spec  model.Bridge
@@ -102,7 +106,7 @@ func (b *bridge) run(ctx context.Context) {
 //   - ctx is done.
 //   - The source of a forwarding rule reuses message numbers; see forwarder.decideStale.
 //   - The rule's address has lost its last receiver. Revoking the credit would not be enough: the broker would keep the bridge as
-//     its active consumer, and parked messages would stay unsettled.
+//     its active consumer, and the parked messages (those that the target can never accept) would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if b.spec.Rule.Forward && b.cfg.Router.Formation() == "" {
 		// The hub recognizes this site by its formation (the cluster's ID), which this node does not know yet. If the bridge

@@ -1,7 +1,8 @@
 // Package bridge moves messages between a router and external AMQP 1.0 brokers, like a shovel in RabbitMQ.
 //
-// A bridge runs one direction of a broker rule. The bridge is a client of both the broker and its own router, with one connection
-// and one link to each. A relay joins the two links, and stores nothing:
+// A broker rule (model.BrokerRule) connects an address to a broker, and a bridge runs one direction of such a rule. The bridge is
+// a client of both the broker and its own router, with one connection and one link to each. A relay joins the two links, and
+// stores nothing:
 //
 //	source --- message --->  relay  --- message ---> target
 //	       <-- outcome ----         <-- outcome ----
@@ -15,15 +16,16 @@
 // The router could instead treat the broker's connection like a client's connection. That design would save a copy, but every
 // kind of link would need a second way to attach.
 //
-// Most sources discard a rejected message, so a bridge passes on a rejection only if it comes from a consumer or goes to a
-// publisher (outcome.go). trace.go detects loops.
+// Most sources discard a rejected message, so a bridge passes on a rejection only if an application is involved: a Posthouse
+// consumer has rejected the message, or a Posthouse publisher is waiting for the outcome (outcome.go). trace.go detects loops.
 //
-// If the broker is another Posthouse cluster, a forwarding rule gives stronger guarantees; see DESIGN.md.
+// If the broker is another Posthouse cluster, a forwarding rule gives stronger guarantees: the target stores each message once
+// and in order. See DESIGN.md.
 //
 // # Terms
 //
 //   - mode: a rule's setting out, in or waypoint (model.BrokerMode). The mode waypoint uses both directions, to pass an address's
-//     messages through the broker. The mode has nothing to do with the waypoint that stores messages.
+//     messages through the broker. The mode is unrelated to package waypoint, the replicated store.
 //   - foreign source: a source that is a broker of an unknown kind, and not a Posthouse cluster (relay.hasForeignSource).
 //   - window: the relay's bound on the source's credit plus the unsettled messages. The window is at most the rule's prefetch.
 //   - refusal: any outcome of the target other than accepted. After a refusal the relay may pause, with exponential backoff.
@@ -33,7 +35,8 @@
 //
 // Only for forwarding rules:
 //
-//   - formation: the ID that a cluster gets when it forms (wire.PropFormation). A hub tells its sites apart by this ID.
+//   - formation: the ID that a cluster gets when it forms (wire.PropFormation). When several clusters (sites) forward to one
+//     cluster (the hub), the hub tells them apart by this ID.
 //   - stamp: the metadata that the source attaches to each message, so that the target stores the message once and in order
 //     (model.Stamp). The stamp includes the message's number in the source's subscription.
 //   - generation: a counter in the stamp that increases with each seek and recovery. Numbers are comparable only within one

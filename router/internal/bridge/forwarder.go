@@ -15,8 +15,11 @@ import (
 )
 
 // forwarder is the part of a relay that is specific to a forwarding rule, which connects two Posthouse clusters; see DESIGN.md.
-// The source numbers each message in a stamp, with which the target stores the message once and in order. Each pair of
-// connections gets a new forwarder.
+// The site is this cluster, which runs the rule, and the hub is the cluster that the site connects to. Depending on the
+// direction, either one is the source of the messages, and the other is the target.
+//
+// The source attaches a stamp (model.Stamp) with a sequence number to each message, so that the target can store the message once
+// and in order. Each reconnection creates a new relay, and thus a new forwarder.
 type forwarder struct {
 	spec           *model.Bridge
 	installation   uint64 // Identifies this installation of the site, and changes when the site is reinstalled; see wire.PropForward.
@@ -139,8 +142,9 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	}
 	stamp.After = f.chains.add(m)
 	if len(via) == 0 {
-		// Drops.Upstream counts the drops at clusters before the source. This message originates at the source, so it could
-		// carry the count back to the cluster that dropped the messages. Clear the count to prevent that.
+		// Drops.Upstream counts the messages that were dropped by clusters that forward to the source. This message was published
+		// at the source, so the echo check above does not keep it from going to one of those clusters. Clear the count, so that
+		// no cluster is told about its own drops.
 		stamp.Drops.Upstream = 0
 	}
 	via = slices.Concat([]string{shortHash(m.address)}, via, []string{f.source.cluster})
@@ -160,9 +164,9 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	return head, s.Tail(), notLooped, nil
 }
 
-// visitedClusters returns the clusters that a message has passed through, from wire.AnnotationVia. A message that has become a
-// dead letter counts as new, and gets nil. To detect that, the annotation starts with a hash of the address that the message was
-// forwarded to.
+// visitedClusters returns the clusters that a message has passed through, from wire.AnnotationVia. The annotation starts with a
+// hash of the address that the message was forwarded to. If the message now has another address, as a dead letter does, the
+// message counts as new and the result is nil.
 func visitedClusters(s *amqp.Sections, address string) []string {
 	entries := strings.Fields(annotationText(s, wire.AnnotationVia))
 	if len(entries) == 0 || entries[0] != shortHash(address) {

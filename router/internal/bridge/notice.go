@@ -13,8 +13,10 @@ import (
 // noticeRetryDelay is how long to wait after the target has refused a notice.
 const noticeRetryDelay = 3 * time.Second
 
-// notifier tells the target of a forwarding rule how many messages the source has dropped, even when no message is being
-// forwarded. The report is a notice: a stamp (the metadata of a forwarded message) without a message. See "Notices" in DESIGN.md.
+// notifier reports dropped messages for a forwarding rule, which sends the backlog of a subscription in one cluster (the source)
+// to another cluster (the target). Each forwarded message carries the source's drop totals in its metadata, the stamp. So that
+// the target also learns of drops while no message flows, the notifier sends a notice: a stamp without a message. See "Notices"
+// in DESIGN.md.
 //
 // At most one notice is in flight, and the notifier is the Cookie of that delivery. relay.mu guards the notifier. The zero value
 // has nothing to send.
@@ -25,10 +27,11 @@ type notifier struct {
 	retryAt  time.Time
 }
 
-// update records the source's latest notice. The first notice is due even without drops, because the backlog may be new.
+// update records the source's latest notice. The first notice is due even without drops, because the target uses it to detect
+// that the source's subscription was replaced.
 func (n *notifier) update(stamp model.Stamp) {
-	// Report only the source's own drops. The drops of earlier clusters could be reported back to the cluster that dropped the
-	// messages; see forwarder.edit.
+	// Report only the source's own drops. Drops.Upstream counts the drops of clusters that forward to the source. The target may
+	// be one of those clusters, and must not be told about its own drops; see forwarder.edit.
 	stamp.Drops.Upstream = 0
 	if n.latest == nil || n.latest.Drops != stamp.Drops {
 		n.isDue = true
@@ -40,8 +43,8 @@ func (n *notifier) send(target *endpoint.Sender, spec *model.Bridge, b *endpoint
 	if !n.isDue || n.inFlight || time.Now().Before(n.retryAt) {
 		return
 	}
-	// Identify the backlog to the target only by names that the operator has chosen, so that its identity stays the same when the
-	// site is reinstalled.
+	// Identify the backlog to the target only by names that the operator has chosen, so that the target still recognizes the
+	// backlog after the source cluster is reinstalled.
 	backlog := strings.Join([]string{spec.Broker.Site, spec.Rule.Broker, spec.Rule.Owner, spec.Rule.Backlog()}, "\n")
 	notice := amqp.Message{DeliveryAnnotations: amqp.Map{
 		{Key: wire.AnnotationStamp, Value: n.latest.Append(nil)},

@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// A forwarding rule has many messages in flight. If the target refuses a message, no later message of the same address may
-// overtake it. Each message therefore names its predecessor in Stamp.After, and the target refuses a message whose predecessor it
-// has not accepted. After a refusal the whole rule rewinds, as in go-back-N:
+// This file keeps the messages of a forwarding rule in order. The rule's relay receives messages from one cluster (the source)
+// and sends them to another (the target), with many messages in flight. If the target refuses a message, no later message of the
+// same address may overtake it. Each message therefore names its predecessor in Stamp.After, and the target refuses a message
+// whose predecessor it has not accepted. After a refusal the whole rule rewinds, as in go-back-N:
 //  1. The relay drains the source's credit, and waits for the outcomes of the messages in flight.
 //  2. The relay releases all messages that the target has not accepted, at once.
 //  3. After a pause, the relay grants credit for one message, and the source resends the oldest. The window then doubles with
@@ -64,8 +65,8 @@ func (r *relay) rewindLocked(m *message, b *endpoint.Batch) {
 
 // finishRewindLocked ends a rewind once no message is in flight from the source or to the target.
 func (r *relay) finishRewindLocked() {
-	// A stopping relay never counts the source as quiet. The relay may have set its credit to 0 without a drain, so messages may
-	// still arrive.
+	// The source is quiet if it can send no more messages. A stopping relay cannot be sure of that: it may have set the credit to
+	// 0 without a drain, so messages may still arrive.
 	sourceIsQuiet := r.credit == 0 && !r.draining && r.stopped == nil
 	if r.isRewinding() && sourceIsQuiet && r.unsettled == len(r.deferredOutcomes) {
 		r.sendDeferredOutcomesLocked()

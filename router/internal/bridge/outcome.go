@@ -8,13 +8,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// decision is what a relay does with a message that the target has not accepted.
+// decision is what a relay does with a message that the target has not accepted. A relay copies messages from a source to a
+// target. In the direction out, the source is Posthouse and the target is an external broker. The direction in is the reverse.
 type decision struct {
 	outcome amqp.DeliveryState // the outcome to give to the source
 	resend  bool               // Resend the message to the target instead of settling it, if the relay still has the bytes.
-	park    bool               // leave the message unsettled, and do not resend it
-	pause   bool
-	problem string // for Status.LastError; empty if the outcome is routine
+	park    bool               // leave the message unsettled at the source, and do not resend it
+	pause   bool               // back off before sending more messages
+	problem string             // for Status.LastError; empty if the outcome is routine
 }
 
 // decide returns the decision for a target's outcome. A delivery state that is not an outcome counts as released.
@@ -40,8 +41,8 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 		d.pause = full
 	case rejected && !full:
 		// The source is a queue or subscription, which would drop the message if it got the rejection. But the message may be
-		// fine, because RabbitMQ also rejects when a queue is full. Report a failed delivery instead, so that the message is
-		// retried until it reaches max-deliveries.
+		// fine: RabbitMQ also rejects when a queue is full, which the check for full above does not catch. Report a failed
+		// delivery instead, so that the message is retried until it reaches max-deliveries.
 		d.outcome = amqp.Modified{DeliveryFailed: true}
 		d.pause = true
 	default:
@@ -69,8 +70,9 @@ func decideIn(state amqp.DeliveryState) decision {
 		}
 		return decision{outcome: amqp.Rejected{Error: &original}}
 	}
-	// Posthouse itself has rejected the message, so park or resend it. The broker might discard a rejected message, and a release
-	// after every attempt would exhaust the broker's delivery limit.
+	// Posthouse itself has rejected the message. Do not pass the rejection on, because the broker might discard the message. Do
+	// not release the message after every attempt either, because that would exhaust the broker's delivery limit. Instead, park
+	// the message if a retry cannot succeed, and otherwise resend it.
 	if isPermanent(rejection.Error) {
 		return decision{park: true, problem: "Posthouse " + describe(state) + "; it stays at the broker"}
 	}

@@ -24,10 +24,13 @@ const (
 	blockedAfter = 5 * time.Second
 )
 
-// relay joins a link from the source to a link to the target, for as long as both links are attached. The source gets only as
-// much credit as the target can take now. A window, at most the rule's prefetch, also bounds the unsettled messages. For example,
-// the window is 100, 70 messages await the target's outcome, and the target gives a credit of 10. The source then gets
-// min(100-70, 10) = 10.
+// relay moves messages from a source to a target, and passes the target's outcomes and credit back. One side is this router and
+// the other is a broker, depending on the rule's direction. For a forwarding rule, that broker is another Posthouse cluster. A
+// relay lives for as long as its links to both sides are attached.
+//
+// The source gets only as much credit as the target can take now. A window, at most the rule's prefetch, also bounds the
+// unsettled messages. For example, the window is 100, 70 messages await the target's outcome, and the target gives a credit of
+// 10. The source then gets min(100-70, 10) = 10.
 //
 // The reader goroutines of both connections call the relay's methods. relay.mu is taken before the locks of the connections and
 // the router.
@@ -157,9 +160,10 @@ func (r *relay) attached(l endpoint.Link) {
 	}
 }
 
-// poll lets messages flow once the address has a receiver, and updates the bridge's State. It returns false if the relay must
-// stop: either the last receiver has left while the relay has credit or messages, or the forwarder has diverged. Both links must
-// be attached.
+// poll lets messages flow once the address has a receiver, and updates the bridge's State. Both links must be attached. poll
+// returns false if the relay must stop, which happens in two cases:
+//   - The last receiver has left while the relay has credit or messages.
+//   - The source of a forwarding rule reuses message numbers that the target has already seen (forwarder.hasDiverged).
 func (r *relay) poll() bool {
 	wanted := !r.hasForeignSource() || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
@@ -348,7 +352,8 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	// when r.credit is 0.
 	mayGrant := r.flowing && r.paused == nil && !r.isRewinding() && (r.credit == 0 || !r.hasForeignSource())
 	// An inbound message may wait indefinitely for room in a backlog, holding memory that other users need (G15). So when memory
-	// is low, take one message at a time. The mode waypoint is exempt, because its messages wait only for consumers.
+	// is low, take one message at a time. A rule with the mode waypoint, which passes an address's messages through the broker
+	// and back, is exempt, because its messages wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
 		// Allow one unsettled message in addition to the parked messages.
 		capacity = min(capacity, 1+r.parked-r.unsettled)

@@ -13,7 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// State is the condition of a bridge.
+// State is the condition of a bridge. A bridge moves messages in one direction between this router and an external broker: it
+// receives them on one link, from the source, and sends them on another link, to the target.
 type State string
 
 const (
@@ -43,7 +44,7 @@ type Status struct {
 	Direction    model.BrokerMode
 	State        State
 	Since        time.Time // when the bridge entered State
-	URL          string    // of the broker's node; empty unless attached
+	URL          string    // the broker node that the bridge is connected to; empty unless attached
 
 	LastError     string
 	LastErrorTime time.Time
@@ -51,7 +52,7 @@ type Status struct {
 
 	Unsettled int    // messages that the bridge has received and not settled
 	Accepted  uint64 // messages that the target has accepted
-	Discarded uint64 // the part of Accepted for which the target of a forwarding rule had no subscriber
+	Discarded uint64 // messages of a forwarding rule that the target accepted, but discarded for lack of a subscriber
 	Refused   uint64 // Outcomes of the target other than accepted. A message can count several times.
 	Looped    uint64 // messages not forwarded, because they have already passed the rule's address
 	Bytes     uint64 // of the accepted messages

@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// annotationTrace is the message annotation that detects loops. It lists the bridges that a message has crossed, separated by
-// spaces. The name lacks Posthouse's reserved prefix, because a broker that is itself a Posthouse cluster would remove a reserved
-// annotation.
+// annotationTrace is the message annotation that detects loops. A bridge forwards messages in one direction between Posthouse and
+// another broker, and the annotation lists the bridges that a message has crossed, separated by spaces. The name lacks
+// Posthouse's reserved prefix, because a broker that is itself a Posthouse cluster would remove a reserved annotation.
 //
 // An entry is one letter for the kind of crossing, followed by a hash of the broker's ID, the message's address in Posthouse, the
 // message-id and the body. In a loop, a bridge finds its own entry when the message comes around again. A topic may also be
@@ -128,8 +128,9 @@ func (t trace) next(entries []string, hash string) ([]string, loop) {
 	kind := traceMoved
 	switch in := t.spec.Direction == model.BrokerIn; {
 	case in && rule.Mode == model.BrokerWaypoint:
-		// In the mode waypoint, every message goes to the broker and comes back. Remove the entry that the outbound bridge added,
-		// so that a consumer can republish the message to the same address without causing a false loop.
+		// In the mode waypoint, every message travels from its publisher through the broker to the consumers, so coming back is
+		// normal. Remove the entry that the outbound bridge added, so that a consumer can republish the message to the same
+		// address without causing a false loop.
 		return slices.DeleteFunc(entries, func(e string) bool { return e == traceMoved+hash }), notLooped
 	case in && has(traceCopied), rule.Subscription != "" && (has(traceCopied) || has(traceFromBroker)):
 		// Either the message is coming back and the topic's subscribers have already had it, or the message is going out and the

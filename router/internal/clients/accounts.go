@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// newLedger returns the ledger that charges the connections, links and memory of this node's clients to their users (G15).
+// newLedger returns the ledger that charges the connections, links and memory of this node's clients to their users. The ledger
+// enforces both the node's bounds, which all users share, and each user's caps from the policy (G15).
 func (srv *Server) newLedger() *account.Ledger {
 	const minReadBuffers = 32
 	bounds := account.Amounts{
@@ -25,14 +26,16 @@ func (srv *Server) newLedger() *account.Ledger {
 	})
 }
 
-// The rate limit for frames that have no effect, which applies to all of a user's connections together. The router reads
-// overheadRate such frames per second, after a burst of overheadRate × overheadBurst (500,000) frames.
+// Overhead is frames that cost CPU time but move no message, such as empty frames. The router limits the overhead of all of a
+// user's connections together: it reads overheadRate such frames per second, after a burst of overheadRate × overheadBurst
+// (500,000) frames.
 const (
 	overheadRate  = 100_000
 	overheadBurst = 5 * time.Second
 )
 
-// requestCost returns how many frames a begin, an attach or an empty transaction counts as against overheadRate.
+// requestCost returns the weight of a request (a begin, an attach or an empty transaction) in the overhead limit. With a cost of
+// 10, one request counts as 10 frames.
 func (srv *Server) requestCost() uint64 {
 	if srv.uplink != nil {
 		// A request costs more at an edge, where it may cause several frames on the uplink that all users share.

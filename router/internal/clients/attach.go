@@ -13,11 +13,11 @@ import (
 
 // Address types and auto-created queues.
 //
-// A client states the address type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link,
-// with each message's annotation x-opt-jms-dest. If the client expects a queue that does not exist, the queue is created, unless
-// the address has topic subscribers. A link is attached only after the store has verified the expected type. The type is checked
-// again for each published message, because the queue may have been created or removed since the attach. Links and messages that
-// state no expectation accept either type.
+// A client states the address type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link (one
+// without a target address), with each message's annotation x-opt-jms-dest. If the client expects a queue that does not exist,
+// the queue is created, unless the address has topic subscribers. A link is attached only after the store has verified the
+// expected type. The type is checked again for each published message, because the queue may have been created or removed since
+// the attach. Links and messages that state no expectation accept either type.
 
 // Attached accepts or refuses a link.
 func (h *clientConn) Attached(l endpoint.Link) {
@@ -46,7 +46,8 @@ func (h *clientConn) Attached(l endpoint.Link) {
 // attach answers a client's attach, either immediately or when the store has resolved the type of the address. If the link must
 // be refused immediately, attach returns the reason.
 func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
-	// Only clients can attach to /management. For an edge or a bridge, /management is an ordinary address.
+	// Only clients reach the management service. On the connection of an edge router or a bridge, /management is an ordinary
+	// address.
 	isClient := h.edge == nil && h.bridge == nil
 	if isClient && management.Serves(l) {
 		return h.attachManagement(l)
@@ -71,7 +72,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 			if h.server.partitionedFor() > 0 {
 				return h.awaitQueueList(l, req.address)
 			}
-			// Check again, because the list of queues may have arrived since the first check.
+			// Check again, because a partition may just have ended, and this router may have learned of the queue since the first
+			// check.
 			queue = h.server.store.Distribution(req.address) == store.Queue
 		}
 		switch {
@@ -159,8 +161,8 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 		return nil
 	}
 	if _, sends := l.(*endpoint.Receiver); sends && h.edge == nil {
-		// The temporary address is gone, as when a slow responder attaches after its caller has left. Accept the sender anyway,
-		// because some clients treat a link error as fatal (see orphanedSenders).
+		// The temporary address is gone. For example, a slow server attaches to a reply address after the requesting client has
+		// disconnected. Accept the sender anyway, because some clients treat a link error as fatal (see orphanedSenders).
 		l.Post(func() { h.orphan(l) })
 		return nil
 	}

@@ -85,12 +85,15 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	}
 	h.claimName(l)
 	h.server.peers.Sync()
-	if c.address != h.consumerAddress(source.Address) { // the policy has changed during the attach
+	if c.address != h.consumerAddress(source.Address) { // the address's broker rules have changed during the attach
 		return errWaypointChanged(source.Address)
 	}
-	// At an edge, delay the attach response until the interior router has said whether the address is a queue. The consumer
-	// buffers messages meanwhile, so that it misses nothing that its client publishes immediately after the attach. A pattern is
-	// never a queue, but the edge asks anyway, because the answer proves that the interior router knows of the subscriber.
+	// The address may be a queue that this router does not know of yet. So an edge router delays the attach response until its
+	// interior router has said whether the address is a queue. The consumer buffers messages meanwhile, so that it misses nothing
+	// that its client publishes immediately after the attach.
+	//
+	// A pattern is never a queue, but the edge asks anyway, because the answer proves that the interior router knows of the
+	// subscriber.
 	resolve := req.expects == store.AnyType && !c.entry.IsTemporary() && c.address == source.Address
 	if req.pattern {
 		resolve = h.server.uplink != nil
@@ -103,8 +106,8 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	return nil
 }
 
-// acceptConsumer answers the attach of c, which is already subscribed to direct messages. If the address has turned out to be a
-// queue, c becomes a receiver of that queue instead.
+// acceptConsumer answers the attach of c, which attachSubscriber has already subscribed as a non-durable receiver. If the address
+// has turned out to be a queue, c becomes a receiver of that queue instead.
 func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 	l := c.Link
 	if l.Data() != c {

@@ -14,15 +14,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// Bridges, which carry out broker rules by moving messages to or from external brokers. To the router, a bridge is an in-process
-// client with all permissions.
+// This file connects bridges to the router. A bridge carries out a broker rule, with which an operator has messages moved to or
+// from an external broker. To the router, a bridge is an in-process client with all permissions.
 //
 // If a broker rule has the mode model.BrokerWaypoint, the messages of its address take a detour through the broker:
 //
 //	publishers → address → bridge → broker → bridge → model.WaypointOutput(address) → consumers
 //
 // Such an address is called a waypoint address (unrelated to the waypoint that stores messages). Only interior routers
-// distinguish the address from its output. An edge sees a balanced address, and forwards all its links to the interior router.
+// distinguish the address from its output. An edge router treats the address like any balanced address (each message goes to one
+// consumer), and forwards all links on the address to its interior router.
 
 // BridgeHost returns the interface through which bridges use the router.
 func (srv *Server) BridgeHost() bridge.Router { return bridgeHost{srv} }
@@ -46,8 +47,8 @@ func (srv bridgeHost) IsTopic(b *model.Bridge) bool {
 	return srv.store.Distribution(bridgeTarget(b)) == store.Multicast
 }
 
-// Serve serves a bridge's connection. A drain of the node does not close this connection, because a bridge runs at the leader of
-// its shard, and moves to another node only with that leadership.
+// Serve serves a bridge's connection. Draining the node disconnects ordinary clients, but not a bridge. A bridge runs on the node
+// that leads its shard, and moves to another node only when the leadership moves.
 func (srv bridgeHost) Serve(nc net.Conn, b *model.Bridge) {
 	cfg := srv.EndpointConfig()
 	cfg.IdleTimeout = -1

@@ -34,9 +34,9 @@ type soleConnection struct {
 // claimClientID reserves the container-id of a connection that desires capabilitySoleConnection, and returns nil for any other
 // connection. It must be called from Handler.Opened.
 //
-// If the ID is taken, the connection that holds the ID may be closing, or its host or node may have died. claimClientID therefore
-// waits a little longer than it takes to detect a dead holder: 4/3 of Config.PeerIdleTimeout, or 4 s by default. Blocking is
-// harmless, because the new connection has nothing else to do yet.
+// If the ID is taken, the connection that holds the ID may be closing, or its host or node may have died. Before refusing the new
+// connection, claimClientID therefore waits a little longer than it takes to detect a dead holder: 4/3 of Config.PeerIdleTimeout,
+// or 4 s by default. Blocking is harmless, because the new connection has nothing else to do yet.
 func (srv *Server) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnection, *amqp.Error) {
 	if !slices.Contains(open.DesiredCapabilities, capabilitySoleConnection) {
 		return nil, nil

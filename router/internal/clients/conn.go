@@ -18,9 +18,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// clientConn is the endpoint.Handler of the connection of a client, a bridge or an edge. It passes each event to the object that
-// serves the link, which is stored in the link's Data: a *publisher.Publisher, a *consumer (non-durable receiver), a *durableLink
-// (receiver of stored messages), a *txn.Coordinator, a *management.Pair or a *quorumLink.
+// clientConn is the endpoint.Handler of the connection of a client, a bridge to an external broker, or an edge router. It passes
+// each event to the object that serves the link, which is stored in the link's Data: a *publisher.Publisher, a *consumer
+// (non-durable receiver), a *durableLink (receiver of stored messages), a *txn.Coordinator, a *management.Pair or a *quorumLink
+// (receiver that watches the router's health).
 type clientConn struct {
 	endpoint.BaseHandler
 	server       *Server
@@ -78,8 +79,9 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		c.UnlimitWindows()
 	}
 	if slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
-		// The peer is another cluster's forwarding rule, whose long round trip needs a large window. If the router has to stop
-		// reading the connection as a result, no unrelated link is delayed.
+		// The peer is another cluster that forwards messages here, and the long round trip needs a large window. Without a
+		// window, the router can throttle the peer only by not reading the socket. That is acceptable here, because it delays no
+		// unrelated link.
 		c.UnlimitWindows()
 	}
 	h.server.metrics.connections.Inc()
@@ -156,6 +158,7 @@ func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 
 // Outcome handles a subscriber's disposition.
 func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+	// For RabbitMQ's clients, treat undeliverable-here as a rejection whose annotations go to the dead letter.
 	if modified, ok := o.State.(amqp.Modified); ok && modified.UndeliverableHere && h.isRabbitMQ {
 		o.State = model.Discard(modified.MessageAnnotations)
 	}
@@ -167,8 +170,8 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 	switch l := s.Data().(type) {
 	case *consumer:
-		// The outcome goes to the publisher, which must not see internal annotations, such as the one that an edge adds for
-		// store.Abandoned.
+		// The outcome goes to the publisher, which must not see internal annotations, such as the one with which an edge reports
+		// that its client left the message unsettled (store.Abandoned).
 		o.State = amqp.WithoutReserved(o.State)
 		l.Outcome(o, s.Conn().Batch())
 	case *durableLink:
@@ -239,7 +242,8 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 }
 
 // Ended handles the end of a session. A subscription whose link was detached earlier may expire with the session or with the
-// connection. Ended therefore notifies these subscriptions, and passes them to the connection for its own end.
+// connection. Ended therefore notifies these subscriptions, and moves them to the connection's Data, so that Closed can notify
+// them again.
 func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	l, ok := s.Data().(detachedSubs)
 	if !ok {

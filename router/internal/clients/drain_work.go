@@ -14,15 +14,17 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// How one connection finishes its work before a planned stop, or when its token has expired.
+// This file drains one connection, which means letting the client finish its work before the router closes the connection. That
+// happens before a planned stop of the node, or when the client's login token has expired. drain.go gives each connection a turn
+// within the drain period.
 //
-// A job is a stored message, or a message from a balanced or closest address. If a consumer loses its connection in the middle of
-// a job, another consumer has to repeat the job, or a caller gets no reply. To avoid that, a connection passes through these
-// stages:
+// A job is a message that a consumer is expected to process: a stored message, or a request on an address that passes each
+// message to just one consumer (distribution balanced or closest). If a consumer loses its connection in the middle of a job,
+// another consumer has to repeat the job, or a caller gets no reply. To avoid that, a connection passes through these stages:
 //
 //	serving
 //	   │  the drain begins
-//	finishing   The store sends no more jobs. Requests arrive only if the address has no consumer at a router that stays.
+//	finishing   The store sends no more jobs. Requests still arrive, but only if no other router that stays up has a consumer.
 //	   │  the connection's turn has come, and either the client has no job or half of the period is over
 //	sealed      No job is sent, even if the job has already reached this router.
 //	   │  each job has an outcome, and each request a reply
@@ -30,13 +32,15 @@ import (
 //	   │  each processed publish has an outcome, each transaction has ended, and each reply has arrived
 //	closed
 //
-// Replies and direct topic messages flow until the end. At the deadline, the connection is closed regardless of its stage.
+// Replies and direct (not stored) topic messages flow until the end. At the deadline, the connection is closed regardless of its
+// stage.
 //
-// The router cannot stop publishes by withdrawing credit, which some clients mishandle (see endpoint.Receiver.Withhold). Nor can
-// it release the publishes, because some clients treat the outcome released as success.
+// The closing stage ignores publishes because the alternatives are unsafe. The router cannot withdraw credit, which some clients
+// mishandle (see endpoint.Receiver.Withhold). Nor can it release the publishes, because some clients treat the outcome released
+// as success.
 //
-// An edge skips the closing stage, because the edge keeps its publishes when it moves, and sends them to its next interior
-// router.
+// The connection of an edge router skips the closing stage, because the edge keeps its publishes, and sends them to the next
+// interior router that it connects to.
 
 type drainStage = uint32
 
@@ -95,8 +99,8 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 
 func (w *connWork) begin() (urgent bool) {
 	w.advance(stageFinishing)
-	// Tell clients that watch $quorum about the drain, so that they release their prefetched jobs. This must follow advance, or
-	// the released jobs could be sent to the same client again.
+	// Report the drain to the clients that watch the router's health at the address $quorum, so that they release their
+	// prefetched jobs. This must follow advance, or the released jobs could be sent to the same client again.
 	for l := range w.links {
 		if link, ok := l.Data.(*quorumLink); ok {
 			link.reportDrain()

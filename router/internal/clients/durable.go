@@ -32,6 +32,11 @@ const propOnClose amqp.Symbol = "posthouse:on-close"
 //  2. credit reports the client's credit, and the store calls Deliver for each message.
 //  3. outcome passes the client's dispositions to the store.
 //  4. The link ends with detached, or with Ended if the store ends it.
+//
+// If the client is attached to an edge router, the AMQP link's peer is that edge, which relays for the client.
+//
+// "Drain" has two meanings here. A client's drain flag asks the router to use up the link's credit now (AMQP 2.6.7). The drain of
+// a node or connection lets the client finish its work before the router closes the connection (see drainStage).
 type durableLink struct {
 	server  *Server
 	link    *endpoint.Sender
@@ -53,13 +58,14 @@ type durableLink struct {
 	mu       sync.Mutex
 	sub      store.Subscription // nil before subscribe, and after the link has ended
 	attached bool
-	// hasMoved is set if the attached link has had to move to a bound queue; see joinBoundQueue.
+	// hasMoved is set if the attached link has had to subscribe again, because the store replaced its queue when the queue was
+	// first bound to an exchange; see joinBoundQueue.
 	hasMoved     bool
 	ended        bool
 	blocked      bool             // the link is about to end because of an oversized message, and sends nothing more
 	name         string           // the subscription's name, once attached
 	address      string           // the subscription's address, if the store has reported it
-	stored       string           // the addresses of the backlog, which may predate an edit
+	stored       string           // current and former addresses, while messages from before an edit remain
 	shared       bool             // as last reported by the store
 	backlog      uint64           // as last reported by the store
 	backlogSince time.Time        // when the backlog became non-empty
@@ -97,8 +103,9 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	}
 	d.request.WaitsInOutage = h.waits
 	if remote.Source != nil {
-		// An edge retries its client's first attach itself. But when the edge reattaches for a client whose own link is still
-		// attached, this router must wait out an outage, because a refusal would end that client's link.
+		// During an outage of the store, this router may refuse the first attach of an edge's client, because the edge retries
+		// it. But a reattach must wait for the outage to end: the client's link to the edge is still attached, and a refusal
+		// would end that link.
 		d.request.WaitsInOutage = h.waitsInOutage(remote.Source.Address) || d.request.Reattach
 	}
 	if d.request.Owner != auth.Anonymous {
@@ -371,8 +378,8 @@ func (d *durableLink) settleSecond(handles []store.Handle, state amqp.DeliverySt
 // for Config.OutageTimeout. Such a client would otherwise wait indefinitely for the router's settlement, because AMQP has no way
 // to fail a single disposition. If progress is true, the timer restarts.
 //
-// Two kinds of link have no timer: an edge's link, because the edge applies the timeout to its own clients, and the link of a
-// client that waits during outages, whose connection outageWatch closes instead.
+// An edge's link has no timer, because the edge applies the timeout to its own clients. Nor does the link of a client that waits
+// during outages, because outageWatch closes that client's connection instead.
 func (d *durableLink) watchCommitLocked(progress bool) {
 	timeout := d.server.cfg.OutageTimeout
 	switch {
@@ -459,8 +466,8 @@ func (d *durableLink) reportCreditLocked() {
 	d.sub.Credit(d.delivered, credit, drain)
 }
 
-// carriesJobs reports whether the link's messages are jobs, which another link could receive instead. A drain of the node
-// withholds only jobs.
+// carriesJobs reports whether another consumer could process this link's messages instead. Such messages are called jobs, and a
+// draining node stops sending only jobs.
 func (d *durableLink) carriesJobs() bool {
 	endsWithLink := d.request.Volatile && !d.request.Shared
 	return !d.request.Browse && !endsWithLink

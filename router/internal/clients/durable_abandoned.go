@@ -5,9 +5,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// countFailureEvery keeps a poison message from being retried forever. If a client finishes a message and then closes in an
-// orderly way, abandoned.settle does not blame the next message. But a handler that crashes on that next message and closes its
-// connection looks the same. So every 10th delivery of a message is blamed anyway.
+// countFailureEvery keeps a poison message from being retried forever. If a client acknowledges message 7 and then closes in an
+// orderly way, abandoned.settle assumes that message 8 was only prefetched, and reports no failure for it. But a client whose
+// handler crashes on message 8 and then closes the connection looks the same. So settle reports a failure anyway on every 10th
+// delivery of a message.
 const countFailureEvery = 10
 
 // abandoned decides the outcomes of the deliveries that are unsettled when the client ends or loses its link.

@@ -9,13 +9,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Overdue revokes deliveries, that is, takes them back while the link stays attached. Overdue runs on any router with a
-// consumer's link. On an interior router, the store calls Overdue for deliveries that have exceeded the ack-timeout. On an edge,
-// the caller is package edge, which stands in for the store: either the interior router has revoked the deliveries, or the edge
-// has lost them in a failover.
+// Overdue revokes deliveries, that is, takes them back from the consumer while the link stays attached. The caller depends on the
+// kind of router:
+//   - On an interior router, the store calls Overdue for deliveries that the consumer has not acknowledged within the
+//     ack-timeout.
+//   - On an edge router, package edge stands in for the store. It calls Overdue when the interior router has revoked the
+//     deliveries, or when the edge has lost them in a failover.
 //
-// A delivery that was sent is reported as a failed attempt (3.4.5), and the store decides whether to count the failure. A
-// delivery that was never sent is released.
+// A delivery that was sent is reported to the store as a failed attempt (AMQP 3.4.5), and the store decides whether to count the
+// failure. A delivery that was never sent is released.
 //
 // A revoked delivery no longer counts against the subscription's limits. The link retains the delivery until the client sends an
 // outcome, and is detached if too many revoked deliveries accumulate.
@@ -41,13 +43,14 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	// Settle a revoked delivery only after the client's outcome. Proton and Qpid JMS process a prefetched message even if the
-	// router has settled it, but then send no outcome. The consumer would seem hung, and a transaction would commit without the
-	// acknowledgment.
+	// Leave a revoked delivery unsettled until the client sends its outcome. If the router settled first, the client libraries
+	// Proton and Qpid JMS would still process the prefetched message, but would send no outcome. The consumer would seem hung,
+	// and a transaction would commit without the acknowledgment.
 	//
-	// An anycast (balanced or closest) address has no ack-timeout, so its deliveries get here only when the edge has lost them in
-	// a failover, or the interior router has taken them back. Unless a transaction is involved, settle them immediately, so that
-	// the client learns that the publisher is no longer waiting.
+	// The exception is an anycast address (distribution balanced or closest), which sends each message to one consumer without
+	// storing it. Such an address has no ack-timeout, so its deliveries get here only when the edge has lost them in a failover,
+	// or the interior router has taken them back. Unless a transaction is involved, settle them immediately, so that the client
+	// learns that the publisher is no longer waiting.
 	awaitOutcome := transactional || !d.isAnycast()
 	revoked, deferred := d.link.Revoke(isOverdue, failed, awaitOutcome, nil)
 	stale := make(map[store.Handle]bool, len(revoked))
@@ -59,7 +62,8 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			continue
 		}
 		if d.edge != nil && sub != nil {
-			// The edge may not have passed the delivery on, so have the store repeat any gap report that the delivery carried.
+			// The edge may not have passed the delivery on to its client. If the delivery carried a gap report (a notice of
+			// dropped messages), have the store repeat the report with another delivery.
 			sub.Unseen(h)
 		}
 		d.server.metrics.overdue.Inc()
@@ -115,8 +119,8 @@ func (d *durableLink) lateOutcome(h store.Handle, state amqp.DeliveryState) {
 // flow handles a flow from the client or its edge.
 func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
-		// The edge reports that its client has answered a revoked delivery. That delivery was sent on an earlier uplink, so this
-		// link has no handle for it.
+		// The edge reports that its client has answered a revoked delivery. That delivery was sent over an earlier connection of
+		// the edge, so this link has no handle for it.
 		d.lateOutcome(store.Handle{}, nil)
 	}
 	d.credit()

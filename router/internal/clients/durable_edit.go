@@ -11,8 +11,9 @@ import (
 // An operator can edit a subscription while its links stay attached. A link may therefore receive from addresses that its source
 // does not name, and may compete with other links without having asked for sharing.
 
-// followEdit records the addresses and sharing that the store reports, and checks the user's permissions if the addresses have
-// changed. An empty address means no change. See also durableLink.stored.
+// followEdit records the store's report of the subscription's addresses and sharing, and rechecks the user's permissions if the
+// addresses have changed. address lists the current addresses; if it is empty, the addresses are unchanged. stored lists the
+// addresses of the messages in the backlog, which may include addresses that an edit has removed.
 func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
 	d.mu.Lock()
 	d.shared = properties[wire.PropShared] == true

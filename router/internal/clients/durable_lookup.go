@@ -5,8 +5,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// lookup is a link without a source, which finds a subscription by name. A JMS client unsubscribes by closing such a link, and
-// never gives credit. Any other client gives credit in order to receive. A lookup is owned by the connection's reader goroutine.
+// lookup is the state of a link that a client has attached without a source, in order to find a durable subscription by the
+// link's name. The attach does not show what the client wants. A JMS client wants to unsubscribe: it closes the link, and never
+// gives credit. Any other client wants to receive, and gives credit.
+//
+// A lookup is owned by the connection's reader goroutine.
 type lookup struct {
 	client    *clientConn
 	link      *durableLink

@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// A stored message that exceeds a receiver's max-message-size stays stored (G1). The size is checked by the router, not by the
-// shard's leader, because only the router knows the header and annotations that the delivery adds. An edge forwards its client's
-// limit to the interior router, which does the check.
+// This file handles a stored message that exceeds the max-message-size of a client's receiving link. The message is not sent, but
+// stays stored, because an accepted message must not be lost (guarantee G1). The size is checked by the router, not by the
+// shard's leader, because only the router knows the header and annotations that the delivery adds. An edge router forwards its
+// client's limit to the interior router, which does the check.
 
 const (
 	// settleGrace is how long detachWhenSettled waits for the client to make progress by receiving or settling an earlier
@@ -19,7 +20,7 @@ const (
 )
 
 // returnOversizedLocked gives a message back to the store because its size, in bytes, exceeds the link's limit. A competing
-// consumer continues with the next message. An exclusive subscriber must not skip a message (G3), so its link ends.
+// consumer continues with the next message. An exclusive subscriber must get its messages in order (G3), so its link ends.
 func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	m.Discard()
 	limit := d.request.MaxMessageSize

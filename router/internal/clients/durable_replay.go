@@ -12,6 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// This file lets a receiver replay stored messages, by naming a start position in its attach, such as "earliest" or "-2h".
+
 // propStart is the link property with the position at which a new subscription starts.
 const propStart amqp.Symbol = "posthouse:start"
 
@@ -21,10 +23,10 @@ const filterStreamOffset amqp.Symbol = "rabbitmq:stream-offset-spec"
 // withStart rewrites the attach of a receiver that has a start position into the form that the store needs, and returns the copy.
 // Any other attach is returned unchanged.
 //
-// Only a subscription can replay messages, so a non-durable receiver gets a reader: a subscription that has a random name and
-// ends with the link. A reader's max-messages and max-age default to "none", which yields the highest values that the policy
-// allows. The policy's defaults are meant for a backlog, and would cut off part of the replayed history. The store chooses
-// max-bytes.
+// Only a subscription can replay messages, so withStart requests one for a non-durable receiver. This subscription, called a
+// reader, has a random name and ends with the link. Unless the client sets max-messages and max-age, withStart sets them to
+// "none", which yields the highest values that the policy allows. Otherwise the policy's default limits would apply, which are
+// meant for an ordinary backlog, and would cut off part of the replay. The store chooses max-bytes.
 func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 	if a.Source == nil || h.edge != nil { // an edge has already rewritten its client's attach
 		return a

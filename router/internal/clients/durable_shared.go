@@ -30,15 +30,16 @@ func sharingCapabilities(requested []amqp.Symbol) []amqp.Symbol {
 	return intersect(requested, capabilityShared, capabilityGlobal)
 }
 
-// setSharing sets the fields of r that say how a link shares its subscription. capabilityGlobal means that the subscription's
-// name is not tied to a client ID. It is normally a capability of the source, but a link without a source (a lookup by name)
-// sends it as a desired capability.
+// setSharing sets r.Shared, r.Global and r.Volatile (the subscription ends with its last link) from a link's attach.
+// capabilityGlobal means that the subscription's name is not tied to a client ID. It is normally a capability of the source, but
+// a link without a source (a lookup by name) sends it as a desired capability.
 func setSharing(r *store.SubscribeRequest, a *amqp.Attach) {
 	if a.Source == nil {
 		r.Global = slices.Contains(a.DesiredCapabilities, capabilityGlobal)
 	} else if r.Shared = isShared(a); r.Shared {
 		r.Global, r.Volatile = slices.Contains(a.Source.Capabilities, capabilityGlobal), !isDurable(a)
 	} else {
+		// A reader is the subscription through which a non-durable receiver replays messages (withStart). It ends with the link.
 		r.Volatile = isReader(a)
 	}
 }

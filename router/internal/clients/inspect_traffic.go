@@ -67,7 +67,8 @@ func (srv *Server) Traffic(maxAddresses int) Traffic {
 	return t
 }
 
-// The open connections and the totals of the closed ones are read under one lock, so that each connection counts exactly once.
+// all returns the open connections, and the traffic totals of the closed ones. Both are read under one lock, so that each
+// connection counts exactly once.
 func (l *connectionList) all() ([]*connectionEntry, trafficTotals) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -12,6 +12,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
+// This file limits the connections, links and memory of clients, so that one user cannot exhaust the node. Each resource is
+// charged to an account in the node's ledger (account.Ledger), which refuses a charge that exceeds a limit.
+//
+// Two kinds of connection are not ordinary clients. An edge is a router that connects to this router on behalf of its own
+// clients. A bridge moves messages to or from an external broker or another cluster.
+
 func (srv *Server) errTooManyConnections() *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 		"node %s has reached its limit of %d client connections (amqp.max-connections)", srv.cfg.Node, srv.cfg.MaxConnections)
@@ -23,8 +29,9 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	// Edges and bridges are admitted even at Config.MaxConnections, so that a flood of clients cannot lock them out.
 	if h.edge != nil {
 		h.account = srv.ledger.Unlisted(h.memoryUser(c))
-		// The ledger denies the last tenth of each bound to a user who holds more than half. An edge serves many users, so its
-		// connection gets a system account, which is exempt. clientConn.payer charges the edge's receivers to their own users.
+		// The ledger denies the last 10% of a node-wide limit to a user who holds more than half of that limit. An edge serves
+		// many users, so its connection gets a system account, which is exempt from that rule. clientConn.payer charges the
+		// edge's receivers to their own users.
 		if err := c.SetAccount(srv.ledger.Unlisted("$edge")); err != nil {
 			return srv.overLimit(refusedConnections, err)
 		}

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Logins (G13). Package auth checks the credentials. This file offers the SASL mechanisms, and identifies the auth.Actor of a
-// connection.
+// This file logs clients in (G13). It chooses the SASL mechanisms to offer, and passes the credentials to package auth, which
+// checks them. It also builds a connection's auth.Actor, which says who is acting and from where.
 
 // authentication returns the SASL settings for one client connection.
 func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {

@@ -46,8 +46,8 @@ func retryAttach(l endpoint.Link, attach func()) {
 }
 
 // outageWatch closes the connections that are waiting for an outage to end, once the router has had no quorum for
-// Config.OutageTimeout (30 s), because another node may have a quorum. An edge looks for such a node itself, so an edge's clients
-// keep waiting. Only Server.Tick uses outageWatch.
+// Config.OutageTimeout (30 s). The clients can then reconnect to another node, which may have a quorum. An edge router looks for
+// such a node itself, so an edge's clients keep waiting. Only Server.Tick uses outageWatch.
 type outageWatch struct {
 	server    *Server
 	lastSweep time.Time
@@ -70,7 +70,8 @@ func (w *outageWatch) tick(now time.Time) {
 }
 
 // closeIfWaiting closes the connection if an attach, a publish or an acknowledgment is waiting for the outage to end. Other
-// connections stay open, because they may be carrying direct traffic (G9).
+// connections stay open, because they may be carrying direct (unstored) messages, which must keep flowing without a quorum
+// (guarantee G9).
 func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 	h.mu.Lock()
 	links := slices.Collect(maps.Keys(h.links))
@@ -87,8 +88,9 @@ func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 	}
 }
 
-// WaitsForRecovery reports whether the link is waiting without a timeout: either for an outcome in mode second to be committed,
-// or to join the bound queue that has replaced the link's queue.
+// WaitsForRecovery reports whether the link is waiting for the store without a timeout. Either an acknowledgment in settle mode
+// second is not committed yet, or the link's queue has been replaced by a queue that is bound to an exchange, and the link has
+// not joined the new queue yet (see joinBoundQueue).
 func (d *durableLink) WaitsForRecovery() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

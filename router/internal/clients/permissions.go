@@ -16,8 +16,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// The permissions of links (G13). A link is authorized when it attaches, and again whenever the connection's permissions change.
-// Package forward authorizes individual messages, and the store refuses to create a subscription without the permission to do so.
+// This file enforces the permissions of links (guarantee G13). A link is authorized when it attaches, and again whenever the
+// connection's permissions change. Two checks happen elsewhere: package forward authorizes individual messages, and the store
+// checks the permission to create a subscription.
 
 // AuthChanged applies new users, roles and grants to all connections.
 func (srv *Server) AuthChanged() {
@@ -92,8 +93,10 @@ func (h *clientConn) reauthorizeLink(l endpoint.Link) {
 	}
 }
 
-// permissionsOf returns the permissions that apply to a link. An edge's receiver has the permissions of the user that the edge
-// names. An edge's sender carries the messages of all the edge's users, and so has the permissions of the edge as a whole.
+// permissionsOf returns the permissions that apply to a link. Normally these are the connection's permissions. The exception is
+// an edge router, whose one connection serves many users: a link on which the edge receives has the permissions of the user that
+// the edge names in the attach. A link on which the edge sends carries the messages of all the edge's users, and so has the
+// permissions of the edge as a whole.
 func (h *clientConn) permissionsOf(l endpoint.Link) *auth.Permissions {
 	if _, receives := l.(*endpoint.Sender); receives && h.edge != nil {
 		owner, _ := l.Remote().Properties[wire.PropEdgeOwner].(string)

@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// How long a starting router lets connections wait for the cluster's policy. The wait depends on whether the router has persisted
-// a policy in an earlier run, or has only the policy in its configuration. After the wait, the router serves connections with the
-// policy that it has, because direct traffic must flow without a quorum (G9).
+// How long a starting router lets connections wait for the cluster's policy, which holds the rules for addresses and users. The
+// wait depends on whether the router has persisted a policy in an earlier run, or has only the policy in its configuration. After
+// the wait, the router serves connections with the policy that it has, because messages that need no storage must flow even
+// without a quorum (G9).
 const (
 	// This wait is short, because a persisted policy is wrong only if the policy changed while the node was down.
 	persistedPolicyWait  = 2 * time.Second
@@ -18,7 +19,7 @@ const (
 )
 
 // policyGate keeps new connections waiting until a starting router has heard from its cluster. Otherwise the router would treat
-// queues as topics, apply no caps, and not know the users.
+// queues as topics, not cap the limits that clients request, and not know the users.
 //
 // Whole connections wait, rather than single links, so that a client's attaches and first messages stay in order.
 type policyGate struct {

@@ -8,15 +8,17 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// Receivers of a queue. The store holds a queue's messages, and the receivers at all nodes compete for them. The store therefore
-// serves these receivers like durable subscribers, and they get no direct copies. When a policy turns a topic into a queue or the
-// reverse, the existing receivers are detached, so that the clients attach again as the right kind of receiver.
+// This file attaches receivers to queues. The store holds a queue's messages, and the receivers at all nodes compete for them.
+// The store therefore serves these receivers like durable subscribers (durableLink). A non-durable receiver of a topic
+// (consumer), in contrast, gets its messages directly from the router. When a policy turns a topic into a queue or the reverse,
+// the existing receivers are detached, so that the clients attach again as the right kind of receiver.
 
-// attachQueue attaches a receiver to the queue at its address, as a browser if the distribution-mode is copy and otherwise as a
-// consumer. If the link is already attached to a topic, the caller passes the link's old consumer, and otherwise nil.
+// attachQueue attaches a receiver to the queue at its address. With the distribution-mode copy, the receiver browses the queue,
+// and otherwise it consumes. direct is nil, unless the link is already attached as a topic receiver and is moving to the queue
+// (see joinQueue). direct is then the link's old consumer.
 func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
-	// An edge treats an anycast (balanced or closest) address like a queue, but such an address stores nothing, so refuse
-	// browsers and selectors.
+	// An anycast address (distribution balanced or closest) sends each message to one receiver. An edge router treats such an
+	// address like a queue, but the address stores nothing, so refuse browsers and selectors.
 	if h.server.uplink != nil && h.server.uplink.IsAnycast(remote.Source.Address) {
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
@@ -59,8 +61,8 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	return nil
 }
 
-// joinBoundQueue subscribes again after the receiver's queue has got its first binding to an exchange, which replaces the queue
-// with a bound queue. The client's link stays attached.
+// joinBoundQueue subscribes again after the receiver's queue has been bound to an exchange for the first time. That first binding
+// replaces the plain queue in the store with a new one, the bound queue. The client's link stays attached.
 func (d *durableLink) joinBoundQueue() {
 	d.mu.Lock()
 	d.sub = nil
@@ -77,8 +79,9 @@ func (d *durableLink) detachUnlessQueue() {
 	}
 }
 
-// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint address (an address routed
-// through an external broker). isFirst is true if the policy is the first that the router has received from the cluster.
+// detachStaleLinks detaches the receivers of each address whose kind a new policy has changed. The kinds are topic, queue and
+// waypoint address (an address routed through an external broker). isFirst is true if the policy is the first that the router has
+// received from the cluster.
 func (srv *Server) detachStaleLinks(isFirst bool) {
 	for _, d := range srv.queueLinks.List() {
 		d.detachUnlessQueue()

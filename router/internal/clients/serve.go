@@ -19,7 +19,9 @@ func (srv *Server) ServeClient(ctx context.Context, nc net.Conn, scheme string) 
 	connCtx, done, refusal := srv.drainer.add(ctx, &h.work)
 	if refusal == nil {
 		defer done()
-		srv.policyGate.wait(connCtx) // Wait before the handshake, because the SASL mechanisms depend on whether there are users.
+		// A starting router must first hear from its cluster. Wait for that before the handshake, because the SASL mechanisms to
+		// offer depend on whether the cluster has users.
+		srv.policyGate.wait(connCtx)
 	}
 	login := srv.cfg.Guard.LoginContext(srv.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := srv.EndpointConfig()
@@ -76,17 +78,18 @@ const clientWindow = 1 << 20
 // MiB takes 4,096 frames of 64 KiB.
 const maxClientWindowFrames = 4200
 
-// ServeEdge serves the connection of an edge router, which is drained like a client's.
+// ServeEdge serves the connection of an edge router until the connection ends. At shutdown, an edge gets time to finish its
+// work, as a client does (see drainer).
 func (srv *Server) ServeEdge(ctx context.Context, nc net.Conn) {
 	h := srv.newClientConn()
 	h.work.isEdge = true
 	drain, done, refusal := srv.drainer.add(ctx, &h.work)
 	if refusal != nil {
-		srv.edges.Refuse(ctx, nc, refusingHandler{err: refusal}) // the edge tries its other uplinks
+		srv.edges.Refuse(ctx, nc, refusingHandler{err: refusal}) // the edge then tries another interior router
 		return
 	}
 	defer done()
-	srv.policyGate.wait(drain) // the edge tries its other uplinks meanwhile
+	srv.policyGate.wait(drain) // the edge tries other interior routers meanwhile
 	srv.edges.Serve(ctx, drain, nc, func(conn *edgeserver.Conn) endpoint.Handler {
 		h.edge = conn
 		return h

@@ -9,7 +9,8 @@ import (
 
 // ownedTemporaries holds the exclusive temporary addresses of one connection, which JMS calls temporary queues and topics. Only
 // the owning connection may receive from such an address. The address is deleted when the link that created it is closed, or when
-// the connection ends. Because an address can outlive the creating link, each address takes a separate slot of Config.MaxLinks.
+// the connection ends. An address outlives a creating link that is detached without being closed, so each address counts as one
+// more link against Config.MaxLinks.
 //
 // An ownedTemporaries is owned by the connection's reader goroutine.
 type ownedTemporaries struct {

@@ -18,6 +18,8 @@ func (h *clientConn) attachCoordinator(l *endpoint.Receiver) *amqp.Error {
 	}
 	h.claimName(l)
 	if !h.transactions.InUse() {
+		// The connection starts using transactions. A rollback must not lose messages, so from now on its non-durable receivers
+		// get released messages again.
 		for _, other := range h.named {
 			if c, ok := other.Data().(*consumer); ok {
 				c.EnableRedelivery()
@@ -50,8 +52,9 @@ func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	}
 	taken := h.transactions.Outcome(d, o)
 	if taken && stored != nil {
-		// The outcome is not committed yet, so treat the message as requeued. If the link is lost now, abandoned.settle then does
-		// not blame the next message, which was only prefetched.
+		// When a link is lost, abandoned.settle blames the oldest unsettled message for the crash, unless the client has just
+		// requeued an earlier message. This outcome is not committed yet, so record it as a requeue. Otherwise a crash now would
+		// be blamed on the next message, which was only prefetched.
 		stored.abandoned.observe(d.Handle, amqp.Released{})
 	}
 	return taken

@@ -32,9 +32,9 @@ func (m *Message) ForClient() (head, tail []byte) {
 	return m.head, m.body()
 }
 
-// Redelivered marks the message as a redelivery (G4): it clears first-acquirer, and adds failures to the delivery-count. It edits
-// a copy of a head from ForClient or ForWildcard. The new head is nil if nothing changes, and is not charged to the memory
-// budget.
+// Redelivered returns the message marked as a redelivery (G4): it clears first-acquirer, and adds failures to the delivery-count.
+// first is the head that ForClient or ForWildcard returned, and is not modified. The new head is nil if nothing changes, and is
+// not charged to the memory budget.
 func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -53,8 +53,9 @@ func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte)
 	return head, m.body()
 }
 
-// WithGap adds a gap annotation to a copy of a head from ForClient, ForWildcard or Redelivered. The new head is nil if the
-// message cannot be edited, and is not charged to the memory budget.
+// WithGap returns the message with a gap annotation, which tells the client that messages were dropped before this delivery.
+// first is the head that ForClient, ForWildcard or Redelivered returned, and is not modified. The new head is nil if the message
+// cannot be edited, and is not charged to the memory budget.
 func (m *Message) WithGap(first []byte, gap amqp.Map) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -77,8 +78,9 @@ func (m *Message) scanSentHead(s *amqp.Sections, head []byte) bool {
 	return m.format == wire.FormatAMQP && (len(head) == 0 || s.Scan(head) == nil)
 }
 
-// AddAddress encodes a head with an annotation that names address, caches that head for ForWildcard, and returns its size in
-// bytes. Only the first call writes to m.
+// AddAddress prepares the message for subscribers to a wildcard pattern, who need to know the address of each message. It encodes
+// a head with an annotation that names address, caches that head for ForWildcard, and returns the head's size in bytes. Only the
+// first call writes to m.
 func (m *Message) AddAddress(address string) (size int) {
 	if m.addressedHead != nil || m.format != wire.FormatAMQP {
 		return len(m.addressedHead)

@@ -14,11 +14,11 @@ import (
 // annotationGap is the message annotation that reports the messages dropped before a delivery.
 const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 
-// StoredHead prepares a stored message for delivery. The client gets head followed by tail, in the returned message format. head
-// is appended to b, and consists of the message's header and annotations with these updates:
+// StoredHead prepares a stored message for delivery. The client gets head followed by tail, in the returned message format. tail
+// is the unchanged rest of m.Payload. head is appended to b, and consists of the header and the annotations, with these updates:
 //   - delivery-count, first-acquirer (3.2.1) and the remaining TTL
 //   - the annotations that consumers have added with the outcome modified
-//   - the message's sequence number, time and address, and the gap report
+//   - the message's sequence number, time and address, and the report of dropped messages (annotationGap)
 //
 // A message that is not in the standard AMQP format cannot be edited, and is returned entirely in tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
@@ -45,8 +45,9 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	}
 	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
 	h.FirstAcquirer = !m.Redelivered
-	// Another consumer may have had a stale message, so mark it as a redelivery. A forwarding rule needs no mark, because its
-	// target detects duplicates by the stamp.
+	// m.Stale means that the store may have given the message to another consumer while it waited in this router, so mark it as a
+	// redelivery. A message that is being forwarded to another cluster needs no mark, because that cluster detects duplicates by
+	// m.Stamp.
 	if m.Stale && m.Stamp == nil {
 		h.DeliveryCount += min(1, math.MaxUint32-h.DeliveryCount)
 		h.FirstAcquirer = false

@@ -12,10 +12,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// This file decides what an edge router does with a publish: pass it to the interior router, deliver it only to the edge's own
+// (local) clients, make it wait, or reject it. The difficulty is that the edge gives local subscribers their copies without
+// waiting for the interior router, and cannot recall a copy if the interior router then rejects the message.
+
 // partitionState holds what Admit needs to decide about a publish: how long the edge has had no interior router, and the status
 // of each address (see addressState). An outage has three phases:
 //  1. For disconnectTimeout (3 s) after losing the connection, the edge expects to reconnect, and publishes wait for their
-//     outcomes. On an ordinary topic, the edge's own (local) clients still get their copies.
+//     outcomes. On an ordinary topic, local clients still get their copies.
 //  2. The edge then counts as disconnected. Topics work among local clients unless the policy forbids that, and publishes to
 //     durable (stored) addresses keep waiting.
 //  3. After requestTimeout (30 s), Admit rejects publishes to durable addresses. If a message has store.WaitForRecovery, package
@@ -117,8 +121,8 @@ var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 // subscribers. Local clients get their copies immediately, but a rejected message must not reach any client. So before the first
 // local copy for an address, the edge asks whether the interior router would reject publishes to that address.
 //
-// While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other publish
-// follows the address's policy (isolated) and the partition rules of package forward.
+// While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other publish goes
+// only to local clients, unless the address's policy forbids that (isolated: refuse).
 func (u *Uplink) Admit(address string) store.Admission {
 	// Here store.Durable means only that the message is passed to Uplink.Publish, not that it is stored.
 	h := u.partition.status(address)
@@ -242,7 +246,7 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 // outage the edge cannot look up queues, so a receiver attaches as if to a topic, and joins the queue as soon as the edge learns
 // of the queue.
 //
-// The result can be true only within disconnectTimeout of the status that reported the queue. Later, the queue may have been
+// The result is false once the status that reported the queue is older than disconnectTimeout. By then the queue may have been
 // removed, and the receivers may be ordinary topic subscribers.
 func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	if h.queueAt.IsZero() || time.Since(h.queueAt) > u.partition.timeout {
@@ -253,8 +257,9 @@ func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	return u.interest[address]
 }
 
-// holdsUnsent reports whether a disconnected edge keeps the unsent store.WaitForRecovery messages of an address waiting. It does
-// so unless local clients may have copies, or the policy says to reject the messages.
+// holdsUnsent reports whether a disconnected edge lets the unsent messages of an address keep waiting for an interior router, if
+// they ask for that with store.WaitForRecovery. The messages cannot wait if local clients may have copies, or if the policy says
+// to reject them.
 func (u *Uplink) holdsUnsent(address string) bool {
 	return !u.hasLocalReceivers(address) && !u.rejectsIsolated(address)
 }
@@ -280,7 +285,7 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 	}
 	if u.durable(address) {
 		// The message may or may not have been stored, so the result is unknown. On a durable address, a copy at a local client
-		// is not enough for the outcome accepted (G1).
+		// is not enough for the outcome accepted, which promises that the message is stored (guarantee G1).
 		ifSent.Result = store.Result{Kind: store.Unknown}
 		ifSent.mustBeCounted = false
 	}

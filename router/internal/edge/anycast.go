@@ -8,11 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// localAnycast keeps balanced and closest addresses working among the clients of a disconnected edge. It picks a consumer for
-// each message, as the interior router normally does. It delivers through the consumer's existing subscription, so consumers stay
-// attached when the connection is lost or regained.
+// localAnycast keeps anycast addresses working among the clients of an edge that has lost its interior router. An anycast address
+// (distribution balanced or closest) gives each message to a single consumer, which the interior router normally picks. During
+// the outage, localAnycast picks among the edge's own consumers. It delivers through the consumer's existing subscription, so
+// consumers stay attached when the connection is lost or regained.
 //
-// Large messages wait for the interior router. So do messages to an address with a broker rule, which must not bypass the broker.
+// Large messages wait for the interior router. So do messages to an address that a broker rule connects to an external broker,
+// because these messages must not bypass that broker.
 type localAnycast struct {
 	uplink *Uplink
 

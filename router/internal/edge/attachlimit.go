@@ -8,10 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// attachLimiter limits a connection to wire.MaxPendingAttaches unanswered attaches, each of which occupies a slot. An interior
-// router that is low on memory refuses every attach, and ends a session that has too many refused links
-// (endpoint.Config.MaxRefusedLinks). Without the limit, a burst of attaches could cost the edge the session that all publishers
-// share.
+// attachLimiter limits the unanswered attaches on an edge's connection to its interior router. There are wire.MaxPendingAttaches
+// slots, and each unanswered attach occupies one.
+//
+// The limit protects the session that all of the edge's publishers share. An interior router that is low on memory refuses every
+// attach, and ends a session that has too many refused links (endpoint.Config.MaxRefusedLinks). Without the limit, a burst of
+// attaches could therefore end the shared session.
 type attachLimiter struct {
 	mu      sync.Mutex
 	pending map[linkOwner]time.Time // when each attach was sent

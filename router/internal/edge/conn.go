@@ -14,8 +14,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// uplinkConn handles one connection to an interior router. Besides the links of publishers and subscriptions, the connection has
-// control links (for state such as policies), packet links (for the waypoint's requests) and a direct link (for direct messages).
+// uplinkConn handles one connection from this edge router to an interior router. Besides the links of publishers and
+// subscriptions, the connection has control links (for state such as policies), packet links (for requests to the waypoints,
+// which are the cluster's stores) and a direct link (for messages that are routed without being stored).
 type uplinkConn struct {
 	endpoint.BaseHandler
 	uplink  *Uplink
@@ -63,7 +64,8 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 	uc.name = name
 	uc.uplink.mu.Lock()
-	// Create the connection's entry now, because TemporaryDeleted queues its reports only for connections that have an entry.
+	// TemporaryDeleted reports a deleted temporary address only on the connections that have an entry in deletedUpdates, so
+	// create the entry now.
 	uc.uplink.deletedUpdates[uc.key()] = map[string]bool{}
 	uc.uplink.mu.Unlock()
 	s, e := c.Begin()
@@ -93,7 +95,8 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 }
 
-// Attached passes a link to its linkOwner, or accepts a link that the interior router opens for large messages.
+// Attached passes a link to the publisher or subscription that requested it (its linkOwner), or accepts a link that the interior
+// router opens for large messages.
 func (uc *uplinkConn) Attached(l endpoint.Link) {
 	r, isReceiver := l.(*endpoint.Receiver)
 	opensStream := isReceiver && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream
@@ -223,8 +226,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		// Keep the status only if the address has a publisher, because nothing else would update or remove it.
 		if u.publishers[primaryKey(address)] != nil {
 			first = u.partition.setStatus(address, up, uc.number) || first
-			// A partitioned interior router may not know every durable address, so the edge does not persist "not durable" from
-			// such a router.
+			// An interior router without a quorum may not know every durable address (one whose messages must be stored), so the
+			// edge does not persist "not durable" from such a router.
 			if up.Durable || msg.PartitionedFor == 0 {
 				u.state.SetDurable(address, up.Durable)
 			}

@@ -1,4 +1,5 @@
-// Package edge implements the uplink of an edge router, which is the edge's single connection to an interior router.
+// Package edge implements the uplink of an edge router. An edge serves clients but stores no messages, and reaches the rest of
+// the network through the uplink, its single connection to an interior router.
 //
 // [Uplink] implements [store.Store], so the rest of the edge treats the network as its store. The Uplink passes publishes
 // (publish.go) and subscriptions (subscription.go) to the interior router on separate links. When the connection is lost, the
@@ -13,9 +14,11 @@
 //
 //   - local client: a client of this edge. A local copy is a message that the edge delivers from one local client to another,
 //     without the interior router.
-//   - interest: the addresses that local clients receive from. The interior router sends the edge their direct messages.
-//   - control, packet and direct links: the links that every uplink has. They carry state (wire.FromEdge and wire.ToEdge), the
-//     waypoint's requests to other nodes with their responses, and direct messages for the edge.
+//   - interest: the addresses that local clients receive from. The interior router sends the edge the direct messages for these
+//     addresses, which are the messages that are routed without being stored.
+//   - control, packet and direct links: the links that every uplink has. Control links carry state (wire.FromEdge and
+//     wire.ToEdge). Packet links carry the waypoint's requests to other nodes, and the responses. Direct links carry direct
+//     messages for the edge.
 //   - active connection: the connection in use (Uplink.conn). A candidate is an interior router that the edge tries to dial.
 //   - switch: a planned move to a better interior router, while the old connection still works (failover.go).
 //   - disconnected: without a connection for disconnectTimeout (3 s). The edge then serves its clients locally where it can. In
@@ -23,8 +26,8 @@
 //
 // Publishing:
 //
-//   - durable address: the glossary's stored address.
-//   - anycast address: a balanced or closest address.
+//   - durable address: an address whose publishes must be stored. The glossary calls it a stored address.
+//   - anycast address: an address whose distribution is balanced or closest, so that each message goes to one receiver.
 //   - admission: the decision to pass a publish on, to deliver it only locally, to make it wait or to reject it ([Uplink.Admit]).
 //   - status: how the interior router would admit a publish to an address (addressState). The edge needs the status before it
 //     gives out local copies, because a copy cannot be recalled.

@@ -15,6 +15,9 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
+// An edge router reaches the network through one connection to an interior router. This file chooses that router, and switches to
+// another when the connection fails or a better router is available. An uplink is the address of one such router.
+//
 // An edge dials Options.Uplinks in order of preference, dialStagger (300 ms) apart, and uses the first interior router that
 // responds. Every 7.5 to 22.5 s, the edge then looks for a better router (see Uplink.candidates). A planned switch has these
 // steps, which keep redeliveries and resends to a minimum:

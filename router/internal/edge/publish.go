@@ -20,14 +20,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// uplinkPublisher sends one user's messages to one address, numbered and in order, on one link. A message stays queued until it
-// gets an outcome or times out, and is resent if the link is lost.
+// uplinkPublisher forwards the messages of this edge router's clients to the interior router. Each uplinkPublisher sends one
+// user's messages to one address, numbered and in order, on one link. A message stays queued until it gets an outcome or times
+// out, and is resent if the link is lost.
 //
 // For example, messages 7 to 9 are sent, and only 7 has an outcome at a failover. The edge resends 8 and 9 with the same numbers.
 // It sets wire.PropEdgeResent to 9 in the attach, to warn that messages up to 9 may be duplicates.
 //
-// The interior router throttles a link as a whole, so users must not share a link (G15). The first user of an address gets the
-// primary publisher, whose link also keeps the addressState up to date. Each further user gets a secondary publisher.
+// The interior router throttles a link as a whole, so on a shared link one user could stall the others (G15). The first user of
+// an address therefore gets the primary publisher, and each further user gets a secondary publisher. The primary link also
+// receives the address's status (addressState), which says whether the address is durable and whether publishes are refused.
 type uplinkPublisher struct {
 	uplink *Uplink
 	publisherKey
@@ -89,7 +91,8 @@ func (up *uplinkPublisher) invalidateStatus() {
 	}
 }
 
-// pendingPublish is a message without a result.
+// pendingPublish is a message that waits for its result. The result is the answer that the edge reports for the publish, and
+// comes from the interior router's outcome or from a timeout.
 type pendingPublish struct {
 	store.Publish
 	number uint64
@@ -480,9 +483,9 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	mayRetry := (wasAttached && !isAddressGone(d.Err)) || d.Err == nil
 	if mayRetry {
 		up.retryAt = now.Add(200 * time.Millisecond)
-		// If the interior router reports unknown outcomes, stop resending the messages that are older than requestTimeout, and
-		// report their result as unknown. Keep resending store.WaitForRecovery messages, because later messages would otherwise
-		// overtake them (G3).
+		// wire.InfoOutcomeUnknown in the detach means that the interior router does not know the outcome of some sent messages.
+		// Stop resending those that are older than requestTimeout, and report their result as unknown. Keep resending
+		// store.WaitForRecovery messages, because later messages would otherwise overtake them (G3).
 		hasExpired := func(p *pendingPublish) bool {
 			return p.sent && p.Wait != store.WaitForRecovery && now.Sub(p.since) > requestTimeout
 		}
@@ -594,8 +597,9 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent
 	late := func(p *pendingPublish) bool {
 		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
 	}
-	// Count a message that may have reached only local clients, so that durable subscriptions later report a gap. The message
-	// stays queued until counting succeeds. Call CountPartitioned last, so that only timed-out messages are counted.
+	// due reports whether p gets the result f now. If f.mustBeCounted is set, the message may have reached only local clients,
+	// and stays queued until CountPartitioned has counted it, so that durable subscriptions later report a gap. Call
+	// CountPartitioned last, so that only timed-out messages are counted.
 	due := func(p *pendingPublish, f timeoutResult) bool {
 		isHeld := holdsUnsent && !p.sent && p.Wait == store.WaitForRecovery
 		hasTimedOut := late(p) || (f.appliesImmediately && !isHeld)

@@ -12,11 +12,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// largePublish sends one large message to the interior router, on a separate link and session so that other messages are not
-// blocked. Meanwhile, package publisher delays the client's later messages to the address.
+// largePublish sends one large message from this edge router to its interior router, while the message is still arriving from the
+// client. The message travels on a separate link and session so that other messages are not blocked. Meanwhile, package publisher
+// delays the client's later messages to the address.
 //
-// Payload is only the first part of the message. The tail (the rest, which is still arriving from the client) can be read only
-// once, so the message is retried only if sending has not begun.
+// Payload is only the first part of the message. The rest, called the tail, can be read only once, so the message is retried only
+// if sending has not begun.
 type largePublish struct {
 	store.Publish
 	uplink *Uplink
@@ -33,7 +34,8 @@ type largePublish struct {
 
 func (u *Uplink) publishLarge(p store.Publish) {
 	x := &largePublish{Publish: p, uplink: u, since: time.Now()}
-	// Mark the address's primary publisher as used. If it expired, the edge would forget the address's status.
+	// Locking the address's uplinkPublisher marks it as used, which keeps it from expiring. That publisher maintains the
+	// address's status (whether the interior router would admit a publish), which the edge must not forget.
 	u.lockPublisher(p.Address).mu.Unlock()
 	u.mu.Lock()
 	u.large[x] = struct{}{}
@@ -181,9 +183,9 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	case linked:
 		// The link may still get credit.
 	case late || (ifUnsent.appliesImmediately && !isHeld):
-		// The wait for a link is over, and no interior router has received the message. If the edge's own clients may have
-		// received the message, first count it, so that durable subscriptions later report a gap. If counting fails, a later tick
-		// retries.
+		// The wait for a link is over, and no interior router has received the message. If the message may have reached only the
+		// edge's own clients, count it with CountPartitioned before reporting the result, so that durable subscriptions are later
+		// told that they missed a message. If counting fails, a later tick retries.
 		if !ifUnsent.mustBeCounted || u.CountPartitioned(lp.Address) {
 			lp.end(&ifUnsent.Result)
 		}

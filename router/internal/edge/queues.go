@@ -98,8 +98,8 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 		refusal = wire.DecodeRefusal(status.Refusal)
 	}
 	q.mu.Lock()
-	// If the queue exists, every lookup is answered. Otherwise, a lookup that asks for creation is answered only by the response
-	// for its own user.
+	// If the queue exists, the response answers every lookup. Otherwise a lookup that asks to create the queue stays pending,
+	// unless the response is about that lookup's user (status.Creator).
 	answered := q.removeLocked(address, func(l queueLookup) bool { return status.Queue || l.creator == "" || l.creator == status.Creator })
 	if refusal != nil {
 		delete(q.unsent, address)
@@ -126,8 +126,8 @@ func (q *queueLookups) expire(now time.Time) {
 }
 
 func (l queueLookup) finish(queue bool, err *amqp.Error) {
-	// A failure to create the queue concerns only a lookup that requested creation. An outage also fails a lookup that requires a
-	// queue, because the address's type remains unknown.
+	// Lookups for the same address share a response, so err may be about another caller's attempt to create the queue. Pass err
+	// on only if this lookup asked for creation, or if it requires a queue and an outage has left the address's type unknown.
 	isConcerned := l.creator != "" || (l.required && store.IsOutage(err))
 	if !isConcerned {
 		err = nil

@@ -1,16 +1,18 @@
 package edge
 
-// State persists what an edge needs while it is disconnected. No method blocks.
+// State persists what an edge router needs in order to serve its own clients while it is disconnected from the cluster. No method
+// blocks.
 type State interface {
 	// Policies returns the last document given to SetPolicies, or nil. An edge without policies cannot distinguish topics from
 	// queues, so while disconnected it rejects publishes to both.
 	Policies() []byte
 	SetPolicies(document []byte) error
-	// Durable returns the last value given to SetDurable for the address.
+	// Durable reports whether messages to the address must be stored, as last recorded by SetDurable.
 	Durable(address string) bool
 	SetDurable(address string, durable bool)
-	// CountPartitioned counts a message that only the edge's own clients receive, so that durable subscriptions can later report
-	// a gap. If it returns false, the publish must wait. The function given to OnChange is called when a retry may succeed.
+	// CountPartitioned counts a message that cannot reach the cluster, and goes only to the edge's own clients. The count lets
+	// durable subscriptions report later that they may have missed messages. If CountPartitioned returns false, the publish must
+	// wait. The function given to OnChange is called when a retry may succeed.
 	CountPartitioned(address string) bool
 	OnChange(func())
 	// Report sends the counts of CountPartitioned to the cluster. It is called periodically while the edge is

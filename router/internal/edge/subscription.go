@@ -14,9 +14,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// subscription proxies a client's receiver on a durable subscription, a queue, or a balanced or closest address. Each
-// subscription has a separate link and session to the interior router, and reattaches after a failover. Unsettled deliveries do
-// not survive a failover: the edge revokes them (takes them back from the client), and the store redelivers the messages (G4).
+// subscription connects a consumer at this edge to the interior router that the edge is connected to. The consumer receives from
+// a durable subscription, a queue, or an address that gives each message to only one consumer (balanced or closest). Messages
+// flow from the interior router to the client, and the client's credit and outcomes flow back.
+//
+// Each subscription has a separate link and session to the interior router, and reattaches after a failover. Unsettled deliveries
+// do not survive a failover: the edge revokes them (takes them back from the client), and the store redelivers the messages (G4).
 type subscription struct {
 	uplink    *Uplink
 	request   store.SubscribeRequest
@@ -29,7 +32,8 @@ type subscription struct {
 	conn       *uplinkConn        // the link's connection, set when the attach is sent; may be nil
 	link       *endpoint.Receiver // nil until attached
 	unanswered *endpoint.Receiver // the link while the attach response is outstanding
-	// A link that the next attach may displace, normally this client's link from before a failover.
+	// The store's name for a link from which the next attach may take over the subscription. That is normally this client's own
+	// link from before a failover.
 	earlierLink string
 	attached    bool // consumer.Attached has been called
 	shared      bool // the interior router has reported that the subscription is shared

@@ -9,10 +9,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// While the edge has no connection, a client may detach, and another link may take over the same durable subscription. The
-// interior router must learn of these events in order. So the local links on a durable subscription form a chain: Uplink.holders
-// has the newest link (the holder), and subscription.previous points to each link's predecessor. A link attaches only after its
-// predecessors have ended.
+// An edge router relays each client's link on a subscription over a link of its own to an interior router. This file ends such
+// links.
+//
+// While the edge has no connection to an interior router, a client may detach, and another link may take over the same durable
+// subscription. The interior router must learn of these events in order. So the local links on a durable subscription form a
+// chain: Uplink.holders has the newest link (the holder), and subscription.previous points to each link's predecessor. A link
+// attaches only after its predecessors have ended.
 //
 // For example, during an outage link A closes, which deletes the subscription, and link B attaches with the same name. After
 // reconnecting, the edge attaches and closes A, and only then attaches B. In the opposite order, A would delete B's subscription.
@@ -26,7 +29,8 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	// Decide whether x becomes the holder:
 	//   - A link on a queue or shared subscription never does.
 	//   - Any other link does if there is no live holder.
-	//   - x replaces a live holder only if x has the same address, still has a client, and is not a lookup.
+	//   - x replaces a live holder only if x has the same address, still has a client, and is not a lookup (which only finds
+	//     the subscription, and receives nothing).
 	//
 	// u.mu is not held here, because isEnding locks subscription.mu, which comes first in the lock order.
 	steals := before != nil && !x.request.Lookup && !x.hasOtherAddressThan(before) && !x.request.ClientHasLeft()
@@ -153,9 +157,10 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.done = done
 	sub.endedAt = time.Now()
 	link := sub.link
-	// Normally, detach without waiting for the attach response, so that the attach cannot take over the subscription after the
-	// client has left. Wait only if the close may delete a subscription that is shared or that the client has used, because that
-	// takes a fully attached link.
+	// The interior router may not have answered the edge's attach yet (sub.unanswered). Normally, detach at once anyway, so that
+	// the attach cannot take over the subscription after the client has left. The exception is a close that may delete a
+	// subscription that is shared or that the client has used. Such a deletion needs a fully attached link, so wait for the
+	// answer.
 	needsAttachedLink := (sub.request.Shared || sub.attached) && !sub.nothingToReportLocked()
 	if link == nil && !needsAttachedLink {
 		link = sub.unanswered
@@ -214,8 +219,9 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 }
 
 // confirmTakeover reports whether to retry an attach that was refused because it would displace another link. The interior router
-// refuses at first, because a delayed attach could evict a client that has since attached elsewhere (G16). If the client is still
-// here, the retry names the link to displace.
+// always refuses the first attempt, because the attach may be stale: its client may have given up and reconnected elsewhere, and
+// the attach would evict that client's new link (G16). If the client is still connected to this edge, the attach is not stale,
+// and the retry names the link to displace.
 func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 	if err == nil {
 		return false
@@ -261,8 +267,8 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	if !closed && len(answered) > 0 {
 		sub.consumer.Unconfirmed(answered)
 	}
-	// The client's link stays attached, so Overdue must take back the deliveries that have no outcome. The store redelivers those
-	// messages, and two consumers would otherwise process them at once.
+	// The client's link stays attached, so take back from the client (consumer.Overdue) the deliveries that have no outcome. The
+	// store redelivers those messages, and two consumers would otherwise process them at once.
 	if !closed && reattach && len(revoked) > 0 {
 		sub.consumer.Overdue(revoked)
 	}
@@ -337,8 +343,8 @@ func errOrDetachForced(err *amqp.Error) *amqp.Error {
 	return err
 }
 
-// Close marks all subscriptions as closed. It also gives the messages that localAnycast still holds back to their publishers, so
-// that their memory is freed. Close must be called after Run has returned.
+// Close marks all subscriptions as closed. Messages that still wait in localAnycast for a local consumer are returned to their
+// publishers, so that their memory is freed. Close must be called after Run has returned.
 func (u *Uplink) Close() {
 	_, subs, _ := u.snapshot()
 	for _, x := range subs {

@@ -5,9 +5,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// clientGaps remembers which gaps the client has been told about, so that the next interior router does not repeat them after a
-// failover. A report travels on a delivery that may never reach the client (see Unseen). So the report counts only once that
-// delivery has an outcome. When the uplink is lost, every delivery gets an outcome. subscription.mu guards clientGaps.
+// clientGaps remembers which gaps (messages that the subscription has dropped) the client has been told about. After a failover,
+// the edge passes this record to its next interior router, so that the client is not told of the same gap twice.
+//
+// A gap report is attached to a delivery, which may never reach the client (see Unseen). So a gap counts as reported only once
+// that delivery has an outcome. No report is left undecided at a failover, because every delivery gets an outcome when the
+// connection to the interior router is lost.
+//
+// subscription.mu guards clientGaps.
 type clientGaps struct {
 	reported         store.ReportedGaps
 	unsettledReports map[store.Handle]store.GapMark // the deliveries that carry a gap report and have no outcome yet

@@ -7,10 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// The edge must bound the memory that a slow receiver uses. Pausing the uplink would stop all users, and the client's credit is
-// no bound, because it counts messages and not bytes. So while too many bytes wait for a client, the edge pauses that
-// subscription's link to the interior router by withdrawing its credit. Further messages then wait at the interior router, and
-// count against the same user's memory there.
+// An edge router relays messages to its clients from an interior router, over one connection (the uplink). The edge must bound
+// the memory that those messages use while they wait for a slow client. Pausing the whole uplink would stop all users, and the
+// client's credit is no bound, because it counts messages and not bytes. So while too many bytes wait for a client, the edge
+// pauses that subscription's link to the interior router by withdrawing its credit. Further messages then wait at the interior
+// router, and count against the same user's memory there.
 //
 // For example, with 384 MiB of message memory, a link pauses when 4 MiB (maxUnwritten) wait for the client. Once 12 MiB (1/32 of
 // the memory) wait on all links of a user together, each of that user's links pauses as soon as a single message waits on that

@@ -7,10 +7,12 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// The lifetime of a temporary address depends on the links to the address (3.5.10 to 3.5.13), so the router that owns the address
-// must learn of links at other routers. If this edge's clients have links to another router's temporary address, the edge keeps
-// one publisher link to the interior router attached on behalf of them all. For a temporary address of this edge, the interior
-// router reports whether any other router has links to it.
+// A temporary address, such as a reply queue, can be set to live for as long as it has links (AMQP 3.5.10 to 3.5.13). So the
+// router that owns the address must learn of links at other routers. An edge takes part in both directions:
+//
+//   - If this edge's clients have links to another router's temporary address, the edge keeps one publisher link to that address
+//     attached at its interior router, on behalf of all those clients.
+//   - If this edge owns the address, the interior router tells the edge whether any other router has links to the address.
 
 // SetTemporaryLinked keeps a link to the interior router attached for as long as local clients have links to another router's
 // temporary address.
@@ -30,8 +32,8 @@ func isAddressGone(err *amqp.Error) bool {
 	return err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted)
 }
 
-// key returns the name under which temporary.Registry records the links that this connection reports. Each connection has a
-// different key, because the old and the new connection both report links while the edge switches routers.
+// key identifies this connection to temporary.Registry, which records under the key the links that the interior router reports.
+// Each connection has its own key, because the old and the new connection both report links while the edge switches routers.
 func (uc *uplinkConn) key() string { return strconv.FormatUint(uc.number, 10) }
 
 // TemporaryDeleted implements forward.Upstream. It reports the deletion of one of the edge's temporary addresses on the

@@ -36,7 +36,7 @@ type Config struct {
 	Forwarder *forward.Forwarder
 	// Dial connects to an interior router at host:port.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
-	// Deliver receives the waypoint packets for this router. It must not block.
+	// Deliver receives the waypoint packets (internal traffic of the replicated store) for this router. It must not block.
 	Deliver func(from string, packet []byte)
 	// OnChange is called when the result of Resolve or Reachable may have changed. It must not block.
 	OnChange func()
@@ -59,8 +59,11 @@ type Policies interface {
 	RejectsIsolated(address string) bool
 }
 
-// Uplink connects an edge router to the network, which the rest of the edge uses as its store. It implements store.Store,
-// forward.Upstream and publisher.Uplink. uplinkPublisher.mu and subscription.mu are taken before Uplink.mu.
+// Uplink is an edge router's connection to the network, through one interior router at a time. To the rest of the edge, the
+// Uplink looks like a message store, but it passes publishes and subscriptions on to the interior router. It implements
+// store.Store, forward.Upstream and publisher.Uplink.
+//
+// Lock order: uplinkPublisher.mu and subscription.mu are taken before Uplink.mu.
 type Uplink struct {
 	cfg      Config
 	local    *wire.Local
@@ -136,9 +139,10 @@ func (u *Uplink) view() *wire.NetworkView {
 	return &wire.NetworkView{}
 }
 
-// setPolicies applies a policy document, which is empty in a network without a store. A document is not current if it comes from
-// a router without a quorum, which may have old policies or only its configured ones. The edge never persists such a document,
-// and uses it only if it lacks the cluster's policies.
+// setPolicies applies a policy document from the interior router. The document is empty in a network without a store.
+//
+// current is false if the interior router has no quorum. That router may have outdated policies, or only those of its own
+// configuration. The edge never persists such a document, and uses it only if the edge does not have the cluster's policies yet.
 func (u *Uplink) setPolicies(document []byte, current bool) error {
 	if len(document) == 0 {
 		u.received.Store(true)
@@ -262,6 +266,7 @@ func (u *Uplink) Tick(now time.Time) {
 		idle = idleTimeoutMany
 	}
 	blocked := u.fwd.Publishers.BlockedAddresses()
+	// The first user who publishes to an address gets the primary uplinkPublisher, and each further user gets a secondary one.
 	shared := map[string]bool{} // addresses with a secondary publisher
 	for _, up := range publishers {
 		if up.secondary {

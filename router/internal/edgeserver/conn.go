@@ -13,12 +13,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Conn handles the connection of one edge. Conn itself serves the standard links, which every edge attaches first:
+// Conn is an interior router's end of the connection from one edge. An edge is a router that takes no part in routing, and
+// reaches the network through a single interior router. Conn itself serves the standard links, which every edge attaches first:
 //   - the control links, on which the two routers exchange state (wire.FromEdge and wire.ToEdge);
-//   - the packet links, for messages between waypoints;
-//   - the direct link, on which the edge gets copies of direct messages.
+//   - the packet links, for internal messages between waypoints (the parts of nodes that store messages);
+//   - the direct link, on which the edge gets copies of direct messages, which are forwarded without being stored.
 //
-// All other events go to the client handler, which is the embedded Handler.
+// The edge attaches further links on behalf of its clients. Their events go to the router's ordinary client handler, which is the
+// embedded Handler.
+//
+// An edge that is not trusted needs a grant, which lists the users and addresses that the edge may serve.
 type Conn struct {
 	endpoint.Handler // serves the links of the edge's clients
 
@@ -58,8 +62,8 @@ type Conn struct {
 	interest   map[string]bool // the addresses that the edge's clients receive from
 	stopped    bool            // the edge gets no more direct messages
 
-	// detached holds the subscriptions whose link has ended, until the client's connection ends too. Owned by the reader
-	// goroutine.
+	// detached holds the subscriptions whose link has ended, so that they can be told when the edge reports the end of the
+	// client's session or connection (Subscription.ParentEnded). Owned by the reader goroutine.
 	detached map[wire.Digest]store.Subscription
 
 	memory int64                  // the edge's message memory in bytes; 0 if unknown

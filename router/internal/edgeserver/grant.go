@@ -9,6 +9,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// An edge is a router that connects to this node on behalf of its own clients, and is not a cluster member. The edge's grant
+// (auth.Grant) lists the users that the edge may act for, and the addresses that it may use. A trusted edge needs no grant (see
+// auth.Guard.Trusts). This file enforces the grant, and applies changes of the grant to connected edges.
+
 // Name returns the edge's name, or "" until the connection has opened.
 func (ec *Conn) Name() string { return ec.name }
 

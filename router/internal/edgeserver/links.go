@@ -13,7 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// RewriteRequest replaces the edge's identity in r with the identity of the edge's client, taken from the link properties. It
+// RewriteRequest corrects a subscribe request that the edge has made on behalf of a client. The edge attaches the link, so r has
+// the edge's identity. RewriteRequest replaces that with the client's identity, which the edge sends in the link properties. It
 // does nothing on a nil *Conn, which stands for a client that is connected directly.
 func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	if ec == nil {
@@ -26,8 +27,8 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
 	// Only a client that is still connected may take over a subscription from another link, and only the edge knows whether the
-	// client is. So make the store refuse the takeover. If the client is connected, the edge attaches again and names the link to
-	// displace in EarlierLink.
+	// client is connected. So report that the client has left, which makes the store refuse a takeover. If the client is still
+	// connected, the edge responds to the refusal by attaching again, and names the link to displace in EarlierLink.
 	r.HasLeft = func() bool { return true }
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
@@ -59,8 +60,9 @@ func (ec *Conn) DirectBound(attach *amqp.Attach) *store.UnsettledBound {
 	return nil
 }
 
-// userBounds limits the unsettled deliveries that one user has at the edge. Stored and direct deliveries are counted separately,
-// because the store must learn of every change to its count, and takes no part in direct deliveries.
+// userBounds limits the unsettled deliveries that one user has at the edge. Deliveries from the store (stored) and deliveries
+// that bypass the store (direct) are counted separately. The store must learn of every change to its count, and would not notice
+// the changes that direct deliveries make.
 type userBounds struct{ stored, direct store.UnsettledBound }
 
 // memoryPerUnsettled is the divisor that converts an edge's message memory to a bound on unsettled deliveries. A delivery takes
@@ -68,8 +70,8 @@ type userBounds struct{ stored, direct store.UnsettledBound }
 // gets a bound of 32,768 deliveries.
 const memoryPerUnsettled = 2 << 10
 
-// boundsOf returns the bounds of the user named owner, or nil if the edge's memory is unknown. An owner that the edge's grant
-// does not allow counts as the anonymous user.
+// boundsOf returns the bounds of the user named owner, or nil if the edge's memory is unknown. If the edge's permissions
+// (auth.Grant) do not let the edge act for that user, boundsOf returns the anonymous user's bounds.
 func (ec *Conn) boundsOf(owner string) *userBounds {
 	if ec.memory <= 0 {
 		return nil

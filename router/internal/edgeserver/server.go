@@ -40,7 +40,7 @@ type Peers interface {
 	AdvertiseEdge(edge string, since uint64)
 	// Sync sends pending announcements to the neighbors. The caller must hold no lock.
 	Sync()
-	// SendPacket routes a waypoint packet. It returns false if there is no path.
+	// SendPacket routes a packet of the waypoints (the replicated store). It returns false if there is no path.
 	SendPacket(from, to string, group uint32, packet []byte) bool
 	// View returns the view of the network to send to edges.
 	View() *wire.NetworkView
@@ -59,7 +59,7 @@ type Server struct {
 	// registration of a new connection. registerMu is taken before all other locks.
 	registerMu sync.Mutex
 
-	// allowance limits the bytes of interest (subscribed addresses) that one user may hold at an edge. 0 means unlimited.
+	// allowance is the value that was last sent to the edges (see shareAllowance). 0 means unlimited.
 	allowance atomic.Int64
 
 	mu  sync.Mutex
@@ -96,8 +96,11 @@ func (srv *Server) Tick(now time.Time) {
 	srv.shareAllowance(true)
 }
 
-// shareAllowance sends the edges the current allowance, if it has changed. While a limit is in force, only Tick updates the
-// value. Otherwise a client could cause a broadcast with each attach.
+// shareAllowance sends the edges the current allowance, if it has changed. The allowance limits the bytes of subscribed addresses
+// ("interest") that one user may hold at an edge. It applies only when the network's total interest is near its bound.
+//
+// shareAllowance is called by Tick, and whenever an edge's interest changes, so that a new limit takes effect at once. While a
+// limit is in force, only Tick's call counts. Otherwise a client could cause a broadcast to all edges with each attach.
 func (srv *Server) shareAllowance(isTick bool) {
 	if !isTick && srv.allowance.Load() > 0 {
 		return
@@ -277,8 +280,8 @@ func (ec *Conn) unregister() {
 	}
 }
 
-// checkSuperseded returns an error if an edge with the same name and a later incarnation is attached. A router accepts only one
-// edge per name, because routes are keyed by name.
+// checkSuperseded returns an error if an edge with the same name and a later incarnation (a more recent start) is attached. A
+// router accepts only one edge per name, because routes are keyed by name.
 func (srv *Server) checkSuperseded(name string, incarnation uint64) *amqp.Error {
 	ec := srv.find(name)
 	if ec == nil || ec.incarnation <= incarnation {

@@ -7,10 +7,11 @@
 //
 // Package delivery defines the terms that all subpackages share, such as part, taken, paced, bundle and stream.
 //
-//   - copy: a direct message as it is buffered for, or sent to, one client or router.
+//   - copy: a direct message (one that does not come from the store) as it is buffered for, or sent to, one client or router.
 //   - label: the prefix of a copy between routers, which gives the address and the routers that get the copy (wire.Label).
 //   - lane: one of the AMQP links on which a router sends copies to another router. [Inbound] is the receiving end.
-//   - trusted: a router is trusted if no grant limits it. Each copy from any other router is checked against that router's grant.
+//   - trusted: a trusted router, such as a cluster member, may do everything. Each copy from an untrusted router is checked
+//     against that router's permissions (auth.Grant).
 //   - tick: one call of [Forwarder.Tick], which applies the timeouts every [TickInterval].
 package forward
 

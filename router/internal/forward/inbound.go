@@ -13,9 +13,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Inbound is a link on which another router sends copies of direct messages. The sending router's neighbor.Link consists of
-// several such AMQP links, called lanes. Each copy starts with a label, which gives the address and the routers that get the
-// copy.
+// Inbound is a link on which another router sends copies of direct (not stored) messages. The sending router's neighbor.Link
+// consists of several such AMQP links, called lanes. Each copy starts with a label, which gives the address and the routers that
+// get the copy.
+//
+// The settlement of a copy also serves pacing, which slows a fast publisher: the publisher's router withholds a message's credit
+// until a subscriber at any router has taken the message, or no subscriber waits for it (delivery/pacing.go).
 type Inbound struct {
 	table *table.Table
 	guard *auth.Guard
@@ -97,8 +100,8 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 	d.Priority = label.Priority
 	d.ToQueue = label.ToQueue
 	if label.OnEnqueue {
-		// The message is accepted as soon as a copy is queued. Between routers, the settled flag of such a copy controls pacing,
-		// so it does not show whether the publisher presettled the message. The label carries that fact instead.
+		// The publisher gets accepted as soon as a copy is queued for a subscriber. For such a message, routers use the
+		// transfer's settled flag to control pacing, so the label must say whether the publisher presettled the message.
 		d.OnEnqueue = true
 		d.Presettled = label.Presettled
 	}
@@ -143,8 +146,8 @@ func (in *Inbound) Settle(result delivery.Result, b *endpoint.Batch) {
 	case result.Interim:
 		state = amqp.Received{}
 	case result.Buffered:
-		// No subscriber here has taken the buffered copy yet. Do not answer accepted, because that would end the message's pacing
-		// at the other routers too.
+		// The copy is buffered here, but no subscriber has taken it yet. Do not answer accepted, because the sending router would
+		// then end the pacing, although its own subscribers may still be waiting for the message.
 		state = wire.StateBuffered
 	case result.Kind == delivery.NoReceiver && result.Unselected:
 		state = wire.StateNotSelected

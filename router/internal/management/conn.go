@@ -35,8 +35,8 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 }
 
 // MustDeclare reports whether the client must declare a queue, instead of creating it by attaching a link. RabbitMQ's clients
-// expect this. An auto-created queue would also lack their arguments, and so conflict with a later declaration. The result is
-// false on a node that is not a member, where clients cannot declare queues.
+// expect this. A queue that an attach created would also lack the client's queue arguments, and so conflict with a later
+// declaration. The result is false on a node that is not a cluster member, where clients cannot declare queues.
 func (s *Service) MustDeclare(c *endpoint.Conn) bool {
 	return IsRabbitMQClient(c.Remote()) && s.cfg.isMember()
 }
@@ -51,10 +51,12 @@ const CapabilityDirectReply amqp.Symbol = "rabbitmq:volatile-queue"
 // ReplyDelay returns how long each message must be held back from a client's receiving link. The result is 0, except for direct
 // reply-to with RabbitMQ's Go client.
 //
-// That client's Requester expects a reply only once it has processed the outcome of the request, and discards a reply that it
-// processes earlier. Posthouse sends the outcome and delivers the request at the same moment, so a fast reply can arrive together
-// with the outcome. Without the delay, up to a quarter of such replies were lost. The Go client does not name itself, so
-// it is recognized by the absence of the connection property "product". The Java client, which has no such race, sends it.
+// The delay avoids a race in that client's Requester, which discards a reply unless it has already processed the outcome (the
+// acknowledgement) of the request. Posthouse sends the outcome and delivers the request at the same moment, so a fast reply can
+// arrive together with the outcome. Without the delay, up to a quarter of such replies were lost.
+//
+// The Go client is recognized by the absence of the connection property "product". The Java client, which has no such race, sends
+// that property.
 func ReplyDelay(l endpoint.Link) time.Duration {
 	source := l.Remote().Source
 	isDirectReply := source.Dynamic && slices.Contains(source.Capabilities, CapabilityDirectReply)

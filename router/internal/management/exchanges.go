@@ -154,7 +154,8 @@ func (r *request) changeBinding(ctx context.Context, b model.Binding, binds bool
 	action, execute := "unbind", r.cfg.Queues.Unbind
 	if binds {
 		action, execute = "bind", r.cfg.Queues.Bind
-		// A binding is a durable subscription to the addresses in elements, so it needs the same permissions.
+		// A binding works like a durable subscription to the addresses in elements, so the user needs the permissions to create
+		// and receive from such a subscription.
 		list := model.JoinList(elements)
 		if err := cmp.Or(r.checkOn(auth.Receive, list), r.checkOn(auth.Create, list)); err != nil {
 			return err

@@ -19,8 +19,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxRunning is the number of slots. A request holds a slot while the router executes it. A single user may hold a quarter of the
-// slots.
+// maxRunning is the number of requests that a router executes at the same time. Each of them holds one slot of Service.slots. A
+// single user may hold a quarter of the slots.
 const maxRunning = 32
 
 // Config holds the parts of the router that a Service uses.
@@ -34,7 +34,8 @@ type Config struct {
 	Logger        *slog.Logger
 }
 
-// Service executes the requests of a router's clients. It is safe for concurrent use.
+// Service executes the requests that a router's clients send to /management. These are RabbitMQ's HTTP-style requests to manage
+// queues, exchanges and bindings; see doc.go. Service is safe for concurrent use.
 type Service struct {
 	cfg Config
 	// The list of requests that wait for a slot needs no limit, because each request is charged to its user's memory.
@@ -64,7 +65,7 @@ var statuses = map[amqp.Symbol]string{
 // caller is the connection that makes a request.
 type caller struct {
 	actor  auth.Actor
-	claims *claims
+	claims *claims // the exclusive queues that the connection owns
 	// knowsAllStatuses is false if the client may be RabbitMQ's JavaScript client, which treats every status other than 400, 404
 	// and 409 as success.
 	knowsAllStatuses bool
@@ -225,8 +226,8 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	r.queue.AutoCreate = denial == nil
 	var newClaim *Claim
 	if wanted.exclusive {
-		// An exclusive queue locks out all other consumers, and is deleted with its messages when the claim ends. So require both
-		// create-queue and receive.
+		// An exclusive queue locks out all other consumers, and is deleted with its messages when the connection's claim (its
+		// ownership of the queue) ends. So require both create-queue and receive.
 		if err := cmp.Or(denial, r.check(auth.Receive)); err != nil {
 			return nil, err
 		}

@@ -10,8 +10,9 @@ import (
 // Config identifies the router that a Mesh belongs to.
 type Config struct {
 	Router string // this router's name, unique in the network
-	// Incarnation should increase at each start. Otherwise the router must first learn its old version from a neighbor, which
-	// delays convergence.
+	// Incarnation distinguishes this start of the router from earlier starts, and should increase each time. Otherwise the other
+	// routers ignore this router's state as outdated, until this router learns from a neighbor which version they remember, and
+	// exceeds it (handleOwnState).
 	Incarnation uint64
 }
 
@@ -28,7 +29,9 @@ const (
 // Link identifies a connection to a neighbor. There may be several links to the same neighbor.
 type Link uint64
 
-// Mesh is one router's view of the network. It is not safe for concurrent use, but its Table is.
+// Mesh is one router's view of the network, in a link-state routing protocol (see doc.go). For each router, it holds the state
+// (the router's neighbors and link costs) and the interest (the addresses that the router consumes or serves). A Mesh is not safe
+// for concurrent use, but its Table is.
 type Mesh struct {
 	cfg      Config
 	links    map[Link]*link
@@ -51,8 +54,9 @@ type link struct {
 	helloReceived time.Time // when the last Hello arrived
 	helloSent     time.Time // when the last Hello was sent
 
-	// withheld holds the unreachable routers that were left out of the response to the neighbor's last Hello. Each entry is the
-	// version that the neighbor has, so that sendWithheld can send the rest once the router is reachable.
+	// A neighbor's Hello lists the version that the neighbor has of each router, and this router responds with the newer updates,
+	// but only for reachable routers. withheld maps each unreachable router to the version that the neighbor listed, so that
+	// sendWithheld can send the newer updates once that router is reachable.
 	withheld map[string]Digest
 }
 
@@ -314,9 +318,10 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 	m.flood(from, &Message{States: []State{*s}})
 }
 
-// maxBumps limits how often a router raises its own incarnation to exceed the one that the network remembers. One bump is needed
-// after the clock was set back. Repeated bumps mean that another live router has the same name. That router may stop, so the
-// count resets after interestGrace without a bump.
+// maxBumps limits the number of bumps. In a bump, a router raises its own incarnation above a higher one that the network
+// remembers for its name. One bump is needed if the router has restarted with a lower incarnation, as after the clock was set
+// back. Repeated bumps mean that another live router has the same name. That router may stop, so the count resets after
+// interestGrace without a bump.
 const maxBumps = 3
 
 // handleOwnState handles a received state that carries this router's name. If the received version is newer than the current

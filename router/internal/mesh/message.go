@@ -2,7 +2,9 @@ package mesh
 
 import "cmp"
 
-// Message is sent from a router to a neighbor. All parts are optional.
+// Message is a message of the routing protocol, which a router sends to a neighbor. Routers spread two things about each router:
+// its state, which lists its neighbors, and its interest, which lists the addresses that it consumes or serves. All parts of a
+// Message are optional.
 type Message struct {
 	Hello    *Hello           `json:"hello,omitempty"`
 	States   []State          `json:"states,omitempty"`
@@ -10,8 +12,7 @@ type Message struct {
 }
 
 // Hello names the sender and lists which version of each router's state and interest the sender has, so that the receiver can
-// respond with anything newer. A router's state lists its neighbors, and its interest lists the addresses that it consumes or
-// serves. Hello is the first message on a connection, and is repeated every helloInterval.
+// respond with anything newer. Hello is the first message on a connection, and is repeated every helloInterval.
 type Hello struct {
 	Router string            `json:"router"`
 	Peer   string            `json:"peer,omitempty"` // the receiver's name, if known to the sender
@@ -24,7 +25,7 @@ type Digest struct {
 	InterestSeq uint64  `json:"w,omitempty"` // the sequence number of the last interest update
 }
 
-// Version orders the states of one router.
+// Version orders the states of one router. Incarnation identifies a start of the router, and Seq counts the states since then.
 type Version struct {
 	Incarnation uint64 `json:"b"`
 	Seq         uint64 `json:"s"`
@@ -42,8 +43,9 @@ type State struct {
 	Neighbors map[string]uint32 `json:"to"`
 }
 
-// InterestUpdate holds the current value of every address whose interest changed in the sequence numbers (From, Seq]. If From is
-// 0, the update replaces the router's whole interest.
+// InterestUpdate carries changes to a router's interest. Each router numbers its own updates, and Set holds every address that
+// changed after update From, up to and including update Seq. If From is 0, Set replaces the router's whole interest. The values
+// in Set, such as the number of consumers, are opaque to this package.
 type InterestUpdate struct {
 	Router      string            `json:"router"`
 	Incarnation uint64            `json:"boot"`

@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// ClientID identifies an AMQP container that wants at most one connection. The ID consists of the digest of the container-id, a
-// slash and the user name, so the IDs of different users never conflict.
+// ClientID identifies a client that has asked to be the only connection with its AMQP container-id, as a JMS client with a client
+// ID does. The ID consists of the digest of the container-id, a slash and the user name, so the IDs of different users never
+// conflict.
 type ClientID string
 
 // NewClientID returns the ID of a user's container.

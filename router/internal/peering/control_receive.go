@@ -30,8 +30,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		from.conn.Abort()
 		return false
 	}
-	// Apply the member list before c.Serve, which advertises the Raft groups that the peer leads. The Guard then knows the
-	// current members before this node follows any of those leaders.
+	// Apply the member list before c.Serve, which advertises the Raft groups that the peer leads. The auth.Guard, which decides
+	// which routers to trust, then knows the current members before this node follows any of those leaders.
 	if guard := p.peers.local.Guard; c.Members != nil && guard.Trusts(p.name) {
 		guard.LearnMembers(*c.Members)
 	}
@@ -46,8 +46,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.clientAddresses = nil
 		clear(p.clientIDs)
 	}
-	// Ignore these two fields from an untrusted router. Such a router leads no Raft group, and could use a failover address to
-	// attract clients and collect their passwords.
+	// Ignore Serve and ClientAddresses from an untrusted router. Such a router leads no Raft group. And clients are told to fail
+	// over to the ClientAddresses, so the router could use that field to attract clients and collect their passwords.
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if c.Serve != nil && trusted {
 		p.services = maps.Clone(c.Serve)
@@ -55,7 +55,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	if c.ClientAddresses != nil && trusted {
 		p.clientAddresses = c.ClientAddresses
 	}
-	// Routing messages are ignored unless the peer is a neighbor.
+	// Routing messages are ignored unless the routing protocol has the peer as a direct neighbor (updateNeighbor).
 	hasMesh := len(c.Mesh) > 0 && p.meshLink != 0
 	if hasMesh {
 		p.peers.routing.receive(p.meshLink, c.Mesh)
@@ -175,7 +175,7 @@ func (p *peer) waitLocked(in *inbound, received uint64) {
 
 // earlierBytesLocked returns the bytes received on the peer's older inbound connections, not counting heartbeats.
 func (p *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
-	const heartbeat = 8
+	const heartbeat = 8 // bytes in an empty frame; subtracted for every frame, so that heartbeats add nothing
 	for _, x := range p.inbounds {
 		if x.seq < in.seq {
 			s := x.conn.Stats()
@@ -251,8 +251,8 @@ func (p *peer) updateRoute() {
 	p.mu.Lock()
 	direct, removed := p.direct, p.removed
 	p.mu.Unlock()
-	if !removed { // A removed peer must not write to the table, because the entry may belong to a new peer with the same name.
-
+	// A removed peer must not write to the table, because the entry may belong to a new peer with the same name.
+	if !removed {
 		p.peers.fwd.Table.SetPeerLink(p.name, direct)
 	}
 }

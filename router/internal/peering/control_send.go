@@ -6,14 +6,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// This file keeps a peer up to date with this router's state, such as its Raft leaderships and client IDs. The type control lists
-// all the parts. A new control link first carries the full state, and then only changes.
+// This file keeps a peer (another router) up to date with this router's state, such as the Raft groups that this router leads and
+// the client IDs that its connections hold. The type control lists all the parts. The state travels on an AMQP link called the
+// control link, which first carries the full state, and then only changes.
 //
 // A change waits in a map or a dirty flag of the peer until the link has credit. A newer value overwrites a waiting value: if a
 // client ID is claimed and then released before the next flush, only the release is sent.
 
 // resetControl switches to a new control link. The peer may know nothing about this router, so the full state is queued. That
-// includes this router's client IDs, and which temporary addresses of the peer and its edges have links here.
+// includes this router's client IDs, and the temporary addresses that belong to the peer or its edge routers and have links
+// attached at this router.
 func (p *peer) resetControl(control *endpoint.Sender) {
 	p.mu.Lock()
 	if !p.removed {

@@ -3,7 +3,8 @@
 //
 // Every router dials every other router, and sends only on the connections that it dialed. So each router has an outbound and an
 // inbound connection with each peer. Routers that are not neighbors connect through tunnels across the intermediate routers. A
-// connection carries a control link, links for waypoint packets, and links for direct messages. See DESIGN.md.
+// connection carries a control link, links for packets (see Terms), and links for direct messages, which are the messages that
+// are routed without being stored. See DESIGN.md.
 //
 //   - peers.go, peer.go: the set of known routers, and the dial loop for each.
 //   - outbound.go, inbound.go: the two connections with a router.
@@ -16,13 +17,15 @@
 //
 //   - peer: any other interior router that this router knows. The exported [Peer] is narrower: the name and address of a member.
 //   - discovered router: a peer that is not listed as a member. Such a peer is forgotten after it has left the network.
-//   - trusted router: a router that needs no grant (auth.Guard.Trusts).
+//   - trusted router: a router that is exempt from grants, the permissions that limit which users and addresses a router outside
+//     the cluster may serve (auth.Guard.Trusts).
 //   - outbound, inbound: a connection that this router has dialed, and a connection that the peer has dialed.
 //   - direct connection: a connection that passes through no other router, even if it uses a tunnel to the peer. The word
 //     "direct" here is unrelated to direct messages.
 //   - neighbor: a peer to which the outbound connection is direct. Only neighbors exchange routing messages.
 //   - cost: the routing cost of a direct connection, at least 1. A cost of 0 marks a connection through other routers.
-//   - control link: the link that carries a router's state (control). The first message is full, and later messages hold changes.
+//   - control link: the link that carries a router's state (control). The first message holds the whole state, and later messages
+//     hold changes.
 //   - source: the newest inbound connection that has sent the peer's full state (peer.source). This is not an AMQP source.
 //   - interest: the addresses that a router consumes or serves, which package mesh floods through the network.
 //   - address table: package forward's record of the receivers of each address, and of the paths to other routers.

@@ -18,8 +18,9 @@ import (
 //	old  last copies of each priority, last packets | detach control link | outcomes, streams | close
 //	new  open, attach                               |                     | copies ...
 //
-// A copy is a direct message sent to another router, and a stream is a large copy sent in pieces. A lane is the AMQP link and the
-// queue for the copies of one priority. Packets are messages between waypoints.
+// A copy is a client's message that is forwarded to the other router, and a stream is a large copy sent in pieces. A lane is the
+// AMQP link and the queue for the copies of one priority. Packets are the traffic between the nodes' message stores (waypoints).
+// The control link carries the routers' own control messages.
 //
 //  1. This router pauses the lanes of the neighbor.Link, and waits for each lane to write its last copies. New messages wait in
 //     the lanes. The lanes are paused from the lowest priority to the highest, so that high-priority messages wait least.
@@ -127,7 +128,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 		progressing = progressing && x.wait(next, written(lane))
 	}
 	p.mu.Lock()
-	// Switching connections ends the pause. If x is no longer in use, the switch may already have happened, so do not pause.
+	// Pause the packets only while x is in use. The switch to the new connection is what ends the pause, so a pause that began
+	// after the switch would not end.
 	p.packets.SetPaused(p.out == x && !x.detached)
 	p.mu.Unlock()
 	progressing = progressing && x.wait(next, func() bool {

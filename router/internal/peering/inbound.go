@@ -10,8 +10,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// inbound handles a connection that another router has dialed. It receives control messages, waypoint packets and
-// direct messages.
+// inbound handles a connection that another router has dialed. It receives control messages, packets for the replicated store
+// (the waypoint), and clients' messages that bypass the store (direct messages).
+//
+// A router that is not trusted as a member cannot dial this router directly. Its connection arrives through a tunnel instead; see
+// package tunnel.
 type inbound struct {
 	endpoint.BaseHandler
 	peers    *Peers
@@ -128,8 +131,8 @@ func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	switch {
 	case l.Data() != wire.LinkControl:
 	case d.Lost:
-		// Free the peer's client IDs without waiting for Closed. After an idle timeout, Closed is delayed by the wait for the
-		// peer's close frame.
+		// Forget which client IDs the peer has claimed for its clients, without waiting for Closed. After an idle timeout, Closed
+		// is delayed by the wait for the peer's close frame.
 		in.from.dropClientIDs(in)
 	default:
 		// The peer is handing over, and all frames before the detach have been processed, so the peer's next connection may be

@@ -12,8 +12,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// outbound handles a connection that this router has dialed. A peer normally has one outbound, and has two during a handover, in
-// which a direct connection replaces a connection through other routers (handover.go).
+// outbound handles a connection that this router has dialed to a peer (another router). A router sends only on connections that
+// it has dialed, and receives on the inbound connections that the peer has dialed.
+//
+// A new outbound waits in peer.next until its links are attached and the previous outbound is out of use. switchOutbound then
+// activates it as peer.out. A peer has two outbounds during a handover, in which a direct connection replaces a connection
+// through other routers (handover.go).
 type outbound struct {
 	endpoint.BaseHandler
 	peer       *peer
@@ -25,11 +29,11 @@ type outbound struct {
 	err        error
 
 	// Guarded by peer.mu. The links are used once all are attached.
-	control         *endpoint.Sender
-	waypoint        *endpoint.Sender
-	direct          *neighbor.Link
-	unattachedLinks int  // the number of links that still await the attach response
-	detached        bool // a link is gone, so the connection takes no new messages
+	control         *endpoint.Sender // carries this router's state, such as its claims to client IDs
+	waypoint        *endpoint.Sender // carries packets between the waypoints (message stores) of the two nodes
+	direct          *neighbor.Link   // carries direct messages, which are routed without being stored
+	unattachedLinks int              // the number of links that still await the attach response
+	detached        bool             // a link is gone, so the connection takes no new messages
 }
 
 // startOutbound starts an AMQP connection on nc, on a goroutine of conns.

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// SendPacket routes a packet (a message between two waypoints) from this router or an attached edge. The packet is copied.
-// SendPacket returns false if there is no path.
+// SendPacket routes a packet from this router or an attached edge. A packet is a message between the waypoints (the storage
+// components) of two nodes. The packet is copied. SendPacket returns false if there is no path.
 func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	if to == ps.local.Node {
 		ps.cfg.Deliver(from, bytes.Clone(packet))
@@ -57,9 +57,9 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 	return nil
 }
 
-// mayRelay reports whether a router may send packets in another node's name. A trusted router always may. Any other router could
-// forge packets, so it may relay only for edges. Posing as an edge gains nothing, because members trust an edge less than the
-// router itself.
+// mayRelay reports whether the router sender may send packets in the name of the node from. A trusted router always may. Any
+// other router could forge packets, so it may relay only for edges. Forging an edge's packets gains the router nothing, because
+// the cluster's members trust an edge less than they trust that router.
 func (ps *Peers) mayRelay(sender, from string) bool {
 	grant := ps.local.Guard.Grant(from)
 	return ps.local.Guard.Trusts(sender) || (grant != nil && !grant.Interior)
@@ -124,7 +124,7 @@ func (ps *Peers) Resolve(address string) (node string, ok bool) {
 	return node, newest > 0
 }
 
-// View returns the view of the network for this router's edges.
+// View returns what this router tells its edges about the network: the connected routers, and who serves each advertised address.
 func (ps *Peers) View() *wire.NetworkView {
 	x := &wire.NetworkView{Serves: ps.services(), Nodes: []string{ps.local.Node}}
 	for name, up := range ps.Connected() {

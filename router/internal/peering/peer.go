@@ -20,12 +20,13 @@ import (
 )
 
 // peer represents another interior router. It holds the outbound connection to that router, and the state received on the inbound
-// connections.
+// connections. Every router dials every other router, and sends messages only on the connections that it has dialed. If the peer
+// cannot be dialed at an address, the connection uses a tunnel, which may pass through other routers. doc.go defines the terms.
 type peer struct {
 	peers   *Peers
 	name    string
 	addr    atomic.Pointer[string] // a member's host:port; "" for any other router
-	trusted atomic.Bool            // whether the peer needed no grant when applyTrust last checked
+	trusted atomic.Bool            // the result of auth.Guard.Trusts for the peer, when applyTrust last checked
 	stop    context.CancelFunc     // ends peer.dial; guarded by Peers.mu
 	wake    syncutil.Signal        // signals that a new or better path may exist
 	addedAt time.Time
@@ -33,12 +34,12 @@ type peer struct {
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 
-	draining *outbound // the last connection that a handover has replaced; owned by peer.dial
+	draining *outbound // the last connection that was replaced by a direct one (handover.go); owned by peer.dial
 
 	mu      sync.Mutex
 	removed bool // the peer has been forgotten, and never connects again
-	// The outbound side: the connection in use (out), its control link, and its link for direct messages. All three are nil while
-	// there is no outbound connection.
+	// The outbound side: the connection in use (out), its control link, and its link for direct (not stored) messages. All three
+	// are nil while there is no outbound connection.
 	out             *outbound
 	next            *outbound // the connection that will replace peer.out
 	control         *endpoint.Sender
@@ -62,7 +63,7 @@ type peer struct {
 	inbounds        []*inbound         // open connections, oldest first
 	inboundSeq      uint64             // counts inbound connections
 	source          *inbound           // source is the newest connection that has sent the full state. The fields below hold that state.
-	services        map[string]uint64  // advertised address -> term
+	services        map[string]uint64  // address that the peer serves -> Raft term (Peers.Advertise)
 	clientIDs       map[ClientID]int64 // when the peer claimed each client ID that it holds
 	clientAddresses map[string]string  // the peer's host:port for clients, by URL scheme
 }
@@ -133,8 +134,8 @@ func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn
 // redial skips the current backoff if the peer is disconnected, or is connected only through other routers.
 func (p *peer) redial() { p.wake.Notify() }
 
-// updateNeighbor tells the routing protocol whether the peer is a neighbor. A peer is a neighbor if the outbound connection is
-// direct and the peer's state has been received.
+// updateNeighbor tells the routing protocol whether the peer is a neighbor. A peer is a neighbor if the outbound connection
+// passes through no other router, and the peer's state has been received.
 func (p *peer) updateNeighbor() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -29,8 +29,8 @@ type control struct {
 	Deleted        map[string]bool                  `json:"deleted,omitempty"`         // the sender's temporary addresses that are gone
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
 	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
-	// ClientIDs holds the sender's claims: the time at which each client ID was given to a connection there, or 0 for a released
-	// ID.
+	// ClientIDs lists the client IDs that connections at the sender hold (the sender's claims). The value is the time at which
+	// the connection got the ID, or 0 if the ID has been released.
 	ClientIDs map[ClientID]int64 `json:"client_ids,omitempty"`
 	// ResetClientIDs withdraws the sender's earlier claims.
 	ResetClientIDs bool `json:"reset_client_ids,omitempty"`
@@ -84,8 +84,11 @@ type Edges interface {
 	NetworkChanged()
 }
 
-// Peers is the set of the other interior routers, whether neighbors or not. It implements multicast.Network,
-// forward.Upstream, anycast.Peers and the interior network of package edgeserver.
+// Peers is the set of the other interior routers. This router connects to each of them: directly to a neighbor, and to any other
+// through a tunnel across the routers in between. A peer is either a member of the cluster, whose address is configured, or a
+// router that was discovered in the network.
+//
+// It implements multicast.Network, forward.Upstream, anycast.Peers and the interior network of package edgeserver.
 type Peers struct {
 	// ClientIDs keeps client IDs unique.
 	ClientIDs *ClientIDs
@@ -108,7 +111,7 @@ type Peers struct {
 	running  context.Context // set while Run is running
 	dials    sync.WaitGroup
 	serves   map[string]uint64 // advertised address -> term
-	draining bool              // this router is withdrawn from the clients' failover lists
+	draining bool              // this router is no longer offered to clients as a failover address
 
 }
 

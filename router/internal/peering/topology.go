@@ -12,7 +12,7 @@ type NodeInfo struct {
 	Edges     []string          // the edges attached to Name
 }
 
-// Nodes returns all interior routers, including the local router, sorted by name. The caller passes the result of
+// Nodes returns all interior routers, including the local router, sorted by name. connected must be the result of
 // Peers.Connected.
 func (ps *Peers) Nodes(connected map[string]bool) []NodeInfo {
 	table := ps.routing.table.Load()
@@ -51,7 +51,8 @@ func (ps *Peers) Path(from, to string) (path []string, cost uint64) {
 	return path, cost
 }
 
-// Traffic calls visit for each neighbor, with the number of direct messages and bytes sent on the current connections.
+// Traffic calls visit for each neighbor, with what this router has sent to the neighbor on the current connections: the number of
+// direct messages (those that are forwarded without being stored), and the bytes of all traffic.
 func (ps *Peers) Traffic(visit func(node string, messages, bytes uint64)) {
 	for name, n := range ps.all() {
 		if messages, bytes := n.traffic(); bytes > 0 {

@@ -13,8 +13,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// newTunnels returns the tunnel manager. A router's neighbors are the routers that it reaches directly, at a configured address
-// or through a connector. All other routers are reached through tunnels that start at a neighbor.
+// newTunnels returns the tunnel manager, which lets this router connect to routers that it cannot dial. A tunnel is a multiplexed
+// connection to a neighbor: a router that is reached directly, at a configured address or through a Connector. A connection to
+// any other router is relayed from neighbor to neighbor; see package tunnel.
 func (ps *Peers) newTunnels() *tunnel.Manager {
 	cfg := ps.local
 	return tunnel.New(tunnel.Config{
@@ -55,9 +56,11 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 	})
 }
 
-// needsGrant reports whether a neighbor must be admitted by a grant. The check is skipped if this router is not a member and has
-// dialed the neighbor, because this router may have no other way to learn the cluster's grants. A neighbor that was removed from
-// the cluster is always checked.
+// needsGrant reports whether to check a neighbor's grant, the permission that a router outside the cluster needs in order to
+// connect. dialed is true if this router opened the connection.
+//
+// A router that is itself outside the cluster skips the check for the neighbors that it dials, because such a neighbor may be its
+// only way to learn the grants. A neighbor that was removed from the cluster is always checked.
 func (ps *Peers) needsGrant(name string, dialed bool) bool {
 	return !dialed || ps.local.Guard.Trusts(ps.local.Node) || ps.local.Guard.Removed(name)
 }

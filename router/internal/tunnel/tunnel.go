@@ -54,7 +54,8 @@ type Config struct {
 	Logger  *slog.Logger  // default: no logging
 }
 
-// Manager owns a router's tunnels. It is safe for concurrent use.
+// Manager owns a router's tunnels: the multiplexed connections to its neighbors, through which the router reaches the routers
+// that are not neighbors. It is safe for concurrent use.
 type Manager struct {
 	cfg     Config
 	buffers bufferAccount
@@ -67,7 +68,7 @@ type Manager struct {
 	dialing map[string]chan struct{} // dials in progress, by neighbor; closed when the dial ends
 }
 
-// tunnel is a multiplexed connection to a neighbor.
+// tunnel is a connection to a neighbor (a directly connected router), multiplexed into streams with yamux.
 type tunnel struct {
 	neighbor    string
 	incarnation uint64 // the neighbor's Config.Incarnation
@@ -320,7 +321,7 @@ func (c *Manager) cheapestTunnel(neighbor string) *tunnel {
 			continue
 		}
 		// The list is ordered oldest first, so the first open tunnel leads to the router that connected first. A tunnel with
-		// another incarnation cannot replace it.
+		// another incarnation leads to a different router of the same name, so skip that tunnel even if it is cheaper.
 		if best == nil || (k.incarnation == best.incarnation && k.cost < best.cost) {
 			best = k
 		}

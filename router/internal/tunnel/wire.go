@@ -14,7 +14,7 @@ import (
 // port.
 const Preface = "PHCR"
 
-// greeting is the first message from each end of a tunnel.
+// greeting is the first message from each end of a tunnel, which is a multiplexed connection between two neighboring routers.
 type greeting struct {
 	Router      string         `json:"router"`
 	Network     string         `json:"network"`
@@ -23,7 +23,8 @@ type greeting struct {
 	Incarnation uint64         `json:"start"`
 }
 
-// request is the first message on a stream.
+// request is the first message on a stream (one of a tunnel's byte streams). It asks for a connection to the router To, which the
+// routers in between relay.
 type request struct {
 	From string   `json:"from"`
 	To   string   `json:"to"`

@@ -9,8 +9,9 @@ import (
 	"time"
 )
 
-// All streams of a tunnel share one socket, for which yamux would queue 1 MiB. On a slow link (256 kbit/s), pings and new streams
-// would wait behind that data for half a minute. The write queue keeps the wait short:
+// A tunnel is one socket between two neighboring routers, over which the yamux library multiplexes many streams. Left alone,
+// yamux would queue 1 MiB for the socket. On a slow link (256 kbit/s), pings and new streams would wait behind that data for half
+// a minute. The write queue keeps the wait short:
 //
 //  1. A writer waits until the queued bytes are below writeQueue.limit. Small writes skip this wait.
 //  2. The writer passes a piece of at most a quarter of the limit to yamux, and repeats step 1 for the rest.
@@ -156,8 +157,8 @@ func (s *stream) addWindow(bytes int64) {
 // closedByPeer handles the neighbor's FIN. A router that sends a FIN reads no more, so the send window will never grow. yamux
 // would let a write wait for the window anyway, so such a write must fail here.
 //
-// Writes that fit the window still succeed. If they failed, a transit router would close both directions, and discard the last
-// data that the neighbor sent before the FIN.
+// Writes that fit the window still succeed. A router that relays the stream would react to a failed write by closing both
+// directions, and would discard the last data that the neighbor sent before the FIN.
 func (s *stream) closedByPeer() {
 	l := &s.tunnel.queue
 	l.mu.Lock()

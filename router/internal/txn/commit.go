@@ -12,12 +12,12 @@ import (
 )
 
 // maxAdmissionWait bounds how long a commit waits for the store to admit the transaction's messages, that is, to decide whether
-// each message is stored, direct or rejected. The transaction timeout also bounds the wait, but may be too long to leave a client
-// without a response.
+// each message is stored, direct (forwarded without being stored) or rejected. The transaction timeout also bounds the wait, but
+// may be too long to leave a client without a response.
 const maxAdmissionWait = time.Minute
 
-// startCommitLocked commits t on a new goroutine, which then responds to the discharge request ref. The commits of one
-// coordinator link take effect in the order of their requests.
+// startCommitLocked commits t on a new goroutine, which then responds to ref, the client's commit request (a discharge, in AMQP's
+// terms). The commits of one coordinator link take effect in the order of their requests.
 func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef) {
 	c := k.conn
 	start := time.Now()
@@ -43,7 +43,7 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 		}
 		result := k.commit(t, outcomes, start.Add(min(c.manager.timeout, maxAdmissionWait)))
 		if result.Kind == store.Committed {
-			// Direct subscribers get their copies only after the commit, because a copy cannot be taken back.
+			// Non-durable subscribers get the messages only after the commit, because a sent message cannot be taken back.
 			var b endpoint.Batch
 			t.posting.Distribute(&b)
 			b.Flush()
@@ -53,9 +53,9 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	}()
 }
 
-// commit waits until the store has admitted the messages of t. It then commits the given outcomes and the messages that must be
-// stored, in one store transaction. If there are neither, store.Commit is skipped, so that direct messages do not depend on
-// storage (G9).
+// commit waits until the store has admitted the messages of t. It then commits, in one store transaction, the messages that must
+// be stored and the given outcomes (the client's accepts and rejects of stored messages). If there are neither, store.Commit is
+// skipped, so that direct messages do not depend on storage (G9).
 func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome, deadline time.Time) store.Result {
 	publishes, err := t.posting.Admit(deadline, k.ended)
 	switch {

@@ -20,8 +20,8 @@ const (
 // capabilities lists the capabilities that every coordinator offers (4.5.7).
 var capabilities = []amqp.Symbol{"amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn"}
 
-// Coordinator serves a coordinator link (4.2), on which a client declares (opens) and discharges (commits or rolls back)
-// transactions.
+// Coordinator serves a coordinator link (AMQP 1.0, section 4.2), on which a client declares (opens) and discharges (commits or
+// rolls back) transactions.
 type Coordinator struct {
 	conn                *Conn
 	link                *endpoint.Receiver

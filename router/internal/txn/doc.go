@@ -12,9 +12,10 @@
 //   - retire: to give a delivery an outcome within a transaction (4.4.2). The router holds that outcome, a retirement, until the
 //     transaction ends.
 //   - fallback: an outcome that the client sends for a retired delivery later, outside the transaction. A rollback applies it.
-//   - source: as a type, the retirements of one link on which the client receives.
+//   - source: the type that holds the retirements of one link on which the client receives.
 //   - pending work: work that the client has begun to send, and that has not arrived. A commit fails while work is pending.
 //   - admit: to ask the store whether a message must be stored, is direct, must wait or is rejected (store.Admission).
+//   - direct message: a message that is not stored, and goes only to non-durable subscribers.
 //
 // # Life of a transaction
 //

@@ -13,6 +13,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// This file handles acknowledgements within a transaction, which AMQP calls transactional retirement (4.4.2). The router holds
+// back the client's outcome for a received message until the transaction commits or rolls back. A message is either stored (it
+// comes from a queue or durable subscription) or direct (it was forwarded to a non-durable subscriber without being stored).
+
 // Delivery identifies the origin of a message that a client has received: either a non-durable Subscriber, or a Subscription in
 // the store. Both are nil if the store has already ended the link.
 type Delivery struct {
@@ -215,8 +219,8 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 			continue
 		}
 		if r.undo(f) {
-			// The client keeps the delivery, so its next disposition must not be ignored. Pretend that the delivery is settled,
-			// which makes forgetLocked remove r at once.
+			// The client keeps the delivery and will send another outcome. Conn.Outcome would ignore that outcome if r were still
+			// in source.byKey. So pretend that the delivery is settled, which makes forgetLocked remove r at once.
 			r.settled = true
 		}
 		c.forgetLocked(r)
@@ -229,7 +233,8 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 // undo rolls back the outcome (4.4.4.2), and reports whether the client keeps the delivery. The first matching case applies:
 //   - If the client has also sent an outcome outside of the transaction (r.fallback), the delivery gets that outcome.
 //   - If the delivery is neither settled nor overdue, the client keeps it.
-//   - Otherwise the delivery gets the link's default outcome, or is requeued as a failed attempt, depending on f.
+//   - Otherwise the delivery gets the link's default outcome, or is requeued as a failed attempt. f says which deliveries of the
+//     transaction count as failed: none, the oldest or all.
 func (r *retirement) undo(f failures) (acquired bool) {
 	outcome := r.fallback
 	isAbandoned := f == failOldest && r.Subscription != nil && !r.overdue
@@ -241,9 +246,10 @@ func (r *retirement) undo(f failures) (acquired bool) {
 	case isAbandoned && !removes(byDefault):
 		outcome = store.Abandoned(byDefault)
 	case r.overdue || (!removes(byDefault) && (f != failNone || r.Subscriber != nil)):
-		// Requeue the message as a failed attempt. An overdue delivery always fails. Any other delivery fails only if the default
-		// outcome would not remove it, and either f counts failures or the message is direct. The client may have seen a direct
-		// message, so its redelivery must be marked (G4).
+		// Requeue the message as a failed attempt. That always happens to an overdue delivery. If the default outcome would
+		// requeue the message anyway, it also happens in two more cases:
+		//   - f says to count a failure.
+		//   - The message is direct. The client may have seen the message, so it must be marked as a redelivery (guarantee G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified

@@ -2,10 +2,10 @@ package wire
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// On an address with a broker rule, the message's consumer is the bridge, which relays messages to an external broker. The
-// outcomes released and modified can then mean two things:
+// A broker rule sends an address's messages to an external broker. The consumer of such a message is the bridge, which relays the
+// message to that broker. The outcomes released and modified can then mean two things:
 //
-//   - A router has lost its path to the bridge, or the bridge itself. The publisher's router turns that outcome into a rejection.
+//   - The bridge, or a router's path to the bridge, was lost. The publisher's router turns that outcome into a rejection.
 //   - The external broker has sent the outcome, which the publisher must get unchanged.
 //
 // To distinguish the cases, the bridge wraps the broker's outcome, and the publisher's router unwraps it.

@@ -13,10 +13,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// The protocol between an edge router and its interior router.
+// The protocol between an edge router and its interior router. An edge takes no part in routing: it connects to one interior
+// router at a time, and reaches the rest of the network through that router.
 //
-// An edge has links for control messages, for waypoint packets and for direct messages. It also attaches links on behalf of its
-// clients:
+// An edge has links for control messages, for packets of the waypoint (the store), and for direct (unstored) messages. It also
+// attaches links on behalf of its clients:
 //   - A subscription link belongs to one client, which the link's properties name.
 //   - A publish link carries the messages of many clients to one address. If several users publish to the address, each further
 //     user gets a separate link (LinkPrefixPublishFor).
@@ -37,7 +38,7 @@ const PropEdgeIncarnation amqp.Symbol = "posthouse:edge-incarnation"
 const PropEdgeMemory amqp.Symbol = "posthouse:edge-memory"
 
 // PropEdgeSince is the open property that holds the time at which the edge connected, in Unix microseconds by the edge's clock.
-// If two interior routers claim an edge, the claim with the later time wins.
+// If two interior routers both announce that the edge is attached to them, the announcement with the later time wins.
 const PropEdgeSince amqp.Symbol = "posthouse:edge-since"
 
 // PropEdgeNeedsQuorum is the open property that an edge sets if it already has a connection, and wants to switch only to a
@@ -64,7 +65,7 @@ const (
 	// PropEdgeEarlierLink lets an edge take over a subscription from another link. The value is the store's name for that link,
 	// which the edge got in an attach response or a refusal (store.SubscribeRequest.EarlierLink).
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
-	// PropEdgeGaps lists the gaps that the client has already been sent. See EncodeReportedGaps.
+	// PropEdgeGaps lists the gaps (reports of dropped messages) that the client has already been sent. See EncodeReportedGaps.
 	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
 	// PropEdgeLateOutcome, in a flow frame, shows that a slow client is still making progress: it has finished a delivery that
 	// was already taken back. The value is true, and the outcome itself is not sent. See store.Subscription.LateOutcome.
@@ -103,8 +104,8 @@ type FromEdge struct {
 	Resolve map[string]string `json:"resolve,omitempty"`
 }
 
-// Bounds of an encoded FromEdge, with a margin. Each of its four maps holds at most one chunk, which is 500 entries and about 1.5
-// MiB after JSON escaping. A valid message thus has up to about 2,000 entries and 6 MiB.
+// Bounds of an encoded FromEdge, with a margin. Each of its four maps holds at most one result of Chunk, which is 500 entries and
+// about 1.5 MiB after JSON escaping. A valid message thus has up to about 2,000 entries and 6 MiB.
 const (
 	maxFromEdgeBytes = 8 << 20
 	maxFromEdgeItems = 4096
@@ -224,8 +225,11 @@ func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
 }
 
 // StateBuffered tells another node that a message is accepted, but that no subscriber has received it yet. Despite its type, it
-// is not a rejection. Unlike accepted, it lets the other node keep withholding the publisher's credit while that node's own
-// subscribers wait for the message. See forward/delivery/pacing.go.
+// is not a rejection.
+//
+// A router slows a fast publisher by withholding a message's credit until some subscriber has received the message (see
+// forward/delivery/pacing.go). The outcome accepted would make the other node return the credit. After StateBuffered, that node
+// keeps withholding the credit while its own subscribers wait for the message.
 var StateBuffered amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionBuffered}}
 
 const conditionBuffered amqp.Symbol = "posthouse:buffered"

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// FormatAMQP is the standard message-format (3.2.16).
+// FormatAMQP is the standard message-format (AMQP 3.2.16).
 //
 // A message in any other format is opaque, so the router cannot add annotations to it. When an edge forwards such a message, or
 // when it is stored, the router therefore puts it in a wrapper: a standard message that has the delivery annotation
@@ -32,8 +32,8 @@ func AppendWrapper(b []byte, format uint32, size int) []byte {
 }
 
 // Unwrap returns the format and content of a wrapped message, or false if the message has no wrapper. The sections before the
-// body must already be scanned into s. In a streamed message, the data section states a size of 0, and extends to the end of the
-// message.
+// body (the head) must already be scanned into s. In a streamed message, the data section states a size of 0, and extends to the
+// end of the message.
 func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wrapped bool, err error) {
 	v, err := s.DeliveryAnnotation(AnnotationFormat)
 	if v == nil || err != nil {
@@ -53,8 +53,9 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 			content, wrapped = body.Binary()
 			break
 		}
-		// Nothing may follow the content. Callers validate the returned content, but later take that many bytes from the end of
-		// the message, so trailing bytes would escape validation.
+		// The content must end the message. Callers validate the returned content, but later find it again by taking the last
+		// len(content) bytes of the message. If anything followed the content, they would then use bytes that were never
+		// validated.
 		wrapped = wrapped && bytes.HasSuffix(s.Tail(), content)
 	}
 	f, _ := v.Uint64()

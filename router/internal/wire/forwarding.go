@@ -5,10 +5,12 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// The protocol that forwarding rules use between two clusters; see ../bridge/DESIGN.md. A bridge (the component that runs a rule)
-// has two links: the forwarding receiver reads from a subscription in the source cluster, and the forwarding sender publishes to
-// the target cluster. Each message carries a stamp (model.Stamp), the metadata with which the target cluster stores the message
-// once and in order.
+// The protocol that forwarding rules use to move messages between two Posthouse clusters; see ../bridge/DESIGN.md. The cluster
+// that has the rules is called the site, and connects to the other cluster, the hub. Messages can flow in either direction.
+//
+// A bridge (the component that runs a rule) has two links: the forwarding receiver reads from a subscription in the source
+// cluster, and the forwarding sender publishes to the target cluster. Each message carries a stamp (model.Stamp), the metadata
+// with which the target cluster stores the message once and in order.
 const (
 	// CapabilityForward is offered in the open frame by a router that supports the links below, and by a bridge.
 	CapabilityForward amqp.Symbol = "posthouse:forward"

@@ -8,8 +8,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// A client's link stays attached when its edge fails over to another interior router, and the client must not get the same gap
-// report twice. An edge does not parse stored messages, so the edge learns about the reports from delivery tags:
+// A gap report tells a subscriber that its subscription has dropped messages, and arrives with a delivered message. A client of
+// an edge router must not get the same report twice when the edge fails over to another interior router, which leaves the
+// client's link attached. An edge does not parse stored messages, so the edge learns about the reports from delivery tags:
 //
 //  1. The interior router puts a report's store.GapMark, which says what drops the report covers, into the delivery tag.
 //  2. The edge collects the marks.

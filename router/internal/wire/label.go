@@ -7,8 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// FormatLabeled is the message-format (2.8.11) of a copy, which is a direct message as it travels to one neighboring router. The
-// payload is a Label, followed by the message as a client receives it.
+// FormatLabeled is the message-format (AMQP 2.8.11) of a copy. A copy is a direct message (one that routers forward to receivers
+// without going through the store) on its way to one neighboring router. The payload is a Label, followed by the message as a
+// client receives it.
 const FormatLabeled = 0x50480100
 
 // NumClasses is the number of priority classes of copies between routers. Order is preserved only within a class.
@@ -38,10 +39,11 @@ const NoPath = ""
 // Delivery annotations (3.2.2) could carry the same information, but they are part of the message. Each hop would have to
 // re-encode the message's head twice, once to add the annotations and once to remove them.
 type Label struct {
-	// Address is empty for a flush marker, a copy whose settlement only shows that the earlier copies have arrived or are lost.
+	// Address is the message's address. It is empty for a flush marker, which a router sends only to learn, from the marker's
+	// settlement, that its earlier copies have arrived or are lost.
 	Address string
-	// Path names the routers that get a multicast copy. It is empty for a balanced, closest or temporary address, and on the link
-	// of an edge.
+	// Path names the routers that get a multicast copy. It is empty on the link of an edge router, for a temporary address, and
+	// for an address that gives each message to one consumer (the distributions balanced and closest).
 	Path   string
 	User   uint64 // a hash of the publisher's user; 0 without a login
 	Format uint32 // the message-format that the publisher used

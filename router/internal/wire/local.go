@@ -24,8 +24,8 @@ const (
 )
 
 // PropFormation is the property of the open frame in which a router sends its cluster's unique ID (auth.Guard.Formation) to a
-// client. A bridge, which runs a forwarding rule or a broker rule, uses the ID to detect that it has connected to its own
-// cluster. The name in PropCluster cannot show that, because most clusters keep the default name.
+// client. A bridge (a router's own connection to another cluster or to an external broker) uses the ID to detect that it has
+// connected to its own cluster. The name in PropCluster cannot show that, because most clusters keep the default name.
 const PropFormation amqp.Symbol = "posthouse:formation"
 
 // Properties of the open frame between routers.
@@ -71,8 +71,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		// Do not stream a message that the first router has collected whole. The margin allows for the Label that was added
-		// there.
+		// If the publisher's router has collected a message whole, later routers should not forward it in parts. That router has
+		// prefixed the message with a Label, so allow a margin for the larger size.
 		StreamReadAhead: l.StreamReadAhead + maxFrameSize,
 		Properties:      WithVersions(map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropStart: l.Start}),
 	}
@@ -81,8 +81,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 // EdgeConfig returns the configuration of either end of a connection between an edge and an interior router.
 func (l *Local) EdgeConfig() endpoint.Config {
 	cfg := l.PeerConfig()
-	// An edge's connection carries clients' publishes, so it must stop reading when memory is short. That pauses all the edge's
-	// clients, so Trunk delays the pause until the budget is exhausted.
+	// An edge's connection carries clients' publishes, so its reader must pause when memory is short. But a pause stops all the
+	// edge's clients at once. Setting Trunk delays the pause until the memory budget is exhausted.
 	cfg.Trunk = true
 	cfg.Internal = false
 	cfg.StreamThreshold = l.StreamThreshold
@@ -123,9 +123,9 @@ func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	return name, nil
 }
 
-// VerifyName checks that node is exactly one of the DNS names in the peer's TLS certificate. The usual host name matching ignores
-// case and a final dot, so a peer could spell its name in a way that matches another router's grant. VerifyName accepts a
-// connection without a certificate.
+// VerifyName checks that node is exactly one of the DNS names in the peer's TLS certificate. The usual host name matching is too
+// lax, because it ignores case and a final dot. With a certificate for "Edge1", a peer could claim to be "edge1", and get that
+// router's grant (its permissions; see auth.Grant). VerifyName accepts a connection without a certificate.
 func VerifyName(nc net.Conn, node string) error {
 	// The TLS connection may be inside other net.Conn wrappers, so unwrap nc until the TLS layer appears.
 	for {

@@ -14,12 +14,13 @@ import (
 // NoGroup is the group number of a packet that belongs to no Raft group, or that travels to or from an edge.
 const NoGroup uint32 = math.MaxUint32
 
-// metaGroup is the Raft group that grants leases.
+// metaGroup is the Raft group that keeps the cluster's metadata, and grants each router a lease that the router must keep
+// renewing.
 const metaGroup uint32 = 0
 
-// PacketQueue sends waypoint packets (bytes that routers carry for waypoints, such as Raft messages) on a connection to another
-// router. Each packet is a presettled message with one data section. The zero value has no link. The queue's owner must guard the
-// queue with a lock.
+// PacketQueue sends waypoint packets on a connection to another router. A waypoint is a node's part of the replicated store, and
+// its packets, such as Raft messages, are opaque bytes to the routers. Each packet is a presettled message with one data section.
+// The zero value has no link. The queue's owner must guard the queue with a lock.
 //
 // Each Raft group has a separate link, so that one group's backlog delays only that group. The owner attaches LinkWaypoint, which
 // carries the packets of NoGroup. When a group sends its first packet, the queue attaches the group's link in the same session:
@@ -63,7 +64,8 @@ func IsPacketLink(name string) bool {
 // annotationEndpoints is the delivery annotation with the source and destination of a packet to or from an edge.
 const annotationEndpoints amqp.Symbol = "x-opt-posthouse-endpoints"
 
-// PacketHeader returns the header for a packet whose source or destination is not an end of the link.
+// PacketHeader returns a header that names a packet's source and destination nodes. A packet needs the header if these nodes are
+// not the two ends of the link, as when an interior router relays a packet for an edge.
 func PacketHeader(from, to string) []byte {
 	edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set(annotationEndpoints, from+" "+to)}}
 	b, err := edit.AppendHead(nil, &amqp.Sections{})

@@ -6,12 +6,13 @@ const Buckets = 1024
 // bucketOf maps a group's hash to a bucket from 1 to Buckets. For example, the hashes 5 and 1029 share bucket 6.
 func bucketOf(group uint64) uint16 { return uint16(group%Buckets) + 1 }
 
-// bucketTable keeps each message group with the same consumer, even while the group has no messages.
+// bucketTable keeps each message group (the messages with the same group ID, which are processed in order) with the same
+// consumer, even while the group has no messages.
 //
 // The first consumer that gets a message of a bucket becomes the bucket's owner. Other consumers take only the messages that the
 // owner refuses. A new consumer gets an even share of the buckets that are in use: if A and B own 6 buckets each and C joins, C
-// takes 2 from A and 2 from B. A bucket can change owner at once, because each group separately waits until the previous owner
-// has settled that group's deliveries.
+// takes 2 from A and 2 from B. A bucket can change owner even while its messages are in flight. That does not break the order,
+// because the new owner gets a group's next message only after the previous owner has settled that group's deliveries.
 //
 // Ownership is not replicated. After a leader change, routers report which buckets each consumer had (see Cursor.Claim).
 type bucketTable struct {
@@ -106,8 +107,8 @@ func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool)
 	}
 	// owners is at least 1, because needsRebalance has checked that x may own buckets.
 	even := total / owners
-	// A leader change alone should move no groups, so a reattached consumer with over half of an even share gets no more. If the
-	// even share is 4 buckets, 3 are enough.
+	// A leader change alone should move no groups. So a reattached consumer gets no further buckets if it already owns more than
+	// half of an even share. For example, if the even share is 4 buckets, a consumer with 3 gets no more.
 	hasEnough := x.share == shareReattached && 2*owned[x] > even
 	for i := 0; i < len(t.all) && owned[x] < even && !hasEnough; i++ {
 		// Only consumers above the even share lose buckets, so that few groups move.

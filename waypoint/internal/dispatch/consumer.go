@@ -16,11 +16,12 @@ type Consumer struct {
 	hasSelector bool
 	left        bool
 
-	// The consumer's role (roles.go) and its share of the message groups (bucket.go).
+	// The consumer's role (roles.go), and its share of the buckets, which are sets of message groups (bucket.go). A consumer that
+	// exceeds the ack-timeout may be hung, and is demoted: for a while, the other consumers are preferred.
 	standby      bool
 	demotedUntil int64 // the earliest end of the demotion; 0 if the consumer is not demoted
 	share        share
-	bucketsSeen  int // bucketsSeen is the value of bucketTable.used when a rebalance last left the consumer without buckets (shareEmpty).
+	bucketsSeen  int // bucketTable.used when a rebalance last gave the consumer no bucket; a change triggers another attempt
 
 	// These fields decide whether the consumer can take a message now.
 	connected         bool
@@ -34,17 +35,18 @@ type Consumer struct {
 	oldestSince int64 // when deliveries.first became the oldest delivery
 	unsettled   int   // the number of Sent entries
 	returning   int   // the number of Settling entries whose outcome requeues the message
-	// justFailed means that the consumer has reported a counted failure since it was last sent a message.
+	// justFailed means that, since it was last sent a message, the consumer has reported a failure that counts toward
+	// max-deliveries. A message that the consumer releases meanwhile is not blamed for that failure.
 	justFailed bool
 
 	draining   bool
 	drainBegan int64
-	// expectedAt is when a message that this consumer gave back is due again. A drain stays open until then. Only delays up to
-	// drainGrace are recorded.
+	// expectedAt is when the redelivery delay ends for a message that this consumer gave back. A drain (AMQP 2.6.7) stays open
+	// until then. Only delays up to drainGrace are recorded.
 	expectedAt int64
 
-	search    search
-	isolation isolation
+	search    search    // which waiting messages the consumer has already checked
+	isolation isolation // the period in which the consumer gets suspected poison messages one at a time
 
 	lastServed uint64 // consumerSet.served at the last delivery to this consumer
 	heapIndex  int    // the index in consumerSet.ready plus 1; 0 if the consumer is not ready

@@ -15,14 +15,15 @@ type Backlog interface {
 	// After returns the first message after seq, which may already be settled. The message's payload must be in memory. m is
 	// valid until the next call. m is nil if there is no such message (atEnd), or if the message has to be read first.
 	After(seq uint64) (m *Message, atEnd bool)
-	// NextAt is like After, but returns only ungrouped messages with priority p. It needs no payload, and does not invalidate the
-	// result of After. If the answer is not in memory, NextAt starts a background search, and returns nil. Searches of all
-	// priorities may skip the messages that the cursor has already scanned.
+	// NextAt finds urgent messages, so that the cursor can send them ahead of its scan. It is like After, but returns only
+	// messages that have priority p and belong to no message group. It needs no payload, and does not invalidate the result of
+	// After. If the answer is not in memory, NextAt starts a background search, and returns nil. scanned is the seq that the
+	// cursor's scan has reached; a search may skip the messages up to there, whatever the priority.
 	//
 	// NextAt may also report atEnd to let the cursor send during the search. A later call may then still return a message.
 	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
-	// HasPriorityMark reports whether m may be sent even beyond Conditions.Mark, because the high-water mark of m's own priority
-	// covers m.
+	// HasPriorityMark reports whether m may be sent although its seq is above Conditions.Mark. Each priority can have a
+	// high-water mark of its own, and m may be sent if the mark of its priority has reached m.
 	HasPriorityMark(m *Message) bool
 	// History returns the delivery history of a message. The scan skips this call for messages that cannot have a history.
 	History(m *Message) History
@@ -33,8 +34,9 @@ type Backlog interface {
 	// IsExpired reports whether a message is too old to be sent, for example because the TTL or the absolute expiry time has
 	// passed, or because a later message has superseded this message.
 	IsExpired(m *Message) bool
-	// InDoubtUntil handles a message that has expired by a clock that may be wrong. It returns the time at which the message has
-	// expired by either clock, or 0 if there is no doubt. The cursor holds the message back until then. If the doubt is resolved
+	// InDoubtUntil handles a message that has expired only if a recent jump of the clock is real. Until the cluster has confirmed
+	// the jump, the message must be neither sent nor dropped. InDoubtUntil returns the time at which the message expires even
+	// without the jump, or 0 if there is no doubt. The cursor holds the message back until then. If the doubt is resolved
 	// earlier, the caller must call Cursor.Rescan.
 	InDoubtUntil(m *Message) int64
 	// IsLocked reports whether a transaction may still settle a message. If so, the cursor sends the message to no consumer until
@@ -71,8 +73,8 @@ type Conditions struct {
 	// time 10,000 still waits if Now is 10,050 and Applied is 9,900. Unlike Now, Applied is replicated. So a new leader knows
 	// that a message with a delivery time after Applied was never sent, and need not flag the message as redelivered (G4).
 	Applied int64
-	// Mark is the committed high-water mark, from which a new leader learns which messages may have been sent. No message with a
-	// higher seq is sent, unless Backlog.HasPriorityMark allows that.
+	// Mark is the high-water mark: the seq up to which the cursor may send, unless Backlog.HasPriorityMark allows more. The mark
+	// is committed through Raft, so that a new leader knows which messages may have been sent.
 	Mark uint64
 	// Paused stops all sending.
 	Paused bool
@@ -84,7 +86,9 @@ type Conditions struct {
 	MayOvertake bool
 }
 
-// A Cursor is the dispatch state of one subscription under one leader. It is not safe for concurrent use.
+// A Cursor decides which consumer of one subscription gets which message. It lives in the memory of the shard's leader. The
+// cursor scans the backlog in order of seq (sequence number), and keeps an Entry for each unsettled message that the scan has
+// passed. The package comment defines the other terms. It is not safe for concurrent use.
 type Cursor struct {
 	backlog   Backlog
 	pool      *Pool
@@ -115,10 +119,11 @@ type Cursor struct {
 	reconciled      bool
 	provisionalNext uint64 // the seq after which the provisional scan continues
 
-	// unparking means that a consumer has become active, so Cursor.refile has to offer the parked entries (grouped messages that
-	// no active consumer wanted) again.
+	// unparking is set when a consumer has become active. Cursor.refile must then offer the parked entries again, which are the
+	// grouped messages that no active consumer wanted.
 	unparking bool
-	// nextDemotionEnd is the next time at which the demotion of a consumer that exceeded the ack-timeout may end, or 0.
+	// nextDemotionEnd is the next time at which a consumer's demotion may end, or 0. A consumer that exceeds the ack-timeout is
+	// demoted: for a while, the other consumers are preferred.
 	nextDemotionEnd int64
 	// nextIsolationEnd is the next time at which a consumer's isolation (getting suspected poison messages one at a time) may
 	// end, or 0.

@@ -52,8 +52,12 @@ const (
 	removed               // the message has left the backlog
 )
 
-// An Entry is the cursor's state for an unsettled message. The cursor owns and reuses entries, so an *Entry is valid only until
-// the next call that changes the cursor. The caller may write SentAt and GapTicket, and no other field.
+// An Entry is the cursor's state for an unsettled message. The cursor scans the subscription's backlog in order, and creates
+// entries for the messages that it passes. It "files" a Waiting entry by adding it to a list of the index, which consumers search
+// for their next message. See doc.go.
+//
+// The cursor owns and reuses entries, so an *Entry is valid only until the next call that changes the cursor. The caller may
+// write SentAt and GapTicket, and no other field.
 type Entry struct {
 	Message
 
@@ -119,8 +123,9 @@ func (e *Entry) Consumer() *Consumer { return e.consumer }
 // awaitsScan reports whether the entry is Waiting but in no list, so that the scan still has to file the entry.
 func (e *Entry) awaitsScan() bool { return e.State == Waiting && e.list == listNone }
 
-// freeReturns is how often in a row a message may be given back without a counted failure. Each further return is a strike, and
-// delays the redelivery. Qpid JMS releases the message when a listener throws, and would otherwise loop at full speed.
+// freeReturns is how often in a row consumers may give a message back without a counted failure (one that counts toward
+// max-deliveries) and without a penalty. Each further return delays the redelivery; see Entry.strikes. The delay is needed
+// because Qpid JMS releases the message when a listener throws, and would otherwise loop at full speed.
 const freeReturns = 2
 
 // strikes returns the message's counted failures, plus its returns beyond freeReturns. Strikes lengthen the redelivery delay, and

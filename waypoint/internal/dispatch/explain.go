@@ -14,6 +14,10 @@ const (
 	NoObstacle                 // a consumer can take a message
 )
 
+// This file tells an operator why a subscription's messages are not being delivered. It covers only the scanned messages, which
+// the cursor has reached in its pass through the backlog and has an Entry for. A group is a message group, whose messages are
+// delivered in order, to one consumer at a time. An active consumer is any consumer that is not a standby.
+
 // Tally counts the waiting messages of one kind.
 type Tally struct {
 	Count int
@@ -61,8 +65,9 @@ func (c *Cursor) Explain() Explanation {
 	for _, l := range [...]list{listReady, listRetry, listParked} {
 		ruledOut := c.consumers.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
-			// Does no active consumer want e? A parked entry is known to be unwanted, and so is an ungrouped entry that every
-			// search has skipped. Skipping proves nothing for a grouped entry, whose group may just belong to another consumer.
+			// isRuledOut means that no active consumer wants e. That is true of a parked entry, and of an ungrouped entry that
+			// every active consumer has passed over when looking for its next message. For a grouped entry, being passed over
+			// proves nothing, because the group may just belong to another consumer.
 			isRuledOut := l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0)
 			c.classify(&x, e, isRuledOut)
 			return true
@@ -139,8 +144,9 @@ type Hold struct {
 	Since   int64  // when Seq began to hold up the group
 }
 
-// Hold describes the groups in which later messages have to wait for a failed message. An ordered cursor does not read ahead, so
-// its group counts even if no later message is known. The cost is linear in the number of failing groups.
+// Hold describes the groups in which later messages have to wait for a failed message. In an ordered cursor, all messages form
+// one group. That group counts even if no later message is known, because such a cursor does not read ahead. The cost is linear
+// in the number of failing groups.
 func (c *Cursor) Hold() (h Hold) {
 	for g := range c.groups.failing {
 		later := g.waiting

@@ -1,7 +1,9 @@
 package dispatch
 
-// This file has the state transitions of an entry. Each transition keeps four structures consistent: the table (all entries by
-// seq), the index (the lists of Waiting entries), the entry's message group, and the consumer that holds the entry.
+// This file has the state transitions of an Entry, which is a subscription's in-memory state for one unsettled message. The
+// cursor creates entries during the scan, its pass through the backlog in order of sequence number (seq); doc.go has a diagram.
+// Each transition keeps four structures consistent: the table (all entries by seq), the index (the lists of Waiting entries, such
+// as listReady and listDelayed), the entry's message group, and the consumer that holds the entry.
 //
 // A typical transition detaches the entry from its old state, sets the new state, and then refreshes the group, which offers the
 // group's next message to the consumers. To file an entry means to put it in a list of the index.
@@ -14,12 +16,13 @@ func (c *Cursor) putBack(e *Entry) {
 	c.refresh(g)
 }
 
-// deliverTo makes an entry Sent.
+// deliverTo makes an entry Sent, and assigns the entry to consumer x.
 func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
 	e.sentTo |= x.bit()
-	// End any redelivery delay. Do not clear RetryAt, because the message must remain a retry if x releases it unprocessed.
+	// End any redelivery delay. Keep a nonzero RetryAt nonzero, so that the message returns to listRetry instead of listReady if
+	// x releases it unprocessed.
 	e.RetryAt = min(e.RetryAt, c.now)
 	c.consumers.assign(x, e)
 	if x.deliveries.first == e {
@@ -84,8 +87,8 @@ func (c *Cursor) discard(e *Entry) {
 		c.repeatedlyFailed--
 	}
 	if e.isAhead {
-		// The scan has yet to reach the message, and will find no entry. Make the scan check the message's History, or it would
-		// take the message for a new one.
+		// The scan has yet to reach the message, and will find no entry. Make the scan look up what has already happened to the
+		// message (its History), or the scan would treat the message as new.
 		c.marks.expectHistory(e.Seq)
 	}
 	if e.State == Settling {

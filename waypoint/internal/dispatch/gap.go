@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// GapReports decides which of a cursor's drops each delivery reports, and how far the gap may be acknowledged (G6). The gap
-// consists of the dropped messages that the subscriber has not acknowledged yet. No two outstanding deliveries report the same
-// drop, and a drop is acknowledged only when a delivery that reported the drop is accepted.
+// GapReports makes sure that a subscriber learns of every message that its subscription has dropped (G6). The drops that the
+// subscriber has not acknowledged yet are called the gap, and reports about them are attached to ordinary deliveries. GapReports
+// decides which drops each delivery reports, and how far the gap may be acknowledged. No two outstanding deliveries report the
+// same drop, and a drop is acknowledged only when a delivery that reported the drop is accepted.
 //
 // A subscription numbers its drops 1, 2, 3 and so on. These numbers are called versions (see model.Gap), and a report covers a
 // span of versions. Spans do not overlap, so no two links count the same drop. When a delivery ends without being accepted, the

@@ -5,10 +5,10 @@ import "slices"
 // A group is a message group: messages that are sent in order, to one consumer at a time. A group exists only while some of its
 // messages are waiting or with a consumer, so memory does not depend on the number of group-ids.
 //
-// Groups prefer order to progress. A failed message holds up the group until the message is sent again. From its second strike on
-// (roughly, its second failure; see Entry.strikes), the message is a blocker: while a blocker is in flight, only other failed
-// messages may follow. Otherwise, at each retry of a poison message, the consumer would also get a whole prefetch of later
-// messages, which would overtake the poison message when it fails again.
+// Groups prefer order to progress. When a delivery fails, the rest of the group waits until that message has been sent again.
+// That is not enough for a poison message: at each retry, the consumer would also prefetch later messages, which would overtake
+// the poison message when it fails again. So a message with two or more strikes (roughly, failures; see Entry.strikes) is a
+// blocker. While a blocker is in flight, the group sends only messages that have also failed before.
 //
 // For example, message 1 has failed twice, and is sent again at time 10 s. Messages 2 and 3 of the group have never failed, so
 // they wait until the consumer settles message 1, but at most until time 15 s (blockerHold is 5 s).
@@ -36,8 +36,8 @@ type group struct {
 	failing      *Entry
 	failingSince int64
 
-	// polls caches the progress of asking the consumers whether any of them wants the group's first message (see poll). It is nil
-	// until that question first comes up.
+	// polls remembers how far the cursor has got in checking whether any consumer wants the group's first message (see poll). It
+	// is nil until the first such check.
 	polls *[audiences]poll
 }
 

@@ -6,23 +6,27 @@ import (
 	"github.com/tidwall/btree"
 )
 
-// list identifies one of the lists in which the index keeps the Waiting entries. The list says what the entry waits for. Each
-// list is sorted by Entry.rank, whose meaning depends on the list, and then by seq.
+// A Cursor scans its subscription's backlog once, in order of seq (sequence number), and keeps an Entry for each unsettled
+// message that this scan has passed. The index sorts the entries in the state Waiting into lists, so that the cursor can find the
+// next message to send without scanning again. doc.go defines the terms.
+
+// list identifies one of the lists of the index, and says what an entry in that list waits for. Each list is sorted by
+// Entry.rank, whose meaning depends on the list, and then by seq.
 type list uint8
 
 const (
 	listNone list = iota // in no list: the entry is not Waiting, or the scan has yet to reach it
-	// listReady entries may be sent now. The rank is 0, or with priority delivery is lowest for the highest priority
+	// listReady entries may be sent now. Without priority delivery, the rank is 0. With it, a higher priority has a lower rank
 	// (lanes.rankOf).
 	listReady
 	listRetry // may be sent now; the rank is the time at which the redelivery delay ended
-	// listBackoff entries wait for their redelivery delay, or for a repeatedly failed message of their group that is in flight.
-	// The rank is the end of the wait.
+	// listBackoff entries wait for their redelivery delay to end. An entry also waits here while another message of its message
+	// group, which has failed repeatedly, is in flight. The rank is the time at which the wait ends.
 	listBackoff
-	// listDelayed entries wait for their delivery delay, or because they have expired by a clock that may be wrong
-	// (Backlog.InDoubtUntil). The rank is the end of the wait.
+	// listDelayed entries wait for their delivery delay to end. An entry also waits here if it seems to have expired, but the
+	// clock may be wrong (Backlog.InDoubtUntil). The rank is the time at which the wait ends.
 	listDelayed
-	listBehind // waits for an earlier message of the group; the rank is the group's hash
+	listBehind // waits for an earlier message of its message group; the rank is the group's hash
 	// listParked entries are wanted by no active consumer, and were taken out of their group so that the group can continue. The
 	// rank is 0.
 	listParked

@@ -2,9 +2,10 @@ package dispatch
 
 // Isolation finds a poison message that crashes consumers.
 //
-// A crashed consumer does not say which delivery was at fault, and a wrong guess would push a healthy message to max-deliveries.
-// So with that limit, a lost link counts a failure only if the link had exactly one unsettled delivery. Isolation brings that
-// case about, by sending suspected messages one at a time.
+// A message that has failed max-deliveries times is dropped or dead-lettered. But a crashed consumer does not say which delivery
+// was at fault, and blaming all of them would drop healthy messages. So if max-deliveries is set, a lost link counts as a failure
+// only if the link had exactly one unsettled delivery. Isolation creates that situation by sending suspected messages one at a
+// time.
 //
 // A message becomes a suspect when it was unsettled on two lost links. A single loss is not enough, because every restart of a
 // worker loses a link. Two kinds of loss are ignored:
@@ -14,7 +15,7 @@ package dispatch
 //   - The message has moved up, for example from 19 deliveries ahead at the first loss to 9 at the second, so the consumer is
 //     making progress. A poison message is among the running jobs at every crash, and so soon stops moving up.
 //
-// When a consumer's next message is a suspect, the consumer enters isolation, in which the window is 1:
+// When a consumer's next message is a suspect, the consumer enters isolation, in which it may have only one unsettled delivery:
 //
 //  1. The consumer gets nothing until all earlier deliveries are settled.
 //  2. The consumer gets the suspects one at a time. Healthy suspects are accepted, and the poison message fails alone.
@@ -59,8 +60,9 @@ type suspicion struct {
 // noteLoss records that the message was on a lost link with several unsettled deliveries. ahead is the number of these deliveries
 // that were sent before the message.
 func (s *suspicion) noteLoss(now int64, ahead int32) {
-	// Fewer deliveries ahead than last time means that the consumer is making progress, so the loss is ignored. A suspect gets no
-	// such excuse, because an isolation that ends too early moves even the poison message up.
+	// Fewer deliveries ahead than last time means that the consumer is making progress, so the loss is ignored. That does not
+	// apply to a suspect: during an isolation that ends too early, the consumer settles some earlier messages, so even the poison
+	// message moves up.
 	hasMovedUp := ahead < s.ahead && s.losses < suspectLosses
 	if ahead <= maxDeliveriesAhead && !hasMovedUp {
 		s.losses = min(s.losses+1, maxLosses)
@@ -168,8 +170,8 @@ func (c *Cursor) updateIsolation(x *Consumer, e *Entry) {
 	}
 	s := &e.returned.suspicion
 	if dueAt := max(s.lostAt, e.RetryAt); t.began == 0 || dueAt > t.began {
-		// Start a new isolation, unless e was already due when the last one began. Suspects that were due then share one time
-		// limit.
+		// Start a new time limit only for the first isolation of x, or if e became ready for redelivery after the last isolation
+		// began. All suspects that were ready when an isolation began share its time limit.
 		*t = isolation{began: c.now}
 	}
 	t.length = s.isolationLength()

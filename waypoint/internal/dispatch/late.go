@@ -7,14 +7,15 @@ package dispatch
 // counts only while the message is waiting for redelivery. Both are committed through Settle, like any other outcome.
 //
 // For example, the ack-timeout is 30 s and a job takes 35 s. At 30 s the message is taken from consumer A, and soon goes to B. At
-// 35 s A accepts, so the message leaves the backlog, and B's outcome is ignored. A grouped message stays until B has settled it.
+// 35 s A accepts, so the message leaves the backlog, and B's outcome is ignored. If the message belongs to a message group, it
+// stays until B has settled it, so that two consumers never work on the group at once.
 
 // PastDelivery checks a late outcome from x. It returns the message's entry if seq and attempts identify a delivery to x that has
 // ended, and nil if the outcome must be ignored.
 //
-// A late outcome must not settle a message that a seek has brought back. A seek replaces all entries, so the delivery must belong
-// to the current entry. The attempt number cannot prove that alone, because numbers can repeat after a seek. So x must also have
-// held this entry.
+// A seek (a replay) can bring a message back, and an outcome from before the seek must not settle that message. A seek replaces
+// all entries, so PastDelivery checks that the delivery was made from the current entry. Attempt numbers can repeat after a seek,
+// so PastDelivery also requires that the current entry was sent to x (Entry.sentTo).
 //
 // Attempts that ended under an earlier leader are ignored too, because this leader cannot tell whether a seek followed them.
 func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {

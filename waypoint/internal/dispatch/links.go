@@ -2,7 +2,9 @@ package dispatch
 
 import "slices"
 
-// This file handles the events of a consumer's link.
+// This file applies the events of a consumer's link (attach, detach, credit) to the Cursor, which decides which consumer of a
+// subscription gets which message. After a change of the shard's leader, each router reports its consumers to the new leader. The
+// cursor is reconciled once all routers have reported.
 
 // JoinOptions describes a new consumer.
 type JoinOptions struct {
@@ -41,8 +43,8 @@ func (c *Cursor) Leave(x *Consumer) {
 	c.searches.remove(x)
 	c.reads.remove(x)
 	c.buckets.release(x)
-	// Requeue the Sent entries, and flag them as redelivered, because the client may have seen them (G4). Settling entries stay
-	// with x until their outcomes are committed.
+	// Requeue the messages that have no outcome yet (Sent), and flag them as redelivered, because the client may have seen them
+	// (G4). Messages whose outcomes are being committed (Settling) stay with x until the commit.
 	for e := range x.Deliveries {
 		if e.State == Sent {
 			e.Redelivered = true
@@ -56,8 +58,8 @@ func (c *Cursor) Leave(x *Consumer) {
 	c.elect()
 }
 
-// SetConnected sets whether messages can be sent to x. A disconnected consumer loses its credit, but keeps its deliveries, role
-// and groups.
+// SetConnected sets whether messages can be sent to x. A disconnected consumer loses its credit, but keeps its deliveries, its
+// role (active or standby) and its message groups.
 func (c *Cursor) SetConnected(x *Consumer, connected bool) {
 	x.connected = connected
 	x.stalled = false
@@ -73,8 +75,8 @@ func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	}
 	c.consumers.cancelDrained(x)
 	c.consumers.setDraining(x, drain)
-	// A consumer that was demoted for exceeding the ack-timeout stays demoted until its time is up and it has credit. This credit
-	// may be what was missing.
+	// After x has exceeded the ack-timeout, x is demoted: other consumers are preferred for a while. The demotion ends only when
+	// that time has passed and x has credit, so new credit may end it.
 	c.endDemotionIfDue(x)
 	c.consumers.update(x)
 }
@@ -85,9 +87,10 @@ func (c *Cursor) Unstall(x *Consumer) {
 	c.consumers.update(x)
 }
 
-// Claim makes x the owner of a bucket (a set of message groups) again after a leader change. seq is a message of the bucket that
-// an earlier leader sent to x. The claim with the highest seq wins: if A claims with seq 40 and B with seq 75, B becomes the
-// owner. Invalid claims, and claims after [Cursor.Reconciled], are ignored.
+// Claim keeps message groups with the same consumer across a leader change. Groups are hashed into buckets, and Claim makes x the
+// owner of a bucket again, so that x has precedence for those groups. seq is a message of the bucket that an earlier leader sent
+// to x. The claim with the highest seq wins: if A claims with seq 40 and B with seq 75, B becomes the owner. Invalid claims, and
+// claims after [Cursor.Reconciled], are ignored.
 func (c *Cursor) Claim(x *Consumer, bucket uint32, seq uint64) {
 	isValid := bucket >= 1 && bucket <= Buckets
 	if !isValid || c.reconciled || !x.mayOwn() {

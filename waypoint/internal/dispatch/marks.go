@@ -1,11 +1,13 @@
 package dispatch
 
-// scanMarks tells the scan how far ahead it may meet messages that are already settled or were sent before. Both seqs only rise
-// until the cursor is reset. They are unrelated to the high-water mark.
+// scanMarks saves the scan (the cursor's pass through the backlog, in order of seq) from calling Backlog.History for every
+// message. That call tells whether a message is already settled or was sent before, and is needed only for a message that has no
+// Entry and may not be new. scanMarks records up to which seq such messages can occur.
 //
-// Usually the scan is beyond both seqs, so every message is new, and the scan need not call Backlog.History. But if Rescan moves
-// the scan back from seq 500 to 99, both seqs rise to at least 500. The scan then checks the History of messages 100 to 500, to
-// skip the settled messages.
+// Usually the scan is beyond both seqs below, so every message is new. But if Cursor.Rescan moves the scan back from seq 500 to
+// 99, both seqs rise to at least 500. The scan then checks the History of messages 100 to 500, to skip the settled messages.
+//
+// Neither seq decreases until the cursor is reset. Despite the name, both are unrelated to the high-water mark.
 type scanMarks struct {
 	historyThrough uint64 // After historyThrough, every message that has no entry is new: neither settled nor sent before.
 	rescanThrough  uint64 // the furthest position from which Cursor.Rescan has moved the scan back

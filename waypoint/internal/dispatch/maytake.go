@@ -10,9 +10,11 @@ const (
 	verdictUnknown                // Undecided: a selector needs the payload, or the selectors of further consumers have to be evaluated.
 )
 
-// mayTake decides whether x may take a message that is due, and is ungrouped or next in its group. The parameter loaded says
-// whether the payload is in memory. Even with the payload, the result can be verdictUnknown, because the selectors of the other
-// consumers are evaluated a few at a time (see poll). Repeat the call until there is a decision.
+// mayTake decides whether consumer x may receive message e. The messages of one message group must be processed in order, by one
+// consumer at a time, so the answer can depend on the other consumers. e must be due, and either ungrouped or next in its group.
+//
+// loaded says whether the payload is in memory. Even with the payload, the result can be verdictUnknown, because the selectors of
+// the other consumers are evaluated a few at a time (see poll). Repeat the call until there is a decision.
 //
 // For example, messages 1 and 2 form a group, and x's selector matches only message 2. If another active consumer wants message
 // 1, the verdict on message 1 is verdictSkip, and message 2 waits. Otherwise the verdict is verdictPark, and x can take message
@@ -80,7 +82,8 @@ func (c *Cursor) wants(x *Consumer, e *Entry, loaded bool) verdict {
 	return verdictSkip
 }
 
-// ownerOf returns the consumer that owns the bucket of a message, or nil.
+// ownerOf returns the consumer that is preferred for e's message group, or nil. Groups are hashed into buckets, and the buckets
+// are assigned to consumers (see bucketTable).
 func (c *Cursor) ownerOf(e *Entry) *Consumer {
 	if e.Group == 0 || c.groups.ordered {
 		return nil

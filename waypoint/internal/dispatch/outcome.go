@@ -19,7 +19,7 @@ type Outcome struct {
 	Refused   bool // the message is undeliverable to this consumer
 	Annotated bool // the message's annotations change
 	// Abandoned, together with Counted, means that the link ended with the message unsettled. The consumer has reported no
-	// failure, and the router only presumes that this message is at fault.
+	// failure. The router only suspects that this message made the consumer crash; see isolation.go.
 	Abandoned bool
 	Delay     uint32 // a delay in milliseconds that the consumer has chosen instead of the redelivery delay, or 0
 }
@@ -56,8 +56,9 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		e.Redelivered = true
 		x.justFailed = x.justFailed || o.Counted
 		if o.Counted && e.RetryAt != 0 {
-			// A retry has failed again, so prefer a fresh message for x next. A rollback gives back the whole prefetch, although
-			// the application may have seen only the first message. If that were always a retry, the other messages would starve.
+			// A retried message has failed again, so make x take a message that is not a retry next. When an application rolls
+			// back, its client returns all prefetched messages, although the application may have seen only the first. If the
+			// first were always a retry, the application would never see the other messages.
 			x.search.tookRetry = true
 		}
 		if o.Refused {
@@ -93,10 +94,11 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	return true
 }
 
-// Immediate retry: applications expect a rollback to keep the order, so the sole consumer of a queue skips the redelivery delay,
-// and gets the failed message next. This applies to delays under immediateRetryMaxDelay milliseconds, and to a message's first
-// immediateRetryMaxStrikes strikes (roughly, failures; see Entry.strikes). For example, with a redelivery-delay of 40 ms, the
-// delays of 40, 80 and 160 ms are skipped. The fourth delay, 320 ms, is observed, and other messages overtake the failed message.
+// Immediate retry keeps a queue in order after a rollback, as applications expect. When the sole consumer of a queue fails a
+// message, the redelivery delay is skipped, and the consumer gets the same message next. Two conditions apply: the delay is under
+// immediateRetryMaxDelay milliseconds, and the message has at most immediateRetryMaxStrikes strikes (roughly, failures; see
+// Entry.strikes). For example, with a redelivery-delay of 40 ms, the delays of 40, 80 and 160 ms are skipped. The fourth delay,
+// 320 ms, is observed, and other messages overtake the failed message.
 //
 // Immediate retries multiply the work for messages that never succeed, and so are suspended while more than
 // immediateRetryMaxMessages messages of the backlog have failed repeatedly. A message that has failed only once does not count

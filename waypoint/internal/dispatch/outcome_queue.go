@@ -5,19 +5,19 @@ import (
 	"slices"
 )
 
-// outcomeQueue holds the Settling entries, whose outcomes are not committed yet. An entry is first queued, then proposed, and
-// then committed. For example, outcomes arrive for messages 7, 5 and 6, and the next Raft command has room for two. So 5 and 6
-// are proposed, and 7 stays queued.
+// outcomeQueue holds the messages for which a consumer has sent an outcome that Raft has not committed yet. Each such message has
+// an Entry in the state Settling. An entry is first queued, then proposed, and then committed. For example, outcomes arrive for
+// messages 7, 5 and 6, and the next Raft command has room for two. So 5 and 6 are proposed, and 7 stays queued.
 //
 //   - Each Settling entry appears exactly once, as either queued or proposed.
 //   - If a message is dropped meanwhile, its entry is marked as removed but stays here, which saves a search. Such an entry must
-//     never return to the Pool, or the queue would mistake the reused entry for the dropped message.
+//     never go back to the Pool for reuse, or the queue would mistake the reused entry for the dropped message.
 //   - If an entry stops being Settling other than by a commit or a removal, call withdraw.
 type outcomeQueue struct {
 	queued   []*Entry // not yet proposed
 	proposed []*Entry
-	// awaited counts the entries with Entry.isAwaited, which must be redelivered right after the commit. The cursor sends nothing
-	// while the count is above 0.
+	// awaited counts the entries with Entry.isAwaited: messages that a consumer has given back for an immediate retry. They must
+	// be redelivered before any other message, so the Cursor sends nothing while the count is above 0.
 	awaited int
 }
 

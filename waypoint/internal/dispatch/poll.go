@@ -1,13 +1,15 @@
 package dispatch
 
-// A poll finds out whether any consumer wants the first message of a group. There may be thousands of slow selectors, and
-// evaluating them all at once would stall other users (G15). So each call of anyWants evaluates at most one selector, and the
-// group remembers the progress. For example, if only the 600th of 1,000 selectors matches, the poll takes about 600 calls of
-// Cursor.Step, between which the leader can serve other cursors.
+// A poll finds out whether any consumer wants the first message of a message group. When one consumer does not want that message,
+// the answer decides whether the rest of the group must wait behind the message or can continue without it.
 //
-// A poll's findings stay true, because a selector always gives the same answer, and a consumer that has refused a message (as
-// undeliverable) never wants it again. But a poll may skip standbys, and consumers that are demoted for exceeding the
-// ack-timeout. So the poll becomes stale when a standby is promoted or a demotion ends.
+// There may be thousands of consumers with slow selectors, and evaluating them all at once would stall other users (G15). So each
+// call of anyWants evaluates at most one selector, and the poll records the progress. For example, if only the 600th of 1,000
+// selectors matches, the poll takes about 600 calls of Cursor.Step, between which the leader can serve other cursors.
+//
+// A consumer that does not want the message need not be asked again, because a selector always gives the same answer, and a
+// refusal (undeliverable-here) is permanent. But a poll passes over standby consumers, and may pass over demoted consumers (those
+// that have exceeded the ack-timeout). So the poll must start again when a standby becomes active or a demotion ends.
 type poll struct {
 	seq        uint64 // the message that the poll is about
 	promotions uint64 // consumerSet.promotions when the poll began; a change makes the poll stale

@@ -5,15 +5,16 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // With priority-delivery, an urgent message must overtake a backlog that the scan (the cursor's pass through the backlog in order
 // of seq) has not read yet. So listReady, the list of messages that can be sent now, is sorted by priority, and each priority has
 // a lane: an additional scan that sees only the messages of that priority. Before a message is sent, the lanes of all higher
-// priorities must have reached the end of the backlog. The lanes file the messages that they find in listReady, at most LaneBatch
-// per Step, so these messages are sent first.
+// priorities must have reached the end of the backlog. The lanes add the messages that they find to listReady (they "file" them),
+// at most LaneBatch per Step, so these messages are sent first.
 //
 //	       scan                       lane 7            lane 9
 //	         │                          │                 │
 //	─────────┼─4──4──9──4──7──4──9──4──7┴─4──7──4──9──4──4┘
 //
 // For example, a backlog has 10,000 messages of priority 4, except that message 9,000 has priority 9. Before message 1 is sent,
-// lane 9 finds and files message 9,000, which is sent first. The 8,999 earlier messages need no entries for that.
+// lane 9 finds and files message 9,000, which is sent first. The cursor does not have to keep an Entry in memory for the 8,999
+// earlier messages.
 //
 // The scan still visits every message, so each message is sent (G14) even if no lane finds it. The lanes skip grouped messages,
 // which must stay in order (G3), and stop while memory is low. Redeliveries of failed messages alternate with other messages, as

@@ -3,14 +3,18 @@ package dispatch
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
 // This file has the read-only methods of Cursor.
+//
+// A cursor scans its backlog in order of seq (sequence number), and keeps an Entry for each unsettled message that the scan has
+// passed. A message ahead of the scan can have an entry too. An entry is either Waiting to be sent, or "out", which means in any
+// other state, such as held by a consumer.
 
 // Find returns the entry of a message, or nil if there is no entry.
 func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
 
-// Scanned returns the position up to which every unsettled message has an entry.
+// Scanned returns the position that the scan has reached. Every unsettled message up to there has an entry.
 func (c *Cursor) Scanned() shard.Position { return c.table.next }
 
-// Unsettled returns how many messages up to [Cursor.Scanned] are out, which means in any state but Waiting.
+// Unsettled returns how many entries up to [Cursor.Scanned] are out.
 func (c *Cursor) Unsettled() int { return len(c.table.out) }
 
 // WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until yield returns false.
@@ -51,7 +55,7 @@ func (c *Cursor) Bucket(e *Entry) uint16 {
 // Unacked returns how many messages are Sent or Settling.
 func (c *Cursor) Unacked() int { return c.consumers.unacked }
 
-// Waiting returns how many messages are in the index, which holds the lists of waiting entries.
+// Waiting returns how many waiting entries are in the lists of Cursor.index (ready, delayed and so on).
 func (c *Cursor) Waiting() int {
 	if c.index.tree == nil {
 		return 0
@@ -97,8 +101,8 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	return n
 }
 
-// UsableCredit returns how many more messages the active consumers could take, if window were their max-in-flight. Deferred
-// credit counts too. The result is 0 while the cursor is paused.
+// UsableCredit returns how many more messages the active consumers could take, if window were their max-in-flight. Credit that a
+// client has granted, but that its router has not passed on yet, counts too. The result is 0 while the cursor is paused.
 func (c *Cursor) UsableCredit(window int) (n uint64) {
 	if c.paused {
 		return 0
@@ -109,8 +113,8 @@ func (c *Cursor) UsableCredit(window int) (n uint64) {
 	return n
 }
 
-// HasDelayed reports whether any message is waiting because of a delivery delay, or because it has expired by a clock that may be
-// wrong.
+// HasDelayed reports whether any message is waiting for its delivery delay, or is held back because a clock jump has made it
+// uncertain whether the message has expired (Backlog.InDoubtUntil).
 func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
 
 // HasGroups reports whether any message group has ever been assigned to a consumer.

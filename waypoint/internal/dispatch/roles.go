@@ -1,11 +1,13 @@
 package dispatch
 
-// With max-active-consumers, the consumers beyond that number are standbys, and get no messages. An active consumer stays active
-// until it leaves or is demoted. The oldest standby is then promoted.
+// This file decides which consumers of a subscription are active. If max-active-consumers is set, the consumers beyond that
+// number are standbys, and get no messages. An active consumer stays active until it leaves or is demoted. The oldest standby is
+// then promoted.
 //
 // A consumer that exceeds the ack-timeout is demoted, because the consumer may be hung although the connection is alive. A
-// demoted consumer comes last in elections, and gets only the grouped messages that the other consumers refuse. A demotion has to
-// end after a fixed time, because a consumer that gets no messages cannot show that it has recovered.
+// demoted consumer is the last choice to be active. It also gets a message that belongs to a message group only if no undemoted
+// consumer wants that message. A demotion has to end after a fixed time, because a consumer that gets no messages cannot show
+// that it has recovered.
 //
 // For example, max-active-consumers is 1, the ack-timeout is 30 s, and A, B and C have joined in that order. A exceeds the
 // ack-timeout, so A is demoted for 300 s, and B becomes active. If B leaves within the 300 s, C is promoted. If B leaves later

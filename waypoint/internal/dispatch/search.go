@@ -100,7 +100,7 @@ func (p *position) start() key {
 type searchSet struct {
 	started []*Consumer
 	// postponed holds the consumers that have skipped listRetry, because they took a retry last and should get a new message
-	// next. They count as caught up, so that Step scans the backlog for them.
+	// next. They are marked as caught up, which makes Step look for a new message for them in the backlog.
 	postponed []*Consumer
 	// leftAfterRetry passes search.tookRetry from the last consumer that left to the next that joins. Otherwise a client that
 	// reattaches for each message would get nothing but retries.
@@ -174,8 +174,9 @@ func (c *Cursor) announce(e *Entry) {
 		x.search.in(e.list).reconsider(e.key())
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
-	// If e is grouped, and the consumer that owns the group's bucket wants e, no other consumer is eligible, so notify only the
-	// owner. This shortcut saves a loop over the consumers for each message, which matters in a busy cursor with many groups.
+	// Message groups are hashed into buckets, and the consumer that owns a bucket has precedence for its groups. If the owner of
+	// e's bucket wants e, no other consumer is eligible, so notify only the owner. This shortcut saves a loop over the consumers
+	// for each message, which matters in a busy cursor with many groups.
 	if owner := c.ownerOf(e); owner != nil && c.wants(owner, e, false) == verdictTake {
 		notify(owner)
 		return
@@ -226,8 +227,8 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			return c.sendIfCoveredByMark(x, e), true
 		case verdictPark:
 			c.park(e)
-			// Parking has made the group's next message available, perhaps in a list other than l, so let the next Step search
-			// both lists.
+			// No active consumer wants e, so park has taken e out of its message group. The group's next message is now
+			// available, perhaps in a list other than l, so let the next Step search both lists.
 			return Action{Kind: Continue}, true
 		case verdictUnknown:
 			return Action{Kind: Continue}, true // the next Step asks the next selector
@@ -255,8 +256,9 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 		return Action{}, true
 	}
 	if !c.isCoveredByMark(e) {
-		// Wait for the high-water mark before reading. The caller may free the payload during that wait, so reading first could
-		// load the same payload again and again.
+		// e may not be sent until the high-water mark (the committed seq up to which messages may be sent) covers e. Wait for the
+		// mark before reading the payload. The caller may free the payload during that wait, so reading first could load the same
+		// payload again and again.
 		return c.waitForMark(e), false
 	}
 	// Queue a read of the payload. Only x waits for the read, and the other consumers are served meanwhile.

@@ -2,9 +2,10 @@ package dispatch
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// Shed frees up to about the given number of bytes, by evicting the entries of the newest waiting messages. The scan (the
-// cursor's pass through the backlog) and the lanes (its additional scans per priority) move back, so that these messages are
-// found again later. Shed returns how many messages it has visited, at most limit.
+// Shed frees up to about the given number of bytes of memory, by evicting the entries (the in-memory state) of the newest waiting
+// messages. The messages themselves stay in the backlog. The scan (the cursor's pass through the backlog) and the lanes (its
+// additional scans per priority) move back, so that these messages are found again later. Shed returns how many messages it has
+// visited, at most limit.
 //
 // For example, if messages 1 to 1,000 are waiting, freeing 23,200 bytes evicts the 100 entries from 901 to 1,000 (entryBytes is
 // 232), and moves the scan back to 900.
@@ -13,8 +14,9 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // has held, because their entries have state, such as refusals, that the scan could not restore. Every kept message can still be
 // sent without further memory.
 func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
-	// Evict nothing during a rescan. The waiting entries cannot be sent until the scan has passed them again, and without memory
-	// the scan could not get past an evicted message.
+	// Evict nothing while the scan is repeating its pass (Cursor.Rescan), because a waiting message then cannot be sent until the
+	// scan has reached it again. The scan needs memory to recreate an evicted entry, so it could get stuck there, and block the
+	// messages behind it.
 	if c.marks.isRescanning(c.table.next.Seq) {
 		return 0
 	}
@@ -27,7 +29,8 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	limit = min(limit, c.table.waiting.Len()-1)
 
 	// The scan must not move back past a grouped message that keeps its entry, because such a message cannot be sent while it is
-	// ahead of the scan. So stop evicting at the newest grouped message that is out, or that a consumer has held or refused.
+	// ahead of the scan. So stop evicting at the newest grouped message that is in table.out (for example, in flight), or that a
+	// consumer has held or refused.
 	var lastGrouped uint64
 	for seq, e := range c.table.out {
 		if c.groups.isGrouped(&e.Message) {
@@ -55,8 +58,8 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	for _, e := range shed {
 		c.discard(e)
 	}
-	// After moving back, the scan will pass settled messages again. Make the scan check their History, so that it does not take
-	// them for new messages.
+	// After moving back, the scan will pass settled messages again. Make the scan look up what has already happened to them
+	// (their History), so that it does not treat them as new.
 	c.marks.expectHistory(c.table.next.Seq)
 	c.table.moveNext(next)
 	c.lanes.restart()
@@ -67,8 +70,8 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 func (c *Cursor) shedAhead(bytes int64, limit int) int {
 	var shed []*Entry
 	c.table.ahead.Reverse(func(seq uint64, e *Entry) bool {
-		// After a leader change, a provisional scan runs beyond table.next (see Cursor.reconciled). That scan cannot move back,
-		// so keep the entries that it has passed.
+		// After a leader change, until all routers have reported which deliveries they hold (Cursor.reconciled), a provisional
+		// scan runs beyond table.next. That scan cannot move back, so keep the entries that it has passed.
 		isPassed := seq <= c.scanPosition()
 		if e.State == Waiting && !isPassed && !e.wasWithConsumer() {
 			shed = append(shed, e)

@@ -1,7 +1,14 @@
 package dispatch
 
-// TakeVisits returns and resets the number of consumers and deliveries that the cursor has examined, when announcing a message or
-// handling a lost link. The caller uses the number to estimate the time that the cursor has used.
+// This file decides what a subscription's Cursor does next: which message goes to which consumer, or what to wait for. An Entry
+// is the cursor's state for one unsettled message. An entry that cannot be sent at once is "filed", which means added to one of
+// the lists in Cursor.index. doc.go has a diagram of the lists.
+//
+// After a leader change, routers may still hold deliveries from the previous leader, and each router reports these to the new
+// leader. Cursor.reconciled is set once all routers have reported.
+
+// TakeVisits returns and resets a count from which the caller estimates the time that the cursor has used. The count is the
+// number of consumers and deliveries that the cursor has examined in announce and in the handling of lost links.
 func (c *Cursor) TakeVisits() int {
 	visits := c.visits
 	c.visits = 0
@@ -11,7 +18,7 @@ func (c *Cursor) TakeVisits() int {
 // Step does a bounded amount of work, and returns what the caller has to do next. It takes the first of these tasks that applies:
 //
 //  1. Return a pending notice for a consumer, or request the read of a payload that a consumer waits for.
-//  2. File the entries whose delay has ended, which means moving them to the right list of the index.
+//  2. File the entries whose delay has ended.
 //  3. Give the consumer to be served next its share of the message groups.
 //  4. Search: look for a message for that consumer among the available entries, which are waiting and can be sent now.
 //  5. Scan: take the next message from the backlog, and either send it or file it as waiting.
@@ -44,8 +51,9 @@ func (c *Cursor) Step() Action {
 	}
 
 	x := c.consumers.next()
-	// Give x its share of the buckets, but only after all routers have reported and claimed their consumers' old buckets. Moving
-	// a bucket changes which consumer may take which message, so the searches restart.
+	// Message groups are hashed into buckets, and a bucket's owner has precedence for those groups. Give x its share of the
+	// buckets, but only after all routers have reported, because the reports say which buckets their consumers owned before.
+	// Moving a bucket changes which consumer may take which message, so the searches restart.
 	if c.reconciled && !c.groups.ordered && c.buckets.needsRebalance(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
@@ -149,9 +157,9 @@ func (c *Cursor) hasMemory() bool {
 	case !c.reconciled:
 		return c.table.len() == 0
 	}
-	// Even over its share of memory, the cursor may add an entry for the backlog's oldest message. Otherwise it could be stuck
-	// forever: the shard's record of out-of-order settlements counts toward that share, and is freed only when the oldest message
-	// is settled. The oldest message is next if the scanned part has no entries.
+	// The cursor is over its share of memory. That share includes the shard's record of out-of-order settlements, which is freed
+	// only when the backlog's oldest message is settled. So always allow an entry for the oldest message, or the cursor could be
+	// stuck forever. If no scanned message has an entry, the scan's next message is the oldest.
 	return c.table.scanned() == 0
 }
 
@@ -225,8 +233,8 @@ func (c *Cursor) filed(e *Entry) Action {
 
 // intercept locks, withholds or delays a Waiting entry if no consumer may get the message now.
 func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
-	// Call InDoubtUntil before IsExpired. Otherwise the doubt could be resolved between the two calls, and an expired message
-	// would appear neither expired nor in doubt.
+	// A message is in doubt if it has expired only by a clock that may be wrong. Call InDoubtUntil before IsExpired. Otherwise
+	// the doubt could be resolved between the two calls, and an expired message would appear neither expired nor in doubt.
 	inDoubtUntil := c.backlog.InDoubtUntil(&e.Message)
 	switch {
 	case c.backlog.IsLocked(e.Seq):
@@ -258,7 +266,8 @@ func (c *Cursor) stall(x *Consumer) bool {
 	return true
 }
 
-// sendIfCoveredByMark sends a waiting message, unless the high-water mark has to be raised first (G4).
+// sendIfCoveredByMark sends a waiting message, unless the high-water mark has to be raised first. A new leader uses the mark to
+// decide which messages to flag as redelivered, so no message beyond the mark may be sent (G4).
 func (c *Cursor) sendIfCoveredByMark(x *Consumer, e *Entry) Action {
 	if !c.isCoveredByMark(e) {
 		return c.waitForMark(e)
@@ -356,7 +365,8 @@ func (c *Cursor) wait(reason Reason) Action {
 	switch e := c.index.first(listDelayed); {
 	case e == nil:
 	case e.rank <= c.now:
-		// The message is due by Conditions.Now, but not yet by Conditions.Applied, which only a command advances.
+		// The message is due by the current time (Conditions.Now), but cannot be sent until Conditions.Applied has reached the
+		// delivery time too. Only a Raft command advances Conditions.Applied, so ask for one.
 		a.NeedsCommand = true
 	default:
 		a.WakeAt = earliest(a.WakeAt, e.rank)

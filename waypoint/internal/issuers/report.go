@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// ReportUnknownKeys asks the leader of the meta group to refresh an issuer's keys when guard sees a token with an unknown key. It
-// sends at most one report per second, and returns when ctx is done. Every node runs ReportUnknownKeys, including edges.
+// ReportUnknownKeys lets the cluster learn quickly that an issuer of login tokens has a new signing key. When guard sees a token
+// that is signed with an unknown key, ReportUnknownKeys asks the leader of the meta group to refresh the issuer's keys. It sends
+// at most one report per second, and returns when ctx is done. Every node runs ReportUnknownKeys, including edges.
 func ReportUnknownKeys(ctx context.Context, guard *auth.Guard, leaders rpc.Caller) {
 	var pending sync.Map // the set of issuer names to report
 	wake := make(chan struct{}, 1)

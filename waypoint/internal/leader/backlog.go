@@ -14,9 +14,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// cursorBacklog implements dispatch.Backlog for one cursor. The cursor's core (the dispatch.Cursor that chooses a consumer for
-// each message) does no I/O, and calls these methods during its Step to learn about the stored messages. The methods never wait
-// for a payload to be read from disk. If a message is not in memory, the core waits, and is stepped again after the read.
+// cursorBacklog implements dispatch.Backlog for one cursor (a subscription's position in the stored messages). The cursor's core
+// (the dispatch.Cursor that chooses a consumer for each message) does no I/O, and calls these methods during its Step to learn
+// about the stored messages. The methods never wait for a payload to be read from disk. If a message is not in memory, the core
+// waits, and is stepped again after the read.
 type cursorBacklog struct {
 	d *dispatcher
 	c *cursor
@@ -115,8 +116,9 @@ func (b *cursorBacklog) HasPriorityMark(m *dispatch.Message) bool {
 
 func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	d, c := b.d, b.c
-	// Decide whether a consumer may already have seen m. A delayed message cannot have been sent before its delivery time, so m
-	// counts as unseen if it was not yet due when the core started. There are two exceptions:
+	// Decide whether a consumer may already have seen m, in which case m is flagged as redelivered. An earlier leader may have
+	// sent any message up to the replicated high-water marks (wasMarked). But a delayed message is never sent before its delivery
+	// time, so m counts as unseen if it was not yet due when the core started. There are two exceptions:
 	//   - The clock has been set back, which moves the delivery times.
 	//   - m was stored before a recovery. It may have become due, and been sent, during the period whose commands the recovery
 	//     has lost.
@@ -182,10 +184,10 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	if m.Expiry() != (shard.Expiry{}) && m.Expiry().Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
 	}
-	// Normally package limiter enforces max-age, but a subscription that dead-letters old messages needs this check too. A move
-	// to the dead-letter address is not replicated while in progress, so an earlier leader may have begun to move m and then sent
-	// later messages. Sending m after those messages would break the order (G3). The age is measured against the time of the last
-	// applied command, as in limiter.Limiter.dropOverAge.
+	// Normally package limiter enforces max-age, but a subscription that dead-letters old messages needs this check too. An
+	// earlier leader may have begun to move m to the dead-letter address, and then sent later messages. This leader cannot know,
+	// because a move is not replicated while in progress. Sending m now would break the delivery order (G3). The age is measured
+	// against the time of the last applied command, as in limiter.Limiter.dropOverAge.
 	maxAge := c.limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(b.d.appliedTime, maxAge)
 	if isOverAge && c.movesDrops(cfg, model.CauseExpired) {

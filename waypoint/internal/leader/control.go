@@ -16,10 +16,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses.
+// control executes the requests that change a shard's cursors (a cursor is the shard's state for one subscription or queue).
+// Meta, the Raft group that holds the list of subscriptions, asks to create, change and delete cursors. Operators ask to drop
+// messages and to pause subscriptions.
 //
-// A request is queued until the next batch is built. A collect method then adds the change to the batch, and moves the request to
-// a "proposed" list. Once the batch has been applied, control.applied answers the request.
+// A request is queued until the leader builds its next batch, which is the set of changes that it proposes as one Raft command. A
+// collect method then adds the change to the batch, and moves the request to a "proposed" list. Once the batch has been applied,
+// control.applied answers the request.
 type control struct {
 	*env
 	links        *linkManager
@@ -103,9 +106,9 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	})
 }
 
-// skipToDeadLetters starts dead-lettering a message that an operator skips. It returns false if the message is not in the
-// backlog, has no dead-letter address, or is already being moved. Otherwise it takes over the reply, and sends it when the move
-// has ended or failed.
+// skipToDeadLetters starts dead-lettering a single message that an operator has asked to drop (to "skip"). It returns false if
+// the message is not in the backlog, has no dead-letter address, or is already being moved there. Otherwise it takes over the
+// reply, and sends it when the move has ended or failed.
 func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
 	if !movesDrops(c.cfg, cur, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
@@ -149,8 +152,8 @@ func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 			duration := req.For
 			start := c.cfg.Raft.Now()
 			if req.Until != 0 {
-				// A pause is measured in elapsed time, so convert the wall time in req.Until to a duration. The duration is at
-				// least 1 ms, because 0 would mean "resume".
+				// A pause is measured on the Raft group's monotonic clock, so convert the wall time in req.Until to a duration.
+				// The duration is at least 1 ms, because 0 would mean "resume".
 				duration = max(req.Until-c.cfg.Raft.Timeline().Wall(start), 1)
 			}
 			if duration == 0 || duration == rpc.UntilResumed {
@@ -239,8 +242,9 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	}
 	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Recoverable.Messages == 0 }
 	isIdle := func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 }
-	// EndUnbound lists the queues that are being replaced by bound queues of the same name. Such a queue may be deleted in spite
-	// of its links if it has never had a message: no delivery is in flight, so the links can simply reattach to the bound queue.
+	// EndUnbound lists ordinary queues that are each being replaced by a bound queue (a queue with bindings to exchanges) of the
+	// same name. If the old queue has never had a message, it may be deleted even while links are attached: no delivery is in
+	// flight, so the links can simply reattach to the bound queue.
 	isNew := func(cur *shard.Cursor) bool { return cur.End == cur.Start && cur.Seeks == 0 && isEmpty(cur) }
 	deleteIf(req.EndIdle, isIdle)
 	deleteIf(req.EndEmpty, isEmpty)
@@ -252,8 +256,8 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	c.limiter.Resume(req.Resume)
 }
 
-// collectSettings adds to the batch an update's changes to a subscription's name, to whether it is shared, and to whether it is
-// removed (deleted, but still restorable). It returns the limits to set. An update with a stale version changes nothing.
+// collectSettings adds three kinds of change to the batch: a new name, making the subscription shared, and a change of the flag
+// Removed (deleted, but still restorable). It returns the limits to set. An update with a stale version changes nothing.
 func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)

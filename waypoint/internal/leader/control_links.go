@@ -11,11 +11,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// checkLinks handles pb.CheckLinksRequest, with which meta asks whether subscriptions are in use.
+// checkLinks handles pb.CheckLinksRequest, with which the meta group asks whether subscriptions are in use, before it removes the
+// unused ones.
 //
-// No link may attach between this check and meta's removal of an unused subscription. Meta numbers each attach with a generation,
-// so it sends such a number as LinkCheck.Fence. If the subscription is unused, the leader then refuses all generations up to the
-// fence. The checks run after the batch's attaches, so a concurrent attach is either seen or refused.
+// An attach that is already on its way must not succeed between this check and the removal. Meta gives each attach an increasing
+// number, called its generation, and sends a cutoff for these numbers in LinkCheck.Fence. If the subscription is unused, the
+// leader stores the fence, and from then on refuses every attach whose generation is at most the fence. The checks run after the
+// batch's attaches, so a concurrent attach is either seen or refused.
 func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	var failure error
 	response := new(pb.CheckLinksResponse)
@@ -78,9 +80,9 @@ func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool)
 		// stand-in only to commit the last outcomes or the detach.
 		return !l.implicit && l.state != linkDetaching
 	}
-	// This leader knows of no link, but the holder may have had one in an earlier session. The holder may still reattach that
-	// link if it has not connected to this leader yet, or has not finished reattaching (pb.ReattachDone). A holder that has
-	// restarted, and so has another incarnation, has lost its links.
+	// This leader knows of no link, but the holder may have had a link before it lost its connection (session) to the shard's
+	// leader. The holder may still reattach that link if it has not connected to this leader yet, or has not finished reattaching
+	// (pb.ReattachDone). A holder with a different Incarnation has restarted, and so has no link to reattach.
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.Find(h.Router)
 		return s == nil || (s.Incarnation == h.Incarnation && !s.Reattached)

@@ -16,6 +16,9 @@ import (
 // cursor is the leader's in-memory state for a subscription. A cursor is created ("opened") on demand, for example when the first
 // link attaches to this leader, or when a message has to be dead-lettered. The cursor's core, a dispatch.Cursor, decides which
 // consumer gets which message. The other fields connect the core to links, reads and batches.
+//
+// Below, a seq is a message's sequence number, and the command in flight is the Raft command that is proposed but not yet
+// applied.
 type cursor struct {
 	payer  string // the user that is charged for the subscription
 	sub    uint64
@@ -23,7 +26,7 @@ type cursor struct {
 	feed   *feed
 	shared bool
 
-	boundQueue string // for a bound queue, the queue address that it took over; otherwise empty
+	boundQueue string // for a queue that is bound to an exchange, the queue's own address; otherwise empty
 	forwards   bool   // the most recent link belongs to a forwarding rule
 
 	core    *dispatch.Cursor // Before passing the core an event that depends on the time, update the core's clock with dispatcher.coreOf.
@@ -32,7 +35,7 @@ type cursor struct {
 	// Copies of the subscription's replicated state (shard.Cursor).
 	limits        model.Limits
 	status        shard.SubscriptionStatus
-	gen           uint64       // the generation (takeover number) of the newest link
+	gen           uint64       // the generation of the newest link; each attach gets a higher number
 	holder        shard.Holder // the router whose link has generation gen
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
 	highWaterMark uint64       // the committed seq up to which messages may be sent
@@ -43,8 +46,9 @@ type cursor struct {
 	links   int                       // the number of members that have a link
 	holders map[peer.RouterID]*holder // the routers that may have unsettled deliveries; nil unless shared
 
-	// These three fields say which messages an earlier leader may have sent, or this leader before a seek. No message above
-	// maybeSeen was sent.
+	// The next three fields tell which messages a consumer may already have seen, and so must be flagged as redelivered. Such a
+	// message was sent by an earlier leader, or by this leader before a seek. No message with a seq above maybeSeen was sent
+	// then.
 	maybeSeen   uint64
 	maybeSeenAt int64      // a delayed message that is due after this time was not sent
 	startMarks  startMarks // a message above these high-water marks was not sent
@@ -77,15 +81,15 @@ type cursor struct {
 // noEnd is the value of cursor.end unless the subscription is suspended, which means that it is full and takes no new messages.
 const noEnd = uint64(math.MaxUint64)
 
-// memberKey identifies a link across sessions. The key includes the router, so that the routers of a shared subscription can
-// number their links independently.
+// memberKey identifies a client's link, even after the client's router has reconnected to the leader. The key includes the
+// router, so that the routers of a shared subscription can number their links independently.
 type memberKey struct {
 	peer.RouterID
 	gen uint64
 }
 
-// member represents a client's link to a subscription. Unlike the type link, which belongs to one session, a member outlives the
-// session between the leader and the client's router.
+// member represents a client's link to a subscription. If the session (the connection between the leader and the client's router)
+// is lost, the member remains, whereas a value of the type link belongs to one session.
 type member struct {
 	memberKey
 	consumer *dispatch.Consumer

@@ -8,9 +8,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file keeps the leader's in-memory cursors consistent with the replicated state machine. It creates and removes cursors,
-// and notifies each cursor's core (dispatch.Cursor) of changes to the backlog, position, limits and consumers. Throughout, c is
-// the in-memory cursor and cur is the replicated shard.Cursor.
+// This file keeps the leader's in-memory cursors consistent with the replicated state machine. A cursor is the state of one
+// subscription: throughout, c is the in-memory cursor and cur is the replicated shard.Cursor. The code here creates and removes
+// cursors, and tells each cursor's core about changes to the backlog, position, limits and consumers.
+//
+// The core (dispatch.Cursor) chooses a consumer for each message. It scans the backlog in order, and keeps an entry for each
+// unsettled message that it has passed. The messages are in a feed, which is the log for one address and selector. doc.go defines
+// the other terms.
 
 // add creates a cursor from the applied state.
 func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
@@ -47,7 +51,8 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	return dispatch.Start{Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastHistory: lastHistory}
 }
 
-// copyHolder copies the newest link's generation and router, and the high-water marks, from the replicated state.
+// copyHolder copies from the replicated state the generation (number) of the newest link, the router that holds that link, and
+// the high-water marks. A high-water mark is the seq up to which the cursor may send.
 func (c *cursor) copyHolder(cur *shard.Cursor) {
 	c.gen = cur.Gen
 	c.highWaterMark = cur.HighWaterMark
@@ -87,7 +92,8 @@ func (d *dispatcher) moveTo(sub uint64, t *feed) {
 // restart makes the core discard its entries and scan again from the start of the backlog, as is needed after a seek. The links
 // keep their deliveries, but the leader acknowledges and ignores the outcomes, as for dropped messages.
 func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
-	// The core forgets which messages were sent, so those messages must count as possibly seen (G4).
+	// The core forgets which messages were sent, so record that consumers may have seen them. They are then flagged as
+	// redelivered when they are sent again (G4).
 	c.maybeSeen = max(c.maybeSeen, c.maxSent)
 	c.maybeSeenAt = max(c.maybeSeenAt, d.appliedTime)
 	d.coreOf(c).Reset(d.start(c, cur), func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
@@ -96,8 +102,8 @@ func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub,
 }
 
 // entryRemoved cleans up after a message that has left the backlog:
-//   - If the message was withheld for a move (to a dead-letter address, for example), moveDropped ends the move.
-//   - If the delivery carried a gap report, the report is freed for another delivery.
+//   - If the message was being moved to another address, for example as a dead letter, moveDropped ends the move.
+//   - If the delivery carried a gap report (a notice of dropped messages), another delivery can now carry the report.
 //   - If an outcome was waiting to be committed, the router gets its acknowledgement.
 func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint64)) {
 	if e.State == dispatch.Withheld {
@@ -172,7 +178,8 @@ func (d *dispatcher) timelineChanged() {
 	}
 }
 
-// collectClock adds a no-op to an empty batch if a cursor waits for the state machine's time, which only commands advance.
+// collectClock keeps the state machine's time moving on an idle shard. Only commands advance that time, and a cursor with a
+// delayed message may be waiting for it. In that case, collectClock adds a no-op to the batch if the batch is empty.
 //
 // Call collectClock last. The no-op goes into Cmd.RaiseHighWaterMark, where markWriter expects its own operations to come first.
 func (d *dispatcher) collectClock(b *batch.Batch) {
@@ -268,7 +275,7 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 
 // inheritedMark returns the highest seq that an earlier leader may have sent.
 func (d *dispatcher) inheritedMark(cur *shard.Cursor) uint64 {
-	// Marks are set ahead of dispatch, so a mark may lie beyond the last message that an earlier leader had.
+	// A leader raises a high-water mark in advance, so the mark may exceed the last seq that earlier leaders had (inheritedSeq).
 	return min(max(cur.HighWaterMark, cur.PriorityMarks.Max()), d.inheritedSeq)
 }
 
@@ -290,7 +297,7 @@ func (d *dispatcher) release(c *cursor, e *dispatch.Entry) {
 func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
 	m := &member{memberKey: memberKey{l.session.RouterID, l.gen}, holder: h, selector: l.selector}
 	// A reattaching link reports whether it was an active consumer or a standby. Trust a claim to be active only if the link's
-	// router was a holder under the previous leader.
+	// router was already a holder (a router that may have unsettled deliveries) under the previous leader.
 	wasActive := h == nil || (l.report.active && h.inherited)
 	m.consumer = d.coreOf(c).Join(dispatch.JoinOptions{Data: m, HasSelector: m.selector != nil, WasActive: wasActive})
 	c.members[m.memberKey] = m

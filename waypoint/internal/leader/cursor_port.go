@@ -55,8 +55,9 @@ func (p *cursorPort) Resumed(sub uint64) {
 	}
 }
 
-// isFree implements lastvalue.Config.IsFree. A message is free unless one of these holds:
-//   - It is out: in flight, or withheld for a drop or a move.
+// isFree implements lastvalue.Config.IsFree. It reports whether a message just waits in the subscription's backlog, which is so
+// unless one of these holds:
+//   - It is out: in flight to a consumer, or about to be dropped or moved.
 //   - It is in doubt: an earlier leader may have delivered it to a router that has not reattached.
 //   - It is locked by a transaction.
 func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priority) bool {
@@ -71,8 +72,9 @@ func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priori
 // Appending implements ingest.Dispatch.
 func (p *cursorPort) Appending(b *batch.Batch, id, last uint64) ingest.Feed {
 	t := p.feeds.open(id)
-	// A cursor may send only up to its committed high-water mark. Raise the marks in the command that stores the messages, so
-	// that waiting consumers do not have to wait for a second command.
+	// A subscription's messages may be sent only up to its committed high-water mark, which tells the next leader which messages
+	// may have been delivered. Raise the marks in the command that stores the messages, so that waiting consumers do not have to
+	// wait for a second command.
 	p.dispatcher.marks.collectAtHead(b, t, last)
 	return t
 }

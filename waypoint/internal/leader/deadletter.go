@@ -37,15 +37,16 @@ const (
 //
 //  1. beginMove withholds the message from dispatch. The message stays in the backlog.
 //  2. A move.Job publishes the message to the destination, with a deduplication key.
-//  3. Once the destination has stored the message, a batch drops the message from the backlog.
+//  3. Once the destination has stored the message, a batch (the leader's next Raft command) drops the message from the backlog.
 //
 // If the leader fails before step 3, the next leader finds the message again: the state machine has flagged it as rejected or as
 // out of deliveries, or it is still expired. That leader repeats the move with the same key, so the destination stores only one
 // copy. An operator's requeue or skip is not resumed in this way; the request fails instead.
 //
-// A seek can bring a moved message back, and a second move of that message must not count as a duplicate. So the key includes the
-// cursor's number of seeks. That number never changes during a move, because a seek waits for the moves in progress, and abandons
-// any moves that begin while the seek commits.
+// A seek, which repositions a subscription, can bring a moved message back into the backlog. If that message is dead-lettered
+// again, the destination must not discard it as a duplicate. So the deduplication key includes the number of seeks that the
+// subscription has had. That number never changes during a move, because a seek waits for the moves in progress, and abandons any
+// moves that begin while the seek commits.
 //
 // Each user has one move.Job at a time, so that large or numerous dead letters do not delay other users (G15). For example, 150
 // small dead letters of one subscription take three consecutive jobs, of 64, 64 and 22 messages. While the destination refuses
@@ -63,7 +64,7 @@ type deadLetters struct {
 
 	requeues map[*requeue]struct{} // operators' requeues and skips that are not yet answered
 	finished []*requeue            // requests to answer once the next batch has dropped the moved messages
-	proposed []*requeue
+	proposed []*requeue            // requests to answer once the batch in flight has been applied
 }
 
 // moveState is the progress of one subscription's moves.
@@ -265,9 +266,9 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	}
 }
 
-// scan moves or drops a subscription's messages that the state machine has flagged as dead letters. Normally dispatch finds the
-// messages that exceed max-deliveries, but if the subscription has no link, scan handles those too. A result of false means that
-// scan ran out of time, and must continue in the next batch.
+// scan moves or drops a subscription's messages that the state machine has flagged as dead letters. If the subscription has no
+// link, scan also handles the messages that exceed max-deliveries, which dispatch would otherwise find. A result of false means
+// that scan ran out of time, and must continue in the next batch.
 func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget) bool {
 	cur, ok := d.machine.Cursor(sub)
 	if !ok {
@@ -315,8 +316,9 @@ func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 	return d.moving(cur.Sub) >= maxExpiring && d.MovesExpired(cur)
 }
 
-// movesDrops reports whether a subscription dead-letters messages for the given cause, instead of just dropping them. A
-// non-durable subscriber that replays a history never does, because it only looks at messages that other subscriptions process.
+// movesDrops reports whether a subscription dead-letters messages for the given cause, instead of just dropping them. A reader (a
+// non-durable subscriber that replays retained messages) never dead-letters, because it only looks at messages that other
+// subscriptions process.
 func movesDrops(cfg *Config, cur *shard.Cursor, cause model.Cause) bool {
 	_, source := cur.RuleKey(cur.CoveredAddresses())
 	return cause.IsLoss() && !model.IsReaderName(cur.Name) && cfg.Mover.DeadLetterAddress(source, cause) != ""

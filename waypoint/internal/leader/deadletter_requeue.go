@@ -51,7 +51,7 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	})
 }
 
-// beginRequeue starts moving the given messages, except for messages that a router or a transaction may hold.
+// beginRequeue starts moving the given messages, except for messages that a consumer or a transaction may hold.
 func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Message) {
 	c := d.links.openCursor(sub)
 	if c == nil {
@@ -59,7 +59,8 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Me
 		return
 	}
 	cur, _ := d.machine.Cursor(sub)
-	// A router that has not reattached may hold messages up to inDoubt, which an earlier leader delivered.
+	// After a failover, this leader does not know which messages the earlier leader has delivered, until the routers reattach.
+	// Any message with a seq up to inDoubt may still be at a consumer.
 	inDoubt := d.dispatcher.inDoubtThrough(&cur)
 	for i := range messages {
 		m := &messages[i]
@@ -98,8 +99,8 @@ func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	d.beginMove(c, e, pendingMove{cause: model.CauseOperator, request: r})
 }
 
-// moveDropped records that a batch has dropped a message that was withheld from dispatch. Normally that is the last step of the
-// message's move.
+// moveDropped records that a batch (a Raft command) has dropped from the backlog a message that was withheld from consumers.
+// Normally that is the last step of the message's move, after the destination has stored the message.
 func (d *deadLetters) moveDropped(sub, seq uint64) {
 	if s := d.moves[sub]; s != nil {
 		s.toDrop.Delete(seq)

@@ -13,9 +13,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// dispatcher sends the stored messages to the consumers. Each cursor has a core (a dispatch.Cursor), which decides which consumer
-// gets which message but does no I/O. The dispatcher calls Step on the cores in turn, and carries out the actions that they
-// return.
+// dispatcher sends the stored messages to the consumers. A cursor is the leader's in-memory state of one subscription. Each
+// cursor has a core (a dispatch.Cursor), which decides which consumer gets which message but does no I/O. The dispatcher calls
+// Step on the cores in turn, and carries out the actions that they return. The package's Terms define the other words, such as
+// feed, batch and high-water mark.
 //
 // A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call dispatcher.wake,
 // which adds the cursor to that queue.
@@ -92,8 +93,10 @@ func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	return c.core
 }
 
-// sendLimit returns the highest seq that may be sent now, which is normally the given high-water mark. While drops are pending,
-// the backlog's newest message is held back, so that a delivery is left to carry their gap report (G6).
+// sendLimit returns the highest seq that may be sent now, which is normally the given high-water mark.
+//
+// A consumer learns of dropped messages from a gap report, which is attached to a later delivery (G6). So while drops are waiting
+// to be committed, the backlog's newest message is held back. Otherwise no delivery might be left to carry the report.
 func (c *cursor) sendLimit(mark uint64) uint64 {
 	if c.pendingDisposals > 0 || c.dropping {
 		return min(mark, max(min(c.feed.head, c.end), 1)-1)
@@ -154,8 +157,8 @@ func (d *dispatcher) tick() {
 func (d *dispatcher) charge(c *cursor) {
 	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
 	if finder := c.backlog.finder; !c.charge.MayOvertake && finder.Bytes() > 0 {
-		// Memory is short, so free the search for urgent messages. Pause the search too, or it would take the memory back before
-		// the core's scan could use it (G14).
+		// Memory is short, so free the memory of the finder, which searches ahead in the backlog for high-priority messages.
+		// Pause the finder too, or it would take the memory back before the core could use it to send messages in order (G14).
 		finder.Release()
 		finder.Pause(d.epoch.Now())
 		d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
@@ -262,8 +265,8 @@ func (d *dispatcher) waitAtHead(c *cursor) {
 
 // The dispatcher time-slices the cursors, so that a long replay or search delays neither other consumers nor publishers. A
 // quantum is one cursor's turn. A step is one call of dispatcher.run (not of the core's Step), after which the loop handles
-// incoming events. Each ends at the first of its three bounds. For example, with messages of 4 KiB, a quantum ends after 32
-// messages (128 KiB), and a step after 16 quanta (2 MiB).
+// incoming events. A quantum or a step ends as soon as it reaches its bound on messages, on bytes or on estimated time. For
+// example, with messages of 4 KiB, a quantum ends after 32 messages (128 KiB), and a step after 16 quanta (2 MiB).
 const (
 	maxQuantumMessages = 64
 	maxQuantumBytes    = 128 << 10

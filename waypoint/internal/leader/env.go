@@ -25,11 +25,13 @@ type env struct {
 	refusing *atomic.Value // the subscriptions that refuse publishes; points to Leader.refusing
 	epoch    *loop.Epoch
 
-	// searcher runs the slow disk searches for urgent (high-priority) messages, apart from the ordinary reads. A queued read
-	// holds some of the shard's read memory, so reads that waited behind searches would stall all users' backlogs (G15).
+	// searcher is a second Reader, for the slow disk searches for urgent (high-priority) messages. If the searches used
+	// env.reader, ordinary reads would queue behind them. Each queued read holds some of the shard's memory for reads, so the
+	// backlogs of all users would stall (G15).
 	searcher *message.Reader
 
-	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message with a higher seq.
+	// inheritedSeq is the shard's last sequence number when the epoch began. No earlier leader has dispatched a message with a
+	// higher number.
 	inheritedSeq uint64
 	// inheritedTime is the Raft group's time when the epoch began. No earlier leader has dispatched a message with a later
 	// delivery time.

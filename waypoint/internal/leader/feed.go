@@ -25,8 +25,8 @@ type feed struct {
 func (t *feed) deliveredAddress(m *message.Message) string {
 	address := cmp.Or(m.Address, t.view.FirstAddress)
 	if address == "" && strings.HasPrefix(t.view.Address, model.ExchangePrefix) {
-		// This is the feed of a bound queue. Its consumer knows only the queue's name, so report the address even if the queue
-		// has a single binding.
+		// This feed belongs to a queue that is bound to an exchange. The queue's consumer knows only the queue's name, so report
+		// the address even if the queue has a single binding.
 		return t.view.Address
 	}
 	return address
@@ -59,8 +59,9 @@ func (tt *feedTable) open(id uint64) *feed {
 	return t
 }
 
-// applied invalidates the cache wherever cmd has prepended older messages to a feed. The cache may still have what was in that
-// range before it was trimmed, and the prepended messages or their running totals may differ.
+// applied invalidates cached messages that cmd has made stale. For a replay, a command can prepend older messages to a feed, in a
+// range of seqs that the feed had already deleted. The cache may still hold the deleted messages of that range, and the prepended
+// messages or their running totals (of messages and bytes) may differ from the cached ones.
 func (tt *feedTable) applied(cmd *shard.Command) {
 	for _, op := range cmd.Prepend {
 		if recent := tt.recent(op.Feed); recent != nil {

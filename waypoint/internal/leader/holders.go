@@ -12,7 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// holderTracker tracks the holders of shared cursors. A holder is a router that may have unsettled deliveries.
+// holderTracker keeps the leader from giving a message to a second consumer while the first may still have it, even after a
+// failover. It covers shared cursors (queues and shared subscriptions), and tracks their holders: the routers that may have
+// unsettled deliveries.
 //
 // The state machine records routers, not links, so that links can attach and detach without a command. A router is committed as a
 // holder before the router's first delivery, and only the router knows which link has which message. After a leader change or the
@@ -41,13 +43,13 @@ type holderTracker struct {
 // holder is a router that may hold deliveries of one shared cursor.
 type holder struct {
 	peer.RouterID
-	joined      bool // the state machine lists the router as a holder
-	inherited   bool // the router was a holder under the previous leader
-	joining     bool // the current batch adds the router to the state machine's list
-	reconciled  bool // the cursor knows every delivery that the router holds
-	loading     int  // the number of the router's links that are still attaching
-	members     int
-	unusedSince time.Time // when the router's last member (consumer of the cursor) left
+	joined      bool      // the state machine lists the router as a holder
+	inherited   bool      // the router was a holder under the previous leader
+	joining     bool      // the current batch adds the router to the state machine's list
+	reconciled  bool      // the cursor knows every delivery that the router holds
+	loading     int       // the number of the router's links that are still attaching
+	members     int       // the number of the cursor's consumers that are at this router
+	unusedSince time.Time // when the last of these consumers left
 }
 
 type leavingHolder struct {
@@ -95,8 +97,8 @@ func (t *holderTracker) isAwaiting(c *cursor) bool {
 	return ok
 }
 
-// beginLoading records that a link is attaching, and creates a holder for the link's router if necessary. It reports whether that
-// holder is already committed. If not, the batch commits it.
+// beginLoading records that a link is attaching, and creates a holder for the link's router if necessary. It reports whether the
+// state machine already lists that holder. If not, b gets the operation that adds the holder.
 func (t *holderTracker) beginLoading(b *batch.Batch, c *cursor, l *link) (joined bool) {
 	id := l.session.RouterID
 	h := c.holders[id]
@@ -138,8 +140,8 @@ func (t *holderTracker) endLoading(l *link) {
 	}
 }
 
-// memberUnlinked is called when a member has lost its link. If only the session was lost, the member keeps its deliveries and
-// position among the consumers until the router reattaches.
+// memberUnlinked is called when a member (a consumer of the cursor) has lost its link. If only the router's session with the
+// leader was lost, the member keeps its deliveries and its position among the consumers until the router reattaches.
 func (t *holderTracker) memberUnlinked(c *cursor, m *member, sessionLost bool) {
 	if sessionLost {
 		m.holder.reconciled = false

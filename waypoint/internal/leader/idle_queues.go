@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// idleQueues finds the queues that have been idle for longer than their expires-after limit allows, and reports them to meta.
-// Meta then makes publishers look the address up again, and asks the shard to delete the queue's cursor if the queue is still
-// idle.
+// idleQueues finds the queues of this shard that have been idle for longer than their expires-after limit, and reports them to
+// meta, the Raft group that creates and deletes queues. Meta first stops the routers from publishing to the queue, so that no
+// accepted message is lost. Meta then asks the shard to delete the queue's cursor (the shard's state for the queue) if the queue
+// is still idle.
 //
 // A queue is idle if it has no backlog and no holders (routers that may have consumers or unsettled deliveries of the queue).
 // Every idleScanInterval, tick examines the queues that have changed, and reports the expired ones.
@@ -120,12 +121,12 @@ func (iq *idleQueues) isPaused(sub uint64) bool {
 
 func (iq *idleQueues) remove(sub uint64) { delete(iq.idle, sub) }
 
-// openHeld opens (loads into memory) the cursors of the empty queues that have holders. A holder from an earlier leader may no
-// longer have a link. holderTracker removes such a holder only from an open cursor, so without openHeld the queue would never
-// become idle.
+// openHeld opens (loads into memory) the cursors of the empty queues that have holders, so that stale holders can be removed. A
+// holder that was recorded under an earlier leader may no longer have a link to the queue. holderTracker removes such a holder
+// only from an open cursor, so without openHeld the queue would never become idle.
 //
-// Call openHeld only while no command is in flight. Otherwise a cursor could be loaded from a state that already includes the
-// command, before the leader has processed the command's result.
+// Call openHeld only while no Raft command is in flight. Otherwise a cursor could be loaded from a state that already includes
+// the command, before the leader has processed the command's result.
 func (iq *idleQueues) openHeld() {
 	for _, sub := range iq.held {
 		iq.links.openCursor(sub)

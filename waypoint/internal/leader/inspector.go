@@ -292,8 +292,9 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 // publishStalls gives the metrics the stalls that depend on the leader's in-memory state. A metrics scrape derives the remaining
 // stalls from the state machine.
 func (in *inspector) publishStalls() {
-	// Only active cursors are diagnosed below. A new message does not activate a cursor that is paused or has no credit, although
-	// that cursor is now stalled. So activate such cursors here.
+	// The loop below diagnoses only active cursors, which are those that the dispatcher's periodic work visits. A new message
+	// does not activate a cursor that is paused or has no credit, although that cursor is now stalled. So activate such cursors
+	// here.
 	for _, sub := range in.machine.Changed(&in.diagnosisChanges) {
 		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)

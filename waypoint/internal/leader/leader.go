@@ -82,9 +82,9 @@ func namedSubscription(cur *shard.Cursor) NamedSubscription {
 	return named
 }
 
-// Dropping returns the subscriptions that lose messages at a limit, including under earlier leaders. Suspended subscriptions,
-// which are full and drop every new message, are listed separately. The others are listed if they have dropped a message within
-// inspect.DropPeriod.
+// Dropping returns the subscriptions that lose messages because they have reached a limit. suspended lists those that are full
+// and drop every new message. recent lists the others that have dropped a message within inspect.DropPeriod, even if that was
+// under an earlier leader.
 func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	for _, drop := range l.cfg.Machine.LimitDropTimes() {
 		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
@@ -103,7 +103,7 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	return recent, suspended
 }
 
-// Rejecting returns the subscriptions that reject publishes at a limit. It visits all subscriptions.
+// Rejecting returns the subscriptions that reject publishes because of a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
 	// An empty backlog rejects only a publish that alone exceeds the limits, such as a large transaction. So skip empty backlogs,
@@ -124,9 +124,9 @@ func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }
 // for messages, credit or memory does not count. Busy never blocks.
 func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy(), l.searcher.Busy()) }
 
-// ReleaseHolders commits the removal of the holders whose links have all detached. A holder is a router that is recorded as
-// possibly having unsettled deliveries, and normally stays recorded for holderLinger after its last link. ReleaseHolders returns
-// when the removal is committed, when the replica does not lead, or when ctx is done.
+// ReleaseHolders removes unused holders at once. A holder is a router that the shard has recorded as possibly having unsettled
+// deliveries. Normally the record stays for holderLinger after the router's last link has detached. ReleaseHolders returns when
+// the removal is committed, when the replica does not lead, or when ctx is done.
 //
 // Call ReleaseHolders before a planned stop. The node's own router stops too, and so cannot report its deliveries to the next
 // leader. If the router were still a holder, that leader would withhold all messages that the router might have had, and later

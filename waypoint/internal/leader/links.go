@@ -14,12 +14,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// linkManager attaches and detaches the consumers' links. A request is queued, decided when the next batch is built, and, if it
-// needs a command, completed when the batch has been applied.
+// linkManager attaches and detaches the consumers' links. A router's request is queued, and decided when the leader builds the
+// next batch (the operations that it replicates as one Raft command). A request that changes replicated state completes only when
+// that batch has been applied. See doc.go for the terms, and for the life of a link.
 //
-// An exclusive subscription has one link, identified by a generation, a number that meta assigns. A link with a higher generation
-// takes over once that generation is committed. A shared subscription has any number of links, and the state machine records only
-// their routers, called holders; see holderTracker.
+// An exclusive subscription has one link, identified by a generation, a number that meta (the cluster's metadata group) assigns
+// at each attach. A link with a higher generation takes over once that generation is committed. A shared subscription has any
+// number of links, and the state machine records only their routers, called holders; see holderTracker.
 //
 // In both cases, a link that reattaches after a leader change or a lost session reports its unsettled deliveries. The link gets
 // no new deliveries until the report is reconciled (compared) with the cursor; see reconcile.go.
@@ -239,7 +240,8 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		}
 		s := l.session
 		c := lm.openCursor(l.sub)
-		// Meta may have fenced off old generations, because it is about to remove the subscription; see control.checkLinks.
+		// Before meta removes a subscription as unused, it sets status.Fence, so that no link up to that generation can attach
+		// again; see control.checkLinks.
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
@@ -309,8 +311,8 @@ func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string
 }
 
 // interruptRefused raises the delivery-count of the messages that a shared link held when its reattach was refused. The consumer
-// may have seen those messages, and the link's outcomes will never count (G4). For an exclusive cursor, the attach of the next
-// link raises the counts; see collectDepartures.
+// may have seen those messages, and its outcomes are now ignored, so the next delivery must be marked as a redelivery (G4). For
+// an exclusive cursor, the attach of the next link raises the counts; see collectDepartures.
 func (lm *linkManager) interruptRefused(l *link) {
 	cur, _ := lm.machine.Cursor(l.sub)
 	// The link may have been refused because its router has no permission for the subscription. Such a router must not be able to
@@ -333,8 +335,8 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 	lm.bind(c, l, nil)
 }
 
-// bind connects a link to its member, which an earlier session may have created, and starts reconciling the link. h is the holder
-// for the link's router, or nil if the cursor is exclusive.
+// bind connects a link to its member (the consumer's state, which may remain from an earlier session), and starts reconciling the
+// link. h is the holder for the link's router, or nil if the cursor is exclusive.
 func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 	m := c.members[memberKey{l.session.RouterID, l.gen}]
 	if m == nil {

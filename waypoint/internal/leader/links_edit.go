@@ -4,8 +4,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 )
 
-// editsApplied updates the links of the subscriptions that the batch has edited: turned from exclusive into shared, or rebound to
-// another address or selector. The links stay attached and keep their deliveries (G16).
+// editsApplied is called after the Raft command b has been applied. It updates the consumers' links of each subscription that b
+// has turned from exclusive into shared, or rebound to another address or selector. The links stay attached and keep their
+// deliveries (G16).
 func (lm *linkManager) editsApplied(b *batch.Batch) {
 	for _, sub := range b.Cmd.Share {
 		c := lm.dispatcher.find(sub)
@@ -26,8 +27,9 @@ func (lm *linkManager) editsApplied(b *batch.Batch) {
 	}
 }
 
-// recheckGrants ends the links whose router has no grant for the subscription's new address (G13). It does so by resetting the
-// router's session. The router then reattaches all its links, and the leader refuses this one.
+// recheckGrants ends the links whose router may not receive from the subscription's new address (G13). A router that is not a
+// cluster member may serve only the addresses that its grant lists. To end a link, recheckGrants resets the router's session with
+// this leader. The router then reattaches all its links, and the leader refuses the link that is no longer permitted.
 func (lm *linkManager) recheckGrants(c *cursor) {
 	for _, m := range c.members {
 		if l := m.link; l != nil && l.session.CheckAttach(c.sub) != nil {

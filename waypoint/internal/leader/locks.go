@@ -10,13 +10,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// lockTable holds, by subscription and seq, the messages for which an unfinished transaction has an outcome. The lock begins when
-// the transaction is added to a batch, and ends with the commit or abort. A locked message is not dispatched, dropped,
-// dead-lettered, or settled by another transaction.
+// lockTable holds the locked messages, by subscription and seq. The leader locks a message that a consumer has accepted or
+// rejected inside a transaction, so that nothing else removes the message before the transaction ends.
+//
+// A lock begins when the transaction is added to a batch, and ends with the commit or abort. A locked message is not dispatched,
+// dropped, dead-lettered, or settled by another transaction.
 //
 // A lock does not affect the message's current delivery, which stays with the link, and goes back to the backlog if the link
 // ends. A locked message blocks its message group, because after an abort the message would otherwise be delivered behind later
-// messages of the group (G3).
+// messages of the group, which would break the ordering guarantee (G3).
 type lockTable map[uint64]map[uint64]shard.Range
 
 func (t lockTable) any(sub uint64) bool { return len(t[sub]) > 0 }
@@ -62,7 +64,8 @@ func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 // refusal unless each delivery is unsettled and still belongs to the outcome's link.
 //
 // Check refuses even if a retention limit has dropped the message. The shard cannot tell that case from a message that another
-// consumer has settled. Also, a message that a gap reports as dropped must not count as processed too.
+// consumer has settled. Also, the subscriber is told that the message was dropped (a gap report), so the message must not count
+// as processed too.
 func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
@@ -106,7 +109,7 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 // HasLocks reports whether any message of a subscription is locked.
 func (s *settlements) HasLocks(sub uint64) bool { return s.locks.any(sub) }
 
-// Lock locks the messages that a transaction's part settles.
+// Lock locks the messages that a transaction's part (its operations in this shard) settles.
 func (s *settlements) Lock(list []*shard.Settlement) {
 	for _, x := range list {
 		if s.locks[x.Sub] == nil {

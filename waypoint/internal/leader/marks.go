@@ -10,24 +10,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// markWriter commits the high-water marks and interruptions that tell a future leader which messages consumers may have seen
-// (G4).
+// markWriter ensures that a message that a consumer may have seen is flagged as redelivered, even after the leader or a router
+// fails (G4). Individual deliveries are not replicated, so markWriter commits two coarser facts: high-water marks and
+// interruptions. The package's Terms define cursor, seq, feed and batch.
 //
 // A cursor's high-water mark is the seq up to which the cursor may send, and is committed before any message up to the mark is
-// sent. The mark is set ahead of dispatch by a reserve, so that raising the mark rarely needs a separate command. The reserve is
-// bounded, because after a leader change all stored messages below the mark are flagged as redelivered, seen or not. A cursor
-// that delivers by priority raises the mark of each priority separately; see shard.PriorityMarks.
+// sent. The mark is set some distance (the reserve) beyond the seq that is being sent, so that raising the mark rarely needs a
+// separate command. The reserve is bounded, because after a leader change all stored messages below the mark are flagged as
+// redelivered, seen or not. A cursor that delivers by priority raises the mark of each priority separately; see
+// shard.PriorityMarks.
 //
 // For example, a link attaches to a large backlog that starts at seq 1, and gets the mark 1024. The reserve is 512. When seq 769
-// is sent, less than half the reserve (256) remains, so the leader requests a mark that is one reserve beyond that margin: 769 +
-// 256 + 512 = 1537. Each request doubles the reserve, up to 8192. If the leader fails after that mark is committed, the next
+// is sent, the mark is less than half a reserve (256) away, so the leader requests a new mark, one and a half reserves ahead: 769
+// + 256 + 512 = 1537. Each request doubles the reserve, up to 8192. If the leader fails after that mark is committed, the next
 // leader flags the unsettled messages up to 1537.
 //
 // An interruption (shard.Interrupt) raises the delivery-count of messages that got no outcome. When a link ends, the router
-// reports an outcome for each unsettled delivery, but a router that dies reports nothing. The leader then commits an
-// interruption, in the command that removes the router from the cursor's holders (the routers that may have deliveries), and
-// sends nothing from the cursor until the command is applied. So a message that may have been seen is never redelivered with the
-// same delivery-count, whichever node leads next. An interruption is not a failure and does not count toward max-deliveries.
+// reports an outcome for each unsettled delivery, but a router that dies reports nothing. The leader then commits one command
+// that both records an interruption and removes the router from the cursor's holders (the routers that may have deliveries). The
+// cursor sends nothing until that command is applied. So a message that may have been seen is never redelivered with the same
+// delivery-count, whichever node leads next. An interruption is not a failure and does not count toward max-deliveries.
 //
 // A leader change alone interrupts nothing, because a surviving router reports its deliveries to the new leader.
 type markWriter struct {
@@ -113,7 +115,7 @@ func (w *markWriter) sent(c *cursor, e *dispatch.Entry) {
 	mark := c.markOf(e.Priority)
 	soon := e.Seq + c.mark.reserve/2
 	isRequested := c.mark.wantedFor(e.Priority) > mark
-	// No request is needed unless a stored message lies above the mark, because collectAtHead raises the mark together with the
+	// If the mark covers every stored message, no request is needed: collectAtHead raises the mark in the same command as the
 	// next publish.
 	if soon > mark && c.feed.head > mark && !isRequested {
 		w.request(c, e.Priority, soon)

@@ -13,11 +13,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// outcomeQueue commits the outcomes of deliveries. An outcome takes three steps:
+// outcomeQueue replicates the outcomes (accepted, rejected, released or modified) that consumers give to their deliveries, and
+// that the consumers' routers send to this shard leader. Each subscription has a cursor, which is the leader's state for that
+// subscription. An outcome takes three steps:
 //
 //  1. outcomeQueue.add passes the outcome to the cursor's core (the dispatch.Cursor that tracks the deliveries).
-//  2. outcomeQueue.collect adds the outcome to the next batch.
-//  3. outcomeQueue.applied acknowledges the outcome to the router.
+//  2. outcomeQueue.collect adds the outcome to the next batch, which the leader proposes to Raft as one command.
+//  3. outcomeQueue.applied acknowledges the outcome to the router, after that command has been applied.
 //
 // An outcome that changes no replicated state is acknowledged at once, in step 1.
 type outcomeQueue struct {
@@ -72,8 +74,8 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		default:
 			// The router sets FlagOverdue when a delivery of the link has exceeded its ack-timeout.
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
-			// Update the diagnosis of a slow consumer, except for a released outcome. The router also releases deliveries that
-			// the consumer has never seen, so that outcome says nothing about the consumer.
+			// Remember whether the consumer missed the ack-timeout, for the stall report (stalls.go). Ignore a released outcome,
+			// because the router also releases deliveries that the consumer has never seen.
 			if o.State != rpc.Released {
 				l.lastOutcomeOverdue = o.Flags&rpc.FlagOverdue != 0
 			}
@@ -104,7 +106,8 @@ func (q *outcomeQueue) settleLate(c *cursor, x *dispatch.Consumer, o *rpc.Outcom
 	switch e := c.core.PastDelivery(x, o.Seq, o.Attempts); {
 	case e == nil:
 	case o.State == rpc.Accepted:
-		// The message may have been redelivered with a gap report. x has not seen that report, so it must be sent again.
+		// The message may since have been redelivered with a gap report (a notice of dropped messages) attached. x has accepted
+		// the earlier delivery, so its acceptance does not acknowledge that report, which must be sent again.
 		c.gaps.Returned(&e.GapTicket)
 		c.core.AcceptLate(x, e)
 	case c.core.Reclaim(x, e):
@@ -180,7 +183,8 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	}
 	values := message.DecodeAnnotations(o.Encoded)
 	if cur, _ := q.machine.Cursor(c.sub); cur.Limits.MaxFailures() == 0 {
-		// The error is shown only on a message that has reached max-deliveries, and there is no such limit here.
+		// The consumer's error text is shown only once a message has reached max-deliveries. This subscription has no such limit,
+		// so do not store the text.
 		delete(values, amqp.AnnotationDeliveryError)
 	}
 	encoded := message.EncodeAnnotations(values)
@@ -200,7 +204,8 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if c.outcomes.annotations == nil {
 		c.outcomes.annotations = map[uint64][]byte{}
 	}
-	// This may replace the annotations of an earlier delivery, which stay queued if a seek has voided that delivery's outcome.
+	// Annotations may already be queued for this message, if a seek has canceled the outcome of an earlier delivery before that
+	// outcome was proposed. Replace them, and subtract their size.
 	q.annotationBytes += int64(len(encoded) - len(c.outcomes.annotations[o.Seq]))
 	c.outcomes.annotations[o.Seq] = encoded
 	return true
@@ -352,7 +357,7 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
 			q.queueAck(e)
 			if e.Outcome.Result == dispatch.Returned {
-				// An expiry check that ran while the outcome was being committed has skipped the message.
+				// Expiry checks skip a message while its outcome is being committed, so check the message now.
 				q.dispatcher.recheckExpiry(c, e)
 			}
 		})
@@ -388,8 +393,9 @@ func (q *outcomeQueue) queueAck(e *dispatch.Entry) {
 	m.acks = append(m.acks, deliveryID(e))
 }
 
-// hasDiskForAnnotations reports whether a subscription may store further annotations. Annotations do not count toward the
-// backlog, so without this check they could grow in spite of a disk limit or DiskShare (G15).
+// hasDiskForAnnotations reports whether a subscription may store further annotations. It may not while low disk space limits the
+// subscription (DiskLimit) or the user who is charged for it (DiskShare). Annotations do not count toward the backlog, so without
+// this check one user's annotations could fill the disks in spite of those limits (guarantee G15).
 func (e *env) hasDiskForAnnotations(sub uint64) bool {
 	cur, _ := e.machine.Cursor(sub)
 	share := e.cfg.DiskShare()

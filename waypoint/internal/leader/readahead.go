@@ -19,7 +19,8 @@ import (
 const minReadMessages = 64
 
 // readAhead supplies the dispatcher with messages, so that the leader's loop does not wait for the disk. Messages come from the
-// feed's cache if possible, and are otherwise read from disk. There are three kinds of reads:
+// cache of recent messages of the feed (the log that a cursor reads) if possible, and are otherwise read from disk. There are
+// three kinds of reads:
 //
 //   - Reads for the scan, in which a cursor's core (dispatch.Cursor) goes through the backlog in order.
 //   - Reads of waiting messages, which the scan has passed but no consumer has taken yet.
@@ -28,10 +29,11 @@ const minReadMessages = 64
 // The cursors' buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed. Each
 // running read reserves message.ChunkBytes, so the default of 16 MiB allows 64 reads of 256 KiB, or 16 reads when 12 MiB are
 // buffered. When memory runs out, the buffers of blocked cursors (those that cannot send now) are discarded. If that is not
-// enough, cursors and links become waiters, in queues that serve the users round-robin, and no new read overtakes a waiter (G15).
+// enough, the cursor or link that needs the read is queued as a "waiter". Waiters get memory round-robin by user, and no new read
+// overtakes them, so that one user cannot starve the others (G15).
 //
-// The pacer slows the reads of replays in favor of live traffic. A paced read asks for memory only once the pacer allows the
-// read, because the delay may last seconds.
+// A replay is a cursor that reads old messages after a seek. The pacer (replay.Pacer) slows these reads in favor of live traffic.
+// A paced read asks for memory only once the pacer allows the read, because the delay may last seconds.
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
@@ -430,8 +432,9 @@ func (r *readAhead) readNew(c *cursor) {
 	wanted := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
-		// Memory is short, so read only what the cursor can send, because readAhead.yield would discard the rest. A scan that
-		// skips messages needs more than that. Reading as many as it has skipped doubles the size of each read.
+		// Memory is short, so read only what the cursor can send, because readAhead.yield would discard the rest. But a scan that
+		// skips messages would then need many tiny reads. So read at least as many messages as the scan has skipped since its
+		// last send, which doubles the size of each read until a message is sent.
 		n = min(max(1, wanted, cr.skipped), maxQuantumMessages)
 	}
 	if r.isPaced(c) {

@@ -8,12 +8,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// rebinder changes the address or selector of cursors (a "rebind"), one cursor at a time.
+// rebinder changes the address or selector of a subscription while keeping its backlog (a "rebind"). The requests come from the
+// meta group, and run one at a time. A cursor is the shard's state for one subscription, and a batch is the Raft command that the
+// leader is building.
 //
-// If the cursor shares its feed (the log of its messages) with other cursors, it first needs a private copy, called a fork. Each
-// batch copies some of the messages' records (their metadata), until the fork is complete; see shard/rebind.go. A final
-// shard.Rebind operation makes the change. Each step is derived from the applied state, so a new leader continues the rebind when
-// meta retries the request.
+// If the cursor shares its feed (the log of its messages) with other cursors, the cursor first needs a private copy of the feed,
+// called a fork. Each batch copies some of the messages' records (their metadata), until the fork is complete; see
+// shard/rebind.go. A final shard.Rebind operation makes the change. Each step is derived from the applied state, so a new leader
+// continues the rebind when meta retries the request.
 type rebinder struct {
 	*env
 	onRebound func(before, after *shard.Cursor) // called after a batch has rebound a cursor
@@ -21,8 +23,8 @@ type rebinder struct {
 	pending  []rebindJob   // the first job is in progress
 	proposed *shard.Cursor // the cursor that the batch rebinds, as of before the batch; nil if none
 
-	// mustYield is set after a Rebind, whose batch can take no publishes. If publishes are waiting, the rebinder then skips one
-	// batch, so that many rebinds cannot starve publishers (G15).
+	// mustYield makes the rebinder skip the next batch if publishes are waiting. It is set after each Rebind: a batch with a
+	// Rebind cannot carry publishes, so a series of rebinds would otherwise starve the publishers (G15).
 	mustYield bool
 }
 
@@ -51,7 +53,8 @@ func (r *rebinder) collect(b *batch.Batch, publishesWait bool) {
 	}
 }
 
-// step adds the next operation of a request to the batch, unless the request has succeeded or failed.
+// step adds the next operation of a request to the batch, and returns false. If the request has already succeeded or has failed,
+// step adds nothing and returns true.
 func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	cur, ok := r.machine.Cursor(job.Sub)
 	switch {

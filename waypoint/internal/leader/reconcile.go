@@ -11,9 +11,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// When a link attaches, the router reports the link's unsettled deliveries. The leader reconciles the report with the cursor's
-// core (dispatch.Cursor), which has an entry for each message that it tracks. That takes two steps, after which the link is
-// activated:
+// A consumer's link attaches again when its router has lost the session with the leader, or when the leader has changed. The
+// leader then does not know which messages the consumer holds, so the router reports the link's unsettled deliveries.
+//
+// The leader reconciles that report with the subscription's dispatch state, called the core (dispatch.Cursor), which has an entry
+// for each message that it tracks. That takes two steps, after which the link is activated and can get deliveries:
 //
 //  1. The existing entries are corrected at once.
 //  2. The reported messages without an entry ("unknown" messages) were sent by an earlier leader. Their records (metadata) are
@@ -29,7 +31,7 @@ type attachReport struct {
 	unacked map[uint64]*pb.UnackedDelivery // by seq
 	refused map[uint64]bool                // the seqs that the consumer has marked as undeliverable to this link
 
-	forwarder uint64 // nonzero if the link belongs to a forwarding rule; identifies the rule's site
+	forwarder uint64 // nonzero if the link forwards messages to another cluster; identifies the site that runs the rule
 	active    bool   // the link was an active consumer, not a standby
 	buckets   []*pb.BucketClaim
 }
@@ -160,7 +162,8 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 				return
 			}
 			if l.state == linkLoading && c.feed.id != feed {
-				// The cursor has moved to another feed, and the old feed may have deleted the messages, so read again.
+				// The subscription now reads from another feed (log of stored messages), and the old feed may have deleted the
+				// messages, so read again.
 				lm.load(l, unknown)
 				return
 			}
@@ -188,8 +191,8 @@ func (lm *linkManager) loaded(l *link, messages []message.Message, old message.O
 			lm.adopt(l, e) // The message is not in the report, but the link has sent an early outcome for it, and so held it.
 		}
 	}
-	// An outcome that arrived during the read may be for another unknown message, so load that message too. Without an entry, the
-	// outcome would be acknowledged but not committed.
+	// An outcome that arrived during the read may be for another unknown message, so load that message too. If the message had no
+	// entry, the leader would confirm the outcome to the router without committing it.
 	if unknown := lm.appendEarlyUnknown(nil, l); len(unknown) > 0 {
 		lm.load(l, unknown)
 		return

@@ -15,12 +15,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// seeker moves cursors to another position (pb.SeekRequest). A seek takes effect in a single command without publishes, so that
-// the new backlog is known exactly.
+// seeker moves a subscription's cursor to another position, in order to replay or skip messages (pb.SeekRequest). A seek takes
+// effect in a single command without publishes, so that the new backlog is known exactly.
 //
 // Before that, a request may have to wait for the subscription's pending dead letters and transactions, or for a backfill. A
-// backfill is needed if the position is older than the cursor's feed (its log of messages), and extends the feed backward with
-// messages from the address's history. After each wait, the request is decided afresh on the applied state.
+// backfill is needed if the position lies before the start of the cursor's feed (the log of messages that the cursor reads). It
+// extends the feed backward, with the older messages that the address retains for replay. After each wait, seeker.decide checks
+// the request again from the beginning, against the applied state.
 type seeker struct {
 	*env
 	dispatcher  *dispatcher

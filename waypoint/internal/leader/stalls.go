@@ -13,9 +13,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file derives statistics and stalls from the dispatch state. A stall (pb.Stall) tells operators why messages are not being
-// delivered. The main function is dispatcher.stalls, which asks the cursor's core (dispatch.Cursor) for an Explanation, and
-// converts each reason in it to a stall.
+// This file tells operators why a subscription's messages are not being delivered. Each reason, such as a consumer without
+// credit, is called a stall (pb.Stall). The file also supplies the delivery statistics.
+//
+// The leader keeps a cursor for a subscription, and the cursor's core (dispatch.Cursor) decides which consumer gets which
+// message. The main function, dispatcher.stalls, asks the core for an Explanation, and converts each reason in it to a stall.
 
 // unacked returns the number of unacknowledged deliveries of all subscriptions.
 func (d *dispatcher) unacked() (n int) {
@@ -25,7 +27,7 @@ func (d *dispatcher) unacked() (n int) {
 	return n
 }
 
-// heldBy returns the bytes of the DispatchBudget that a user's cursors hold.
+// heldBy returns the memory, in bytes, that a user's cursors have charged to the DispatchBudget.
 func (d *dispatcher) heldBy(user string) (bytes int64) {
 	for _, c := range d.cursors {
 		if c.payer == user {
@@ -82,7 +84,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	slices.Sort(s.ActiveNodes)
 }
 
-// diagnosable yields the subscriptions whose stalls cannot be derived from the state machine alone.
+// diagnosable yields the subscriptions for which dispatcher.stalls may know a reason that the replicated state does not show.
 func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
 	for c := range d.active {
 		if c.hasDiagnosis() && !yield(c.sub) {
@@ -103,11 +105,11 @@ type diagnosis struct {
 	backlog uint64 // the number of messages in the backlog
 }
 
-// stalls explains why the messages of a backlog are not being sent, the most specific reason first. A cursor that is sending, or
-// is blocked only briefly, has no stall other than a slow consumer.
+// stalls explains why the messages of a backlog are not being sent, the most specific reason first. For a cursor that is sending,
+// or is blocked only briefly, stalls reports at most a slow consumer.
 //
-// c may be nil. awaitingRouter means that a router that may hold deliveries of the shared cursor has not reported them since a
-// leader change or the loss of its session.
+// c may be nil. After a leader change or the loss of its session, a router must report which deliveries of a shared cursor its
+// consumers still hold. awaitingRouter means that such a report is missing.
 func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*pb.Stall {
 	if c == nil || backlog == 0 {
 		return nil
@@ -126,7 +128,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	case c.isAttaching() || inspect.PauseEnd(d.cfg.Raft, c.status) != 0:
 		// The cursor is not expected to send, so a lack of credit is not a stall.
 	case x.Obstacle == dispatch.Stalled:
-		// A consumer has credit and room in its window, but the router has no memory for more deliveries.
+		// A consumer has credit and is below max-in-flight, but the router has no memory for more deliveries.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
 		// The missing router may hold messages from an earlier leader, or own the message groups that the attached consumers wait
@@ -143,11 +145,12 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		s.Limit = uint64(shard.MaxInFlight(c.limits))
 		stalls = append(stalls, s)
 	case x.Obstacle == dispatch.Isolating:
+		// A consumer has credit, but gets suspected poison messages one at a time.
 		s := x.unacked(rpc.StallUnacked)
 		s.Detail = rpc.DetailSuspects
 		stalls = append(stalls, s)
 	case !c.ready && !isTransientWait:
-		// A consumer could take a message, and the cursor has stopped nevertheless.
+		// A consumer could take a message, but the cursor is neither scheduled to run nor in a brief wait.
 		stalls = append(stalls, x.idleConsumerStalls()...)
 	}
 	return withoutNil(append(stalls, x.slowConsumer()))
@@ -176,8 +179,8 @@ func (c *cursor) isAttaching() bool {
 	return true
 }
 
-// idleConsumerStalls explains why a consumer that has credit and room in its window gets nothing. The result may contain nil
-// elements.
+// idleConsumerStalls explains why a consumer gets nothing although it has credit and is below max-in-flight. The result may
+// contain nil elements.
 func (x *diagnosis) idleConsumerStalls() []*pb.Stall {
 	c := x.cursor
 	var stalls []*pb.Stall

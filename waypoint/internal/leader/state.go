@@ -22,8 +22,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// leaderState is the leader's in-memory state for one epoch (an uninterrupted period of leadership). Only one goroutine, the
-// loop, may use the state and its components.
+// leaderState is the in-memory state of a shard's leader for one epoch (an uninterrupted period of leadership). Only one
+// goroutine, the loop, may use the state and its components.
 //
 // The loop passes the routers' messages to leaderState.receive, and the components queue the resulting work. Whenever no command
 // is in flight, Step has the components add that work to a batch (buildBatch), and proposes the batch as one Raft command. When
@@ -224,8 +224,9 @@ func (s *leaderState) Step() time.Duration {
 	linger := s.linger.Remaining(now)
 	if !s.epoch.Proposing() && linger == 0 {
 		if s.dispatcher.evicted {
-			// The last batch stopped some cursors in order to evict messages. Serve those cursors before the next batch can stop
-			// them again. Otherwise a subscription that stays at its limit would get no deliveries.
+			// A subscription delivers nothing while a batch is evicting (dropping) its messages to enforce a limit. The last
+			// batch did that, so deliver now, before the next batch can pause the same subscriptions again. Otherwise a
+			// subscription that stays at its limit would get no deliveries.
 			s.dispatcher.evicted = false
 			s.dispatcher.run()
 		}
@@ -243,8 +244,8 @@ func (s *leaderState) Step() time.Duration {
 		// by the next batch.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case linger > 0:
-		// The next batch is waiting for publishers. Other work waits too, because a separate command for that work would delay
-		// them.
+		// The next batch is being delayed so that more publishes can join it. Other work waits too, because the publishes would
+		// have to wait behind a separate command for that work.
 		return min(linger, s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
 		return 0 // These components need a batch, and no incoming event would wake the loop for them, so do not sleep.
@@ -254,7 +255,7 @@ func (s *leaderState) Step() time.Duration {
 
 // buildBatch lets each component add operations to the next command. No command is in flight, so the components see exactly the
 // state that the command will be applied to. The order matters, because later steps see the backlogs as earlier steps leave them
-// (Batch.Changes), and get only the remainder of the size limit.
+// (Batch.Changes), and get only the space that is left in the command.
 func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.idleQueues.openHeld()
 	s.ingest.CollectStreamOps(b)
@@ -262,8 +263,8 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 
 	// The order of these three calls matters:
 	//   - An attach queues the outcomes that arrived while the link was attaching, so attaches come first.
-	//   - A link detaches only once its outcomes are collected, and a delivery with an outcome must not also count as
-	//     interrupted. So departures come last.
+	//   - Departures (links that end) come last. A link may detach only once its outcomes are in a batch. Also, a departure
+	//     counts the link's unsettled deliveries as interrupted attempts, which must not include those with an outcome.
 	s.links.collectAttaches(b)
 	s.outcomes.collect(b)
 	s.links.collectDepartures(b)
@@ -273,7 +274,8 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.deadLetters.collect(b)
 	mayDrop := !s.deadLetters.hasPending()
 	if mayDrop {
-		// Operators' drops follow the outcomes, which are older, and precede the limits, which then have less to drop.
+		// The drops that operators request come after the consumers' outcomes, because the outcomes are older. They come before
+		// the drops for limits, so that the limits have less to drop.
 		s.control.collectOperations(b)
 		s.alarms.Collect(b)
 		s.lastValues.Collect(b)
@@ -302,8 +304,8 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 				s.ingest.CollectPublishes(b)
 			}
 		}
-		// The parts of uploads follow publishes, because an upload's first part takes a seq, which would shift the seqs that were
-		// predicted for the publishes.
+		// The parts of uploads (large messages that arrive in pieces) follow publishes. An upload's first part takes a sequence
+		// number (seq), which would shift the seqs that were predicted for the publishes.
 		s.ingest.CollectParts(b)
 	}
 	s.transactions.CollectEnds(b)
@@ -351,8 +353,8 @@ func (s *leaderState) propose() {
 	s.epoch.Propose(data, func(result any) {
 		took := s.epoch.Now().Sub(start)
 		s.metrics.BatchApplied(took)
-		// Linger only if the next batch has room for more than the queued publishes. Assume that the publishers that were just
-		// acknowledged will send as much again.
+		// Delay the next batch only if it would not be full anyway. Estimate its size as the queued publishes plus the size of
+		// this command, because the publishers that were just acknowledged will probably send as much again.
 		if hasRoom := int64(size)+s.ingest.QueuedBytes() < int64(s.cfg.CommandBytes); hasRoom {
 			s.linger.Applied(s.epoch.Now(), took, s.ingest.ProposedItems())
 		}

@@ -7,6 +7,9 @@ import (
 
 // Each method in this file passes an event, such as the deletion of a cursor, to all components that the event affects. The
 // component that detects an event calls the method as a callback, and so need not know the other components.
+//
+// A cursor (shard.Cursor) is the replicated state of one subscription. The cursor reads from a feed, which is the log of the
+// stored messages that match the subscription's address and selector.
 
 func (s *leaderState) sessionClosed(closed *session) {
 	s.ingest.SessionClosed(closed.stream)
@@ -21,8 +24,8 @@ func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 	s.dispatcher.limitsChanged(cur)
 }
 
-// keysLoaded is called when a last-value subscription has loaded its index of message keys. It starts the evictions and
-// deliveries that have waited for the index.
+// keysLoaded is called when a last-value subscription, which keeps only the newest message for each key, has loaded its index of
+// message keys. It starts the evictions and deliveries that have waited for the index.
 func (s *leaderState) keysLoaded(cur *shard.Cursor) {
 	s.limiter.LimitsChanged(cur)
 	if c := s.dispatcher.find(cur.Sub); c != nil {
@@ -49,7 +52,8 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.trimmer.Watch(cur.Feed)
 }
 
-// cursorRebound is called after a cursor has got another address or selector (its view), and possibly another feed.
+// cursorRebound is called after a subscription's address or selector (together, its View) has changed. The cursor may then read
+// from another feed.
 func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
 	t := s.feeds.open(after.Feed)
 	t.view = after.View

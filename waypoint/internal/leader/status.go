@@ -14,8 +14,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// statusNotifier sends subscribers the status of their subscription (its backlog, gap, limits and pause) when the status has
-// changed significantly, at most once per statusInterval.
+// statusNotifier sends subscribers the status of their subscription when the status has changed significantly, at most once per
+// statusInterval. The status consists of the backlog's size, the limits, any pause, and the gap (the dropped messages that the
+// subscriber has not acknowledged).
 //
 // A change only marks the subscription's feed (the log of messages that several subscriptions may share) as dirty, so the cost of
 // a publish does not depend on the number of subscriptions. statusNotifier.tick later examines the subscriptions of the dirty
@@ -86,8 +87,8 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 		}
 	}
 	if c.forwards {
-		// The consumer is a forwarding rule, which must learn of every drop. The gap version above misses rejected messages,
-		// which cause no gap in this cluster, but do cause one in the cluster that the rule forwards to.
+		// The consumer is a forwarding rule, which sends the messages to another cluster and must learn of every drop. Comparing
+		// GapVersion is not enough: a rejected message is not a gap in this cluster, but is a gap for the other cluster.
 		cur, _ := n.machine.Cursor(c.sub)
 		return last.Dropped != cur.Dropped.Messages
 	}
@@ -138,7 +139,7 @@ func (n *statusNotifier) send(c *cursor, old message.Oldest) {
 	}
 }
 
-// attached returns the status for the attach response of a member's link.
+// attached returns the status for the attach response to m, a member (consumer) of c.
 func (n *statusNotifier) attached(c *cursor, m *member, old message.Oldest) *pb.SubscriptionStatus {
 	status := n.status(c, old)
 	if c.links == 1 { // Record the status as sent only if this is the sole link, because other links have not received it.

@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 )
 
-// wakeTimers wakes cursors at given times on the Raft group's clock.
+// wakeTimers lets a cursor (the leader's state for one subscription) sleep until a deadline. When the deadline passes, the cursor
+// is woken, which means queued for the dispatcher to run again. Times are milliseconds on the Raft group's clock.
 type wakeTimers struct {
 	clock clustertime.Clock
 	wake  func(*cursor)
@@ -50,7 +51,7 @@ func (t *wakeTimers) fire() {
 	t.next = max(next, now+timerResolution)
 }
 
-// fireAll makes the next call of fire wake all waiting cursors, because their deadlines may have moved.
+// fireAll makes the next call of fire wake all waiting cursors, so that they recompute their deadlines after a clock jump.
 func (t *wakeTimers) fireAll() {
 	for c := range t.waiting {
 		c.wakeAt = 1 // the earliest time, because 0 means that no timer is set

@@ -37,8 +37,8 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	}
 	var addedBindings []string
 	for element := range model.Elements(in.Address) {
-		// The address of a bound queue is the list of its bindings. Check only new bindings, because unbinding must always be
-		// possible.
+		// The address of a bound queue (s.Bound) is a list of bindings, which are the addresses whose messages the queue
+		// receives. Check only new bindings, because unbinding must always be possible.
 		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
 		if !s.Bound || !isNew {
 			continue
@@ -53,8 +53,9 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
 			return limits.Overflow == model.OverflowReject
 		}
-		// Refuse a binding that would make a full queue drop messages when its users expect it to reject publishes. They expect
-		// that in three cases:
+		// The overflow mode, which says what a full queue does, depends on the policy for the queue's bindings. Refuse a binding
+		// that would make a full queue drop messages when its users expect it to reject publishes. They expect that in three
+		// cases:
 		//
 		//   - The queue rejects today. This counts even if no binding is left, because the queue may still hold messages.
 		//   - The new bindings alone would reject. This makes the result independent of the order of binding.

@@ -27,14 +27,14 @@ const ownAddresses = "publish to an address for each recipient, such as notifica
 // admission decides whether a user may have another subscription or queue (G15). Every creation that a client or an operator
 // requests passes through admit, which checks two kinds of limit:
 //
-//   - The policy's caps on each user count live subscriptions.
-//   - The cluster's bounds also count ended subscriptions (Deleted or Removing), which cost as much memory and work until their
-//     records are gone. If ended subscriptions hold the room that a request needs, the request waits while they are evicted, that
-//     is, purged early.
+//   - Caps are the policy's limits on each user. They count only live subscriptions.
+//   - Bounds are the limits on the whole cluster. They also count ended subscriptions (Deleted or Removing), which cost as much
+//     memory and work until their records are gone. If ended subscriptions hold the room that a request needs, the request waits
+//     while they are evicted, that is, purged early.
 //
-// The usage comes from the ledger (quotaLedger), which adds the reservations of proposed operations to the applied state. An
-// operation is counted twice from when it is applied until its reservation is released, so the ledger is certain to be exact only
-// between two Raft commands.
+// The usage comes from the ledger (quotaLedger), which adds the reservations of proposed operations to the applied state. A
+// reservation is released only after its operation has been applied, and in between the ledger counts the operation twice. So
+// admit refuses a request for lack of room only when the ledger is exact, which it always is between two Raft commands.
 type admission struct {
 	*env
 	quotas    *quotaLedger
@@ -127,7 +127,8 @@ func refusalByCaps(s *Subscription, held usage, caps model.UserCaps) *account.Re
 	)
 }
 
-// addedQueues returns how many queues the creation of s adds. A bound queue adds none, because it replaces an existing queue.
+// addedQueues returns how many queues the creation of s adds. A queue that a client binds to an exchange adds none, because it is
+// created as a subscription that replaces an existing queue; see bound.go.
 func (s *Subscription) addedQueues() uint64 {
 	if s.Identity.Queue {
 		return 1
@@ -213,8 +214,8 @@ func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Re
 // isEvictable reports whether an ended subscription may be purged to make room for s.
 func isEvictable(ended, s *Subscription, refusal *account.Refusal) bool {
 	claim := refusal.Claim
-	// A user who holds more than half of the bound must not end the undelete windows of other users. Anonymous clients and the
-	// system, for which IsUser is false, are exempt.
+	// A purge ends the time in which a deleted subscription can be restored. A user who would hold more than half of the bound
+	// must not do that to other users. This rule does not restrict anonymous clients or the system, for which IsUser is false.
 	holdsMajority := claim.Held+claim.Amount > claim.Bound/2
 	if ended.payer() != s.payer() && holdsMajority && account.IsUser(s.payer()) {
 		return false

@@ -12,9 +12,9 @@ import (
 // Shards and routers may still remember the effects of those entries. This file applies the two operations with which
 // Machine.Recover resolves that: adopt rebuilds a lost subscription, and recover resets routers and links.
 
-// adopt saves the backlog of a subscription that meta has lost, but whose cursor still exists in a shard. It recreates the
-// subscription with the original ID. If another subscription has the same name, the newer of the two wins and the older is
-// deleted. On success, outcome.id is the subscription that lost the name, or 0.
+// adopt saves the backlog of a subscription that meta has lost, but whose cursor (its position in the stored messages) still
+// exists in a shard. It recreates the subscription with the original ID. If another subscription has the same name, the newer of
+// the two wins and the older is deleted. On success, outcome.id is the subscription that lost the name, or 0.
 func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	name := nameKeyOf(o.Create.Identity)
 	holders := []uint64{a.names[name], a.replacements[name]}
@@ -30,7 +30,7 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 			a.softDelete(id, "replaced: a recovery found a newer subscription of the same name", o.UndeleteMs)
 		}
 	}
-	// Meta's leader normally proposes these three steps one by one, but no leader runs during a recovery.
+	// Meta's leader normally proposes the next three operations one by one, but no leader runs during a recovery.
 	a.insert(o.Id, o.Create)
 	a.addInterest(&pb.MetaAddInterest{Id: o.Id, ShardLimitsVersion: a.index})
 	a.activate(&pb.MetaActivate{Id: o.Id})
@@ -47,13 +47,13 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 	// Treat every subscription as just detached, so that its expiry starts over. Otherwise, restoring a week-old backup would
 	// expire every subscription with a shorter timeout.
 	//
-	// The next leader will notice the missing week, and add it to the age of every timestamp at or before a.time (see
-	// clustertime.Jump). A slightly later timestamp is not affected.
+	// Using a.time as the time of the detach would not be enough. The next leader notices the missing week, and adds it to the
+	// age of every timestamp at or before a.time (see clustertime.Jump). So use a slightly later time.
 	restart := a.time + clustertime.Tolerance
 	for _, id := range slices.Sorted(maps.Keys(a.subs)) {
 		a.update(id, func(s *Subscription) {
-			// New links must outrank the links whose attaches meta has lost. The higher generation wins, and the recovery's ID
-			// exceeds every lost generation.
+			// Each attach gets the next generation (s.Gen) as a fencing token, and the link with the higher generation wins.
+			// Shards may remember generations that meta has lost, so continue from the recovery's ID, which exceeds all of them.
 			s.Gen = max(s.Gen, o.Id)
 			s.LinkRouter = routerID{}
 			s.DetachedAt = restart

@@ -10,10 +10,13 @@ import (
 
 // This file applies the operations that remove and restore a subscription. The operations are documented in meta.proto.
 //
-// A subscription is easily removed by mistake, because clients close a link when they only mean to detach. A removal can
-// therefore be soft (the state Deleted): the name is freed immediately, but for an undelete window the subscription keeps its
-// backlog and its interest, which makes routers store the messages of its address. A permanent removal (the state Removing)
-// releases the interest, and then deletes the record.
+// A subscription is easily removed by mistake, because clients close a link when they only mean to detach. There are therefore
+// two kinds of removal. They differ in what happens to the subscription's interest, which is the entry that makes routers store
+// the messages of the subscription's address.
+//
+//   - A soft removal (the state Deleted) frees the name immediately. The subscription keeps its backlog and its interest for a
+//     period, the undelete window, during which it can be restored.
+//   - A permanent removal (the state Removing) releases the interest, and then deletes the record.
 
 func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 	s := a.subs[o.Id]
@@ -32,8 +35,9 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeTooEarly}
 	}
 	if s.expiresOnlyIfEmpty(a.policy) {
-		// This bound queue may expire only if it is empty, and a message may have arrived since the leader checked. Mark the
-		// queue as retiring, so that the shard checks again and decides; see lifecycle.retire.
+		// This is a bound queue (a queue that a client has bound to an exchange) that may expire only if it is empty. A message
+		// may have arrived since the leader checked, so mark the queue as retiring, which makes the shard check again and decide;
+		// see lifecycle.retire.
 		a.update(o.Id, func(s *Subscription) { s.Retiring = true })
 		return outcome{}
 	}
@@ -44,8 +48,8 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	s := a.subs[o.Id]
 	if s == nil || s.State == Removing || (s.State == Deleted && o.UndeleteMs > 0) {
-		// The removal has already happened. Only a removal without an undelete window moves a Deleted subscription on to
-		// Removing.
+		// The subscription is already removed. A Deleted subscription passes this check only if o has no undelete window, in
+		// which case o makes the removal permanent.
 		return outcome{}
 	}
 	// A conditional removal fails if a link has attached since generation o.Gen. An o.Gen of 0 normally means no condition, but
@@ -68,7 +72,7 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 //
 //   - There is no window.
 //   - The subscription is not active. A subscription that was never active has no backlog.
-//   - The subscription is volatile, or ends with its link anyway.
+//   - The subscription is volatile (non-durable), or ends with its link anyway.
 //   - The subscription is a queue. An address has only one queue, and the next publish creates the queue again.
 func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
 	old := a.subs[id]
@@ -114,7 +118,8 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		s.LimitsVersion = a.index // the shard learns of the restore along with the limits
 		s.DetachedAt = a.time
 		s.DetachEvent = connectionClosed
-		// The subscriber may not reattach soon, so the subscription must not expire. The next link sets a new terminus.
+		// The subscriber may not reattach soon, so turn off the expiry in the stored terminus (the link's AMQP source). The next
+		// link that attaches sets a new terminus.
 		s.Terminus = neverExpiring(s.Terminus)
 	})
 	return outcome{}
@@ -169,7 +174,8 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	return outcome{}
 }
 
-// releaseInterest undoes holdInterest. It returns the epoch that routers must acknowledge, or 0 if routing is unchanged.
+// releaseInterest undoes holdInterest. If routing changes, it returns the index of this log entry as the epoch, which routers
+// acknowledge to show that they know of the change. Otherwise it returns 0.
 func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest.Count--; interest.Count == 0 {

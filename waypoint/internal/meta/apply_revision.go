@@ -7,9 +7,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file applies the operations that edit a subscription. share makes an exclusive subscription shared. A rebind changes the
-// address or selector in two entries: beginRebind adds an interest in the new addresses, so that routers store their messages,
-// and finishRebind switches the subscription over and releases the old addresses. The operations are documented in meta.proto.
+// This file applies the operations that edit a subscription, which are documented in meta.proto. share makes an exclusive
+// subscription shared. A rebind changes the address or selector, and takes two Raft log entries:
+//
+//  1. beginRebind registers an interest in the new addresses, which tells the routers to store the messages published there.
+//  2. finishRebind switches the subscription over, and releases the interest in the old addresses.
 
 // isEditable reports whether s, which may be nil, is a subscription that stores messages (Active or Deleted) and is not a queue.
 func isEditable(s *Subscription) bool {
@@ -29,7 +31,8 @@ func (a *applyContext) share(o *pb.MetaShare) outcome {
 		s.Identity.Shared = true
 		s.Revision = s.copyRevision()
 		s.Revision.WasExclusive = true
-		// The shard learns of the sharing along with the limits, and attaches wait until the shard has the limits.
+		// The shard learns that the subscription is shared from the update that carries the limits. Raise LimitsVersion, so that
+		// meta sends that update. Attaches wait until the shard has applied it.
 		s.LimitsVersion = a.index
 		// Forget the link, because only the shard tracks the links of a shared subscription. Meta polls the shard instead
 		// (linkChecker).
@@ -73,9 +76,10 @@ func (a *applyContext) finishRebind(o *pb.MetaFinishRebind) outcome {
 		if old.hasAddresses(s.Address) {
 			return
 		}
-		// The edit has not waited for routers whose leases have expired, so they may accept publishes to the new addresses
-		// without storing them (G2). Record an unknown loss for each such router. Add 1 message too, because
-		// rpc.PartitionLoss.Latest recognizes a newer loss by its higher count.
+		// A router whose lease has expired may not know of the new addresses, because the edit has not waited for such routers.
+		// It may therefore accept publishes to these addresses without storing them, and the subscriber must be told (G2). So
+		// record a loss of unknown size for each such router. Count 1 message too, because rpc.PartitionLoss.Latest would
+		// otherwise take the new record for an outdated one: it recognizes a newer loss by its higher count.
 		for _, lost := range a.unknownLosses() {
 			s.Losses = addLoss(s.Losses, lost.routerID, 1, false, true)
 		}

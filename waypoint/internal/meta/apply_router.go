@@ -71,15 +71,17 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 	return outcome{}
 }
 
-// reportLoss applies a router's report of the publishes that the router accepted without storing during a partition. A
-// subscription records a loss (the number of messages that it may have missed) for each such router. A loss is unknown until the
-// router's final report. The report is added to the losses of:
+// reportLoss applies a router's report after a partition. A router that is cut off from meta does not learn of new subscriptions,
+// so it may accept publishes without storing them. The router counts these publishes, and reports the counts later.
+//
+// A subscription records a loss (the number of messages that it may have missed) for each such router. A loss is called unknown
+// until the router's final report. The report is added to the losses of:
 //
 //   - subscriptions that became active while this router was lost, and so have an unknown loss;
-//   - subscriptions whose address or pattern matches a reported address. These may have no loss yet, because meta does not know
-//     edges, or routers that started during the partition;
-//   - if some publishes were counted without their address (o.Other), subscriptions on every address that the router did not
-//     know.
+//   - subscriptions whose address or pattern matches a reported address. These may have no loss yet, because the report may come
+//     from a router that is not registered with meta: an edge router, or one that started during the partition;
+//   - if some publishes were counted without their address (o.Other), subscriptions on every address that the router did not yet
+//     know to be stored.
 //
 // A report cannot say whether a publish preceded a subscription, so a loss is an upper bound. For example, if a router reports 40
 // publishes to orders.eu, a subscription on orders.* has lost at most 40 messages, even if 30 were published before the
@@ -153,8 +155,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(missed)) {
-		// An incomplete report makes a loss unknown again, but only if the report also raises the count. Otherwise
-		// rpc.PartitionLoss.Latest would take the new state for an older one.
+		// An incomplete report makes a loss unknown again, but only if the report also raises the count. Of two states with the
+		// same count, rpc.PartitionLoss.Latest prefers the one with fewer unknown losses, and so would ignore the change.
 		reopen := o.Incomplete && missed[id] > 0
 		a.update(id, func(s *Subscription) {
 			s.Losses = addLoss(s.Losses, router, min(missed[id], maxReportedLoss), final, reopen)

@@ -9,10 +9,14 @@ import (
 
 // This file applies the operations that create and use a subscription. The operations are documented in meta.proto.
 //
-// A creation takes three entries. create adds the record. addInterest adds the interest, which makes routers store the messages
-// of the address. activate follows when the routers have acknowledged the epoch (the version of the stored addresses) that
-// includes the interest. Each attach then raises the subscription's generation, Gen, by which operations detect that a link has
-// attached since they were proposed.
+// A subscription may become active only when the routers store the messages for it, so a creation takes three log entries:
+//
+//  1. create adds the subscription's record.
+//  2. addInterest adds an "interest" in the address, which tells routers to store the messages that are published there.
+//  3. activate follows when the routers have acknowledged the epoch (the version of the set of interests) that includes it.
+//
+// Each attach of a link then increments Subscription.Gen, the generation. An operation that carries an older generation was
+// proposed before the latest attach, and is refused as stale.
 
 func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	name := nameKeyOf(o.Identity)
@@ -66,7 +70,8 @@ func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 
 func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	s := a.subs[o.Id]
-	// The operation also returns a retiring queue to service, if the queue turned out to be in use.
+	// addInterest has a second use. A retiring queue is one that meta will remove if the shard finds it unused. If the queue
+	// turns out to be in use, addInterest returns it to service.
 	if s == nil || (s.State != Creating && !s.isRetiring()) {
 		return outcome{code: codeNotFound}
 	}
@@ -128,7 +133,8 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	old := a.subs[s.Replaces]
 	hasOld := old != nil && !old.State.ended()
 	if s.Identity.Bound && s.Replaces != 0 && !hasOld {
-		// The queue that this bound queue replaces has been deleted since the leader checked; see endUnboundQueue.
+		// s is a queue with bindings to exchanges, and was to replace an existing queue. That queue has been deleted since the
+		// leader checked; see endUnboundQueue.
 		return outcome{code: codeStale}
 	}
 	if hasOld {
@@ -148,9 +154,9 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	return outcome{}
 }
 
-// unknownLosses returns a loss of unknown size for each lost router, which may be accepting publishes without storing them. If a
-// router has restarted and registered again, its earlier run is skipped. That process must be dead, because only one process can
-// hold a data directory.
+// unknownLosses returns a record that an unknown number of messages may be missing, one for each lost router, because such a
+// router may be accepting publishes without storing them. If a router has restarted and registered again, its earlier run is
+// skipped. That process must be dead, because only one process can hold a data directory.
 func (a *applyContext) unknownLosses() []routerLoss {
 	var losses []routerLoss
 	for id, r := range a.routers {
@@ -208,8 +214,9 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 		// The report is about an earlier link, and must not start the expiry while a later link is current.
 		return outcome{code: codeStale}
 	case s.DetachedAt != 0 && event <= s.DetachEvent && s.DetachEvent != routerLost:
-		// Nothing is new: meta has recorded this event or a later one, in the order link, session, connection. routerLost is only
-		// a presumption, so any report replaces it.
+		// The report adds nothing. A detach has up to three events, in this order: the link ends, its session ends, its
+		// connection ends. Meta has already recorded this event or a later one. routerLost is only meta's presumption, so any
+		// report replaces it.
 		return outcome{}
 	}
 	a.update(o.Id, func(s *Subscription) {

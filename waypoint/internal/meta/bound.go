@@ -11,12 +11,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A bound queue is a shared subscription whose address is a list of its bindings to exchanges. A bound queue must be in the same
-// shard as the exchanges, and stored messages do not move between shards. The first binding therefore replaces the ordinary
-// queue, which must be empty, with a new subscription. Later bindings are edits of that subscription.
+// A bound queue is a queue that a client has bound to exchanges, as in RabbitMQ. It is implemented as a shared subscription whose
+// address is a list with one element for each binding.
+//
+// A queue starts as an ordinary queue. Once bound, it must be in the same shard as the exchanges, and stored messages do not move
+// between shards. The first binding therefore replaces the ordinary queue, which must be empty, with a new subscription. Later
+// bindings are edits of that subscription.
 //
 // Each binding is an address or an address pattern, so the policy's rules apply to a binding as they do to any address. The
-// subscription's overflow mode comes from the rules for its bindings. The other limits come from the rule for the queue's name.
+// subscription's overflow mode (what happens when the backlog is full) comes from the rules for its bindings. The other limits
+// come from the rule for the queue's name.
 //
 // The subscription keeps the queue's name, and counts against the same user's quota. The subscription's owner is the user who
 // bound the queue. Routers learn that the name is a bound queue, so that they can attach consumers to the subscription, and
@@ -111,8 +115,8 @@ func ownRule(policy *model.Policy, address string) *model.Rule {
 	return new(model.Rule)
 }
 
-// errEndsReject is the error for a binding that would end a queue's overflow mode reject, so that the full queue would drop
-// messages. Only a queue for which a client or an operator chose reject is protected in this way (asksForReject).
+// errEndsReject refuses a binding that would change a queue's overflow mode from reject to a mode that drops messages. Only a
+// queue for which a client or an operator chose reject is protected in this way (asksForReject).
 func errEndsReject(name, bindings string) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q should reject messages when it is full, but with the bindings %.300q it would "+
 		"drop them, so that it cannot stop other subscribers; set default-overflow: reject in the policy's rule for each binding, "+
@@ -212,9 +216,9 @@ func CheckBoundQueue(policy *model.Policy, name, list string) error {
 	return checkBindings(policy, list)
 }
 
-// endUnboundQueue ends the cursor of the queue that the bound queue s replaces, and then calls done. If the old queue is in use
-// or gone, endUnboundQueue undoes the creation of s instead. Once the cursor has ended, the shard refuses any publishes that
-// still arrive.
+// endUnboundQueue asks the shard to end the cursor of the ordinary queue that the bound queue s replaces, and then calls done. If
+// the old queue is in use or gone, endUnboundQueue undoes the creation of s instead. Once the cursor has ended, the shard refuses
+// any publishes that still arrive.
 func (lc *lifecycle) endUnboundQueue(t *task, s, queue *Subscription, done func()) {
 	if queue == nil || queue.State.ended() {
 		// The queue was deleted during its first binding. Undo the creation of s, which no client expects to exist, and which

@@ -9,7 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// boundGauges returns a gauge for each bound in admission.checkBounds that all users share.
+// boundGauges returns gauges that show how close the cluster is to refusing new subscriptions. There is a gauge for each
+// cluster-wide limit in admission.checkBounds, and it reports the fraction of the limit that is in use.
 func (l *Leader) boundGauges() []prometheus.Collector {
 	cfg := &l.cfg
 	return []prometheus.Collector{
@@ -21,15 +22,16 @@ func (l *Leader) boundGauges() []prometheus.Collector {
 	}
 }
 
-// liveMemory returns the memory of all subscriptions except Deleted and Removing ones, which can be evicted to admit new
-// subscriptions.
+// liveMemory returns the memory that subscriptions use. It leaves out the states Deleted and Removing, because those records can
+// be evicted to admit new subscriptions.
 func (m *Machine) liveMemory() uint64 {
 	total := m.totalUsage()
 	return total.memory - total.endedMemory
 }
 
-// peakLoad returns the worst case, over all addresses, for the number and weight of the views that one message must be matched
-// against. Only the leader tracks this, so a follower returns zero.
+// peakLoad returns the cost of matching one message against the subscriptions, for the most expensive address. The cost is the
+// number of views (distinct pairs of address and selector) and the weight of their selectors; see views.go. Only the leader
+// tracks this, so a follower returns zero.
 func (l *Leader) peakLoad() load {
 	result := make(chan load, 1)
 	l.loop.Do(

@@ -15,8 +15,8 @@ import (
 // modified after proposer.add.
 type op = proto.Message
 
-// maxOps bounds the operations in one command, so that the command's log entry has enough subscription IDs even if every
-// operation creates a subscription.
+// maxOps bounds the operations in one command. A subscription ID consists of the index of the Raft entry that creates the
+// subscription, and a 12-bit counter. The bound ensures that the counter suffices even if every operation creates a subscription.
 const maxOps = maxCreatesPerEntry
 
 var (

@@ -47,7 +47,8 @@ type Config struct {
 	// Placed reports whether each shard is stored on only some of the members. It must not block.
 	Placed func() bool
 
-	// Trusts reports whether a router may know all users. An untrusted router gets only the users that its grant lists.
+	// Trusts reports whether a router may be told about all users. An untrusted router is told only about the users in its grant,
+	// which lists the users and addresses that the router may serve.
 	Trusts func(router string) bool
 	// Removed reports whether a router is a former member. Such a router gets no new lease, and is forgotten when its last lease
 	// ends.
@@ -67,8 +68,9 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Lease is how long a router may go without hearing from the leader. Routers renew after a third of Lease. The default and
-	// maximum is 2 s, so that most routers keep a valid lease across a failover.
+	// Lease is the duration of a router's lease. While the lease lasts, the router can rely on its list of stored addresses being
+	// complete, without hearing from the leader. Routers renew after a third of Lease. The default and maximum is 2 s, so that
+	// most routers keep a valid lease across a failover.
 	Lease time.Duration
 	// TimeScale divides the default of Lease, to speed up tests. Zero means 1.
 	TimeScale int

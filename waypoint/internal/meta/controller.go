@@ -52,8 +52,8 @@ type env struct {
 	fairQueue  *fairQueue
 }
 
-// audit writes a committed change that can drop the backlog of s to the audit log, naming the owner of s. The caller must apply
-// the owner's rate limit, through allowDeletion or auditRequest.
+// audit writes a committed change that can drop the backlog of s to the audit log, naming the owner of s. So that one user cannot
+// flood that log, the caller must apply the owner's rate limit, through allowDeletion or auditRequest.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
 		return // Dropping a non-durable backlog is routine: that happens whenever the last link ends.
@@ -81,7 +81,8 @@ func (e *env) allowDeletion(s *Subscription) bool {
 	return s.Identity.Volatile || e.cfg.DeletionLimiter(s.Identity.Owner).Allow() // volatile subscriptions are not audited
 }
 
-// newController builds a controller, which starts serving at once or, in a new cluster, as soon as the seed is committed.
+// newController builds a controller, which normally starts serving at once. In a new cluster, the controller first commits the
+// seed: the initial policy, and the assignment of addresses to shards.
 func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
 	e.fairQueue = new(fairQueue)
@@ -136,8 +137,8 @@ func (c *controller) Step() (sleep time.Duration) {
 	c.fairQueue.run(c.loop.Proposing())
 	next := c.nextTick
 	next = earlier(next, c.leases.expireLeases(now))
-	// Run the callbacks that wait for all routers to acknowledge an epoch. Since the last Step, a router may have acknowledged,
-	// or may have lost its lease and so no longer be waited for.
+	// Run the callbacks that wait for all routers to acknowledge an epoch (a version of the stored addresses, the policy and the
+	// users). Since the last Step, a router may have acknowledged, or may have lost its lease and so no longer be waited for.
 	c.leases.releaseWaiters()
 	next = earlier(next, c.sweep.step(now))
 	next = earlier(next, c.shardOps.flush(now))

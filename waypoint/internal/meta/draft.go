@@ -8,8 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Draft predicts meta's responses to a series of operators' requests, under a policy that may not be in force yet. Draft applies
-// the policy and the users' caps, but not the cluster's bounds, which only meta's leader knows.
+// Draft lets `posthouse apply` plan its changes to subscriptions and queues before making any. A Draft predicts which of an
+// operator's requests meta would refuse, and which limits meta would grant, under a policy that may not be in force yet. Each
+// simulated request uses up quota for the following requests. Draft checks the policy and the per-user caps, but not the
+// cluster-wide bounds, which only meta's leader knows.
 //
 // All errors are *rpc.Error. A Draft is not safe for concurrent use.
 type Draft struct {
@@ -41,8 +43,8 @@ func CreatedByOperator(s *pb.SubscriptionInfo) bool { return s.CreatedBy == crea
 // Limits returns the limits that an existing subscription has in the draft.
 func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.Id] }
 
-// Resolve returns the limits that an existing subscription would have if an operator set the given limits. The user's caps are
-// not applied.
+// Resolve returns the limits that an existing subscription would have if an operator set the given limits. The result combines
+// those limits with the client's limits and the policy, but ignores the user's caps.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
 	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), limitsKindOf(s))
 	return restrictVolatile(s.Volatile, limits)
@@ -114,8 +116,9 @@ func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error 
 	return nil
 }
 
-// OverCaps returns the deleted subscriptions that meta may purge early under the draft's policy. These belong to users who would
-// exceed a cap by restoring all their deleted subscriptions; see quotaLedger.overQuota.
+// OverCaps returns the deleted subscriptions that meta may purge (remove for good) under the draft's policy before their undelete
+// window ends. They belong to users who would exceed a cap by restoring all their deleted subscriptions; see
+// quotaLedger.overQuota.
 func (d *Draft) OverCaps(deleted []*pb.SubscriptionInfo) (over []*pb.SubscriptionInfo) {
 	total := maps.Clone(d.used)
 	for _, s := range deleted {

@@ -34,7 +34,7 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
 	if s == nil || s.isHistory() || s.State != Active {
-		return // s has already ended, or is a hidden subscription for replay
+		return // s has already ended, or is an internal subscription that only retains messages for replay
 	}
 	if active, reported := er.reported[id]; reported && active {
 		return // already reported as active
@@ -44,7 +44,7 @@ func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	e.By = s.CreatedBy
 	er.cfg.Events(e)
 	if kind == rpc.EventCreated && s.Replaces != 0 {
-		// The activation has also removed the replaced subscription, without an operation of its own.
+		// Activating s has also removed the subscription that s replaces. No MetaRemove follows, so report the removal here.
 		er.reportRemoved(s.Replaces)
 	}
 }

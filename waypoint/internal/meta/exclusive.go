@@ -12,14 +12,17 @@ import (
 )
 
 // An exclusive queue is stored like any other queue, but Identity.Claim names the connection that owns the queue. That
-// connection's router refuses other consumers, and deletes the queue when the connection ends. Meta deletes the queue only if the
-// router is gone.
+// connection's router refuses other consumers, and deletes the queue when the connection ends. If the router dies instead, its
+// lease expires and the queue is "abandoned". This file has the code with which meta removes abandoned queues, and checks
+// requests for exclusive queues.
 
 const (
 	// claimGrace is how long an exclusive queue outlives the lease of its router, so that a brief partition loses nothing.
 	claimGrace = 10 * time.Second
-	// exclusiveTombstone is how long a tombstone stops late messages from recreating a removed exclusive queue. Other tombstones
-	// last for the undelete window, but these would pile up, because a client may declare an exclusive queue for each request.
+	// exclusiveTombstone is how long a removed exclusive queue leaves a tombstone: a marker at its address that stops late
+	// messages from recreating the queue. Other tombstones last for the undelete window (the time in which a deletion can be
+	// undone). That is too long here, because a client may declare a new exclusive queue for each request, and the tombstones
+	// would pile up.
 	exclusiveTombstone = 10 * time.Minute
 	// generatedPrefix begins the queue names that RabbitMQ's clients generate. Such a queue is useless once its client has left.
 	generatedPrefix = "client.gen-"
@@ -27,7 +30,8 @@ const (
 	removedAsAbandoned = "it was exclusive, and its connection's node is gone"
 )
 
-// abandonedSince reports whether the router of the exclusive queue s has no lease, and since when, in elapsed milliseconds.
+// abandonedSince reports whether the router of the exclusive queue s has no lease, and since when, in milliseconds on the Raft
+// group's clock.
 func (m *Machine) abandonedSince(s *Subscription) (at int64, abandoned bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// expirer removes subscriptions that have had no link for too long, and purges deleted subscriptions whose undelete window has
-// closed.
+// expirer removes the subscriptions that have had no link (no attached consumer) for too long. It also purges deleted
+// subscriptions, which can be restored until their undelete window closes.
 type expirer struct {
 	*env
 	quotas    *quotaLedger
@@ -21,7 +21,7 @@ type expirer struct {
 	// shard was recently asked whether they are in use.
 	pending map[uint64]struct{}
 
-	pendingTombstones int // the number of tombstones whose expiry is being committed
+	pendingTombstones int // the number of tombstones (markers of removed queues) whose expiry is being committed
 }
 
 // expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the log entry, not
@@ -56,8 +56,8 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 			// Only the shard knows the links of a shared subscription, so the shard must confirm that none is attached.
 			shared = append(shared, s)
 		case s.DetachEvent == routerLost:
-			// Meta only presumes that the link has ended, because its router lost the lease. The router may still reach the shard
-			// and serve the consumer, so ask the shard.
+			// The link's router has failed to renew its lease with meta, so meta only presumes that the link has ended. The
+			// router may still reach the shard and serve the consumer, so ask the shard.
 			unconfirmed = append(unconfirmed, s)
 		default:
 			ex.expire(id, 0)
@@ -96,8 +96,8 @@ func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		s := ex.machine.sub(id)
 		if s != nil && s.Retiring {
-			// s is a queue, and the shard may still find it in use. Its deadline would then remain in the past, so leave s in
-			// ex.pending for recheckInterval instead of retrying at every tick.
+			// s is a queue that will be removed only if the shard finds it unused. If the queue stays, its expiry deadline is
+			// still in the past, and every tick would try again. To prevent that, leave s in ex.pending for recheckInterval.
 			ex.lifecycle.advance(id)
 			return
 		}

@@ -14,8 +14,9 @@ type fairQueue struct {
 	ready    queue.Fair[string, parked] // by user
 	deferred []parked                   // requests that wait until no Raft command is in flight
 
-	// betweenCommands is true while run is serving requests and no Raft command is in flight. Only then is the users' quota usage
-	// (quotaLedger) certain to be exact.
+	// betweenCommands is true while run is serving requests and no Raft command is in flight. Only then is quotaLedger certain to
+	// be exact: while a command is in flight, the ledger may count an operation twice, as reserved and as applied. A request that
+	// seems to exceed a quota therefore waits in deferred, and is checked again.
 	betweenCommands bool
 }
 

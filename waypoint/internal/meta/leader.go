@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// Leader runs the meta controller whenever this node's replica leads group 0. Every replica has a Leader.
+// Leader runs the controller, which serves the requests of routers and operators, whenever this node's replica leads the meta
+// group (Raft group 0). Every replica has a Leader, including the followers.
 type Leader struct {
 	cfg     Config
 	metrics *metrics

@@ -11,10 +11,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// leaseTable grants leases to routers. A router with a lease trusts that it knows every address whose publishes must be stored.
-// Such an address has an interest, and each change to the interests starts a new epoch, which the routers acknowledge. A
-// subscription becomes active only when every router that may hold a lease has acknowledged the epoch of the subscription's
-// interest, so that no later publish is missed (G2). These rules make that safe:
+// leaseTable grants leases to routers, so that a new subscription misses no publish (G2). Each router decides from its own copy
+// of the address table whether a publish must be stored, so a router with an outdated copy would bypass the subscription. A lease
+// is the time for which the router may trust its copy.
+//
+// An address whose publishes must be stored is said to have an interest. Each change to the interests starts a new epoch (a
+// version of the table), which the routers acknowledge. A subscription becomes active only when every router that may hold a
+// lease has acknowledged the epoch of the subscription's interest. These rules make that safe:
 //
 //   - A router counts a lease from sending the renewal. The leader counts from receiving the renewal, and adds a tenth for clock
 //     drift. So the leader never considers a lease expired while the router still trusts the lease.
@@ -138,8 +141,8 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	lt.sessions[s] = lease
 	s.Send(&pb.Welcome{Term: lt.loop.Term()})
 	s.Flush()
-	// Resend the notices of partition loss (publishes that were not stored), which the router may have missed with its previous
-	// session or leader.
+	// Resend the notices of partition loss, which the router may have missed with its previous session or leader. A partition
+	// loss is the publishes that bypassed a subscription because a router without a lease did not know of the subscription.
 	for _, sub := range lt.machine.withLossFor(router) {
 		lease.sendLoss(sub)
 	}
@@ -198,8 +201,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	}
 }
 
-// register commits a router's registration and then calls done. The router gets the length of one lease to obtain its first
-// lease, and activations wait for it meanwhile.
+// register commits a router's registration and then calls done. Activations wait for the router from then on. If the router does
+// not obtain its first lease within the length of one lease, the registration expires.
 func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
 	// If an expiry of this lease is pending, that expiry was queued earlier and is applied first. So the callback can safely

@@ -9,7 +9,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lifecycle coordinates the changes to a subscription that span meta, a shard and the routers. The steps are:
+// lifecycle coordinates the changes to a subscription that take several steps, because three parties must agree: meta holds the
+// subscription's record, a shard holds its cursor (its position in the stored messages), and the routers must know which
+// addresses to store. The steps, each with the place where it runs, are:
 //
 //	creating:    start cursor (shard), add interest (meta), wait for routers, seek to its start (shard),
 //	             report the backlog that it replaces (shards), activate (meta)
@@ -17,8 +19,9 @@ import (
 //	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
 //	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
 //
-// An interest tells routers to store the publishes to an address. "Wait for routers" lasts until every router that may hold a
-// lease has acknowledged the change of interest. To rebind a cursor is to change its address or selector.
+// An interest tells routers to store the publishes to an address. Each change of interest has a number, the epoch, which routers
+// acknowledge when they renew their leases. "Wait for routers" lasts until every router that may hold a lease has acknowledged
+// that epoch. To rebind a cursor is to change its address or selector.
 //
 // Every step is idempotent and advance derives the next step from the state, so a new leader continues where the previous leader
 // stopped. For example, if a leader fails after starting a cursor, the next leader finds a Creating subscription without an
@@ -108,8 +111,9 @@ func (lc *lifecycle) advance(id uint64) {
 			})
 		})
 	case s.Pending != nil && s.State != Removing && !s.isRetiring():
-		// Continue the pending edit. That includes a Deleted subscription, which still stores messages and may be restored. It
-		// excludes a retiring queue (one that is being removed if unused), whose cursor the shard may already have ended.
+		// Continue the pending edit. A Deleted subscription is edited too, because it still stores messages and may be restored.
+		// A retiring queue (a queue that is being removed if unused) is not edited, because the shard may already have ended its
+		// cursor.
 		lc.whenEpochAcked(t, s, func() { lc.rebind(t, s) })
 	case s.State == Deleted:
 		// No step is left until s is purged or restored.
@@ -269,7 +273,8 @@ func (lc *lifecycle) dropFinishedWaiters() {
 // operations, planLimits returns false and calls retry later.
 func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
 	policy, _ := lc.machine.Policy()
-	// If the limits conflict with an unfinished edit of s, wait, and then check them against the new address.
+	// If s is moving to an address where the requested limits would come out lower, wait until the move has finished, and then
+	// check the limits against the new address.
 	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil
 	if _, changing := lc.changing[s.ID]; changing || dependsOnEdit {
 		lc.park(s.ID, q, retry)
@@ -293,8 +298,9 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	})
 }
 
-// logLoweredRequests warns when a cap has lowered a limit that was requested for a subscription. known lists the warnings that
-// were logged before. It is called only when limits are committed, so reattaching with the same request logs nothing.
+// logLoweredRequests warns when a cap (the highest allowed value) has lowered a limit that was requested for a subscription.
+// known lists the warnings that were logged before. logLoweredRequests is called only when limits are committed, so reattaching
+// with the same request logs nothing.
 func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest) {
 	s := lc.machine.sub(id)
 	if s == nil {

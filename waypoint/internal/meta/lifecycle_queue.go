@@ -7,11 +7,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// beginRetiring returns the first operation in retiring a queue, that is, in removing the queue if it is unused.
+// This file removes queues without losing messages. To retire a queue is to remove it only if the queue's shard finds it unused.
+// The difficulty is that a publish may arrive just after the shard has checked; beginRetiring describes the two solutions.
 //
-//   - A declared queue loses its interest, which makes routers withhold publishes.
-//   - An auto-created queue keeps its interest, because routers would otherwise treat the address as a topic. The shard refuses
-//     any publish that arrives after the cursor has ended.
+// A queue's interest is the entry in meta that makes routers store the messages of the queue's address. The queue's cursor is its
+// state in the shard. doc.go defines the other terms.
+
+// beginRetiring returns the first operation in retiring a queue.
+//
+//   - A declared queue (the policy gives its address the type queue) loses its interest, so routers withhold publishes.
+//   - An auto-created queue (created by a client's link) keeps its interest, because routers would otherwise treat the address as
+//     a topic. Instead, the shard refuses any publish that arrives after the shard has ended the cursor.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
 		return &pb.MetaRetireQueue{Id: s.ID}
@@ -38,7 +44,7 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 				lc.log.Info("removing an unused queue", "address", s.queueAddress(), "id", s.ID)
 				lc.commitStep(t, s.ID, lc.queueRemoval(s, removedAsUnused))
 			case s.Identity.Bound || lc.machine.allowsQueue(s):
-				// The queue is in use and allowed, so it returns to service.
+				// The queue is in use, and is either bound to an exchange or allowed by the policy. It returns to service.
 				delete(lc.orphans, s.ID)
 				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})
 			default:

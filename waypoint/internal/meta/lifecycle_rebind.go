@@ -7,8 +7,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// beginRebind commits the start of a rebind, which changes the view (the address and selector) of s. Both the old and the new
-// view count toward the user's quota until the rebind has finished.
+// A rebind changes the view (the address and selector) of an existing subscription. Both meta and the subscription's shard store
+// the view, so a rebind takes three steps: beginRebind commits the new view to meta as Subscription.Pending, rebind sends it to
+// the shard, and finishRebind makes it the current view in meta.
+
+// beginRebind commits the start of a rebind of s. Both the old and the new view count toward the user's quota until the rebind
+// has finished.
 func (lc *lifecycle) beginRebind(s *Subscription, o *pb.MetaBeginRebind, done func()) {
 	target := s.rebound(o)
 	lc.quotas.views.add(target)
@@ -68,8 +72,9 @@ func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 	})
 }
 
-// logOverflowChange logs when new bindings give a bound queue another overflow mode. The mode depends on the bound addresses, and
-// meta allows a binding to be removed even if the queue then stops rejecting publishers.
+// logOverflowChange logs if a rebind has changed the overflow mode of a bound queue (a queue that a client has bound to an
+// exchange). The mode comes from the policy of the bound addresses. Meta allows a binding to be removed even if the queue, when
+// full, then no longer rejects publishers.
 func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
 	if !after.Identity.Bound {
 		return

@@ -6,15 +6,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// reportReplaced reports the backlog that is dropped when s replaces an older subscription, and then calls done. Meta counts the
-// old backlog, and the shard delivers the count to the subscriber of s as a gap (G6).
+// reportReplaced tells the subscriber how many messages are lost when the new subscription s replaces an older one with the same
+// name, and then calls done. Meta's leader counts the old backlog, and the shard delivers the count to the subscriber of s as a
+// gap (a report of dropped messages), so that the loss is not silent (G6).
 //
 // The count is taken after s has begun to store every publish, so each message is either counted or stored in s. The old
 // subscription ends only when s is activated, so after a failover the new leader can repeat the count.
 func (lc *lifecycle) reportReplaced(t *task, s *Subscription, done func()) {
 	old := lc.machine.sub(s.Replaces)
 	if s.Identity.Bound {
-		// A queue is getting its first binding. A queue's backlog is never dropped implicitly, so there is no gap to report.
+		// A queue is getting its first binding to an exchange, which replaces the plain queue with the bound queue s. That
+		// replacement must never drop a backlog, so there is no gap to report.
 		lc.endUnboundQueue(t, s, old, done)
 		return
 	}

@@ -8,7 +8,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// linkService handles the requests that routers make on behalf of subscribers' links.
+// linkService handles the requests that routers make on behalf of subscribers' links: to attach to a subscription (open), to find
+// one (lookup), to unsubscribe (remove), and to report a detach.
+//
+// Several rules depend on where a subscription's name comes from. An explicit name was given by an operator or by the link
+// property posthouse:subscription. Any other name is derived from the link's name, and the rules of JMS apply; see
+// hasExplicitName.
 type linkService struct {
 	*env
 	leases    *leaseTable
@@ -165,8 +170,9 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		}
 		ls.create(q, o, nil)
 	case current.State == Creating, current.Retiring:
-		// The subscription is still being created, or is a queue that may be removed as unused. Wait until the subscription is in
-		// service (G2), or is gone and the name is free.
+		// The subscription is still being created, or is a queue that may be removed as unused. Confirming the attach now would
+		// promise that all later messages are stored (G2), so wait until the subscription is in service, or is gone and the name
+		// is free.
 		ls.await(q, o, current.ID)
 	case !current.servesSharing(o.in):
 		q.fail(errSharing(current))
@@ -195,8 +201,8 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 		// An edit of s is in progress, and may give s the address and selector that the link asks for.
 		ls.await(q, o, s.ID)
 	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity) || isByName(o.in):
-		// A name that an operator or posthouse:subscription has given may belong to another application, so refuse to replace s.
-		// JMS requires replacement only for a subscription that is named after its link.
+		// With an explicit name, s may belong to another application that uses the same name, so refuse to replace s. JMS
+		// requires replacement only for a subscription that is named after its link.
 		q.fail(errRedefined(s, o.in))
 	case needsAddressCheck(s, o.in):
 		q.fail(errUncheckedAddress(s))
@@ -237,8 +243,8 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 	grantedEarlier := s != nil && s.Address == address && s.ClientLimits.Overflow == requested.Overflow
 	switch {
 	case in.Reattach:
-		// An edge router is restoring, after a failover, a link that the client still has. Do not check, because a policy change
-		// must not end an attached link.
+		// An edge router has reconnected after a failover, and is reattaching a link that its client never lost. Do not check,
+		// because a policy change must not end an attached link.
 		return nil
 	case grantedEarlier && s.OperatorLimits.Overflow != model.OverflowUnset:
 		// The link repeats an earlier request, which the operator's overflow mode overrides anyway. Skip the check, so that the
@@ -393,8 +399,8 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id, "owner", old.Identity.Owner,
 					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
-				// Audit the replacement here, because the router's own audit record, which names the client, is written only if
-				// the attach succeeds under this leader.
+				// Write an audit record for the replacement here. The router writes its own record, which names the client, but
+				// only if the attach succeeds under this leader.
 				ls.auditRequest(old, func() { ls.continueOpen(q, o) }, "client is replacing a subscription", "new-id", out.id)
 				return
 			}
@@ -497,7 +503,7 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 }
 
 // remove handles a link's request to unsubscribe, and responds once the removal is committed and the name is free. This leader or
-// a later leader then ends the cursor and deletes the record.
+// a later leader then deletes the subscription's state in the shard (its cursor) and in meta.
 func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	s := ls.machine.sub(in.Sub)
 	switch {
@@ -512,7 +518,8 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 			return
 		}
 		// Other links may be attached, because the subscription is shared or the caller has only looked it up. So ask the shard
-		// first. If a link attaches after the shard's check, o.Gen makes the removal fail; see linkChecker.
+		// first. If a link attaches after the shard's check, the generation no longer equals o.Gen, and the removal fails; see
+		// linkChecker.
 		o.Gen = s.Gen
 		o.Unused = true
 		ls.checker.ifUnused(q, s, true, errInUse(s), func() { ls.lifecycle.commitRemoval(q, s, o) })

@@ -11,10 +11,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// linkChecker asks the shards whether subscriptions are in use.
+// linkChecker asks the shards whether subscriptions are in use, which means that a consumer's link is attached. Meta needs the
+// answer to refuse the removal of a subscription in use, and to start the expiry timer of an unused shared subscription.
 //
-// Only a shard knows for certain. Meta learns of a detach later than the client does. Meta also does not record the links of a
-// shared subscription: if the response to an attach were lost, no detach would follow, and the link would count forever.
+// Meta's own records are not enough, for two reasons. A client can know that its link has detached before meta does. And meta
+// does not record the links of a shared subscription: if the response to an attach were lost, no detach would follow, and the
+// link would count forever.
 //
 // Meta numbers the attaches to a subscription, and the number is called the generation. A removal that requires an unused
 // subscription has two steps:

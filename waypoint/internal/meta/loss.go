@@ -11,8 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lossService records partition loss: the publishes that partitioned routers accepted without storing. It also records how much
-// of the loss each subscriber has acknowledged.
+// lossService tells subscribers how many messages they may have missed during a network partition. A router that is cut off from
+// the meta group loses its lease, and with it the guarantee that it knows every address whose messages must be stored. The router
+// may then accept publishes without storing them, and reports their number afterward. lossService records this partition loss for
+// each subscription, and how much of the loss the subscriber has acknowledged.
 //
 // A subscriber learns of the loss from the response to the attach, and from a notice to the subscriber's router whenever the loss
 // changes. Notices are sent again when a router opens a session, so a lost notice is harmless.
@@ -40,8 +42,8 @@ func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 	o.Counts = boundReport(in.Counts, &o.Other)
 	granted := o.Counts
 	if !lo.cfg.Trusts(in.Router) {
-		// Handling a report creates any declared queues that are missing at the reported addresses. Let an untrusted router
-		// create queues only within its grant.
+		// A report creates any missing queue that the policy declares at a reported address. Let an untrusted router create
+		// queues only at the addresses that it is permitted to serve (its grant).
 		state, _ := lo.machine.authState()
 		grant := cmp.Or(state.GrantOf(in.Router), &auth.Grant{})
 		granted = slices.DeleteFunc(slices.Clone(granted), func(c *pb.AddressCount) bool { return !grant.AllowsAddress(c.Address) })
@@ -72,8 +74,9 @@ func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.
 // maxReportBytes bounds the total size of the addresses in one report in the Raft log.
 const maxReportBytes = 256 << 10
 
-// boundReport trims a report to maxReportBytes. Publishes whose address does not fit are added to *other. Without an address they
-// count as a loss for many subscriptions, so the addresses with the most publishes are kept.
+// boundReport trims a report to maxReportBytes. Publishes whose address does not fit are added to *other, which counts as a loss
+// for the subscriptions on every address that the router did not know. To keep *other small, boundReport keeps the addresses with
+// the most publishes.
 func boundReport(counts []*pb.AddressCount, other *uint64) []*pb.AddressCount {
 	counts = slices.Clone(counts)
 	slices.SortStableFunc(counts, func(a, b *pb.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })

@@ -28,7 +28,8 @@ type MachineConfig struct {
 	Fatal func(msg string, err error)
 }
 
-// Machine is the meta group's state machine. It holds the whole state in memory and implements raft.StateMachine.
+// Machine is the state machine of the meta group, the Raft group that holds the cluster-wide state: subscriptions, policy, users
+// and routers. It holds the whole state in memory and implements raft.StateMachine.
 //
 // The methods that read the state are safe for concurrent use. A read blocks for at most one Apply, and sees a command as soon as
 // Apply has returned.
@@ -76,8 +77,9 @@ type Machine struct {
 	policyEpoch        uint64                           // the epoch of the last policy change, or 0 after Restore
 }
 
-// interestChange records the epoch at which an address's interest changed, so that a router can be sent only the changes that it
-// lacks.
+// interestChange records when an address's interest changed, so that a router can be sent only the changes that it lacks. An
+// interest tells the routers that some subscription needs the address's messages to be stored. The epoch is the index of the log
+// entry that made the change.
 type interestChange struct {
 	epoch   uint64
 	address string
@@ -264,8 +266,8 @@ func (m *Machine) addToIndexes(s *Subscription) {
 		addToSet(m.byLossRouter, g.routerID, s.ID)
 	}
 	if s.State == Active || s.State == Deleted {
-		// A Deleted subscription is indexed too: it still stores messages, so a router's report of unstored publishes must find
-		// it.
+		// A Deleted subscription is indexed too, because it keeps storing messages in case it is restored. When a router reports
+		// publishes to the address that it did not store, that loss concerns this subscription as well.
 		for _, address := range s.addresses() {
 			addToSet(m.byAddress, address, s.ID)
 		}

@@ -2,9 +2,11 @@ package meta
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// A client can auto-create a queue at an address that a durable subscription receives through a pattern. Meta cannot refuse the
-// queue, or a single subscription on "jobs/#" would prevent all queues under "jobs/". But the queue may be a mistake: without a
-// consumer, the queue fills up and then rejects the topic's publishers. So meta logs a warning for such a queue. Removing the
+// This file detects a queue that a client may have auto-created by mistake, at an address that is in use as a topic. For example,
+// a durable subscription receives "jobs/#", and a client auto-creates the queue "jobs/new". If nobody consumes from the queue, it
+// fills up, and then rejects the topic's publishers.
+//
+// Meta only logs a warning, because a refusal would let that one subscription prevent all queues under "jobs/". Removing such a
 // queue leaves no tombstone (the marker that rejects publishes to a removed queue), so that the topic works again at once.
 
 // patternUse counts the active durable subscriptions on one pattern.

@@ -84,9 +84,9 @@ func (as *adminService) checkAnycastConflicts(policy *model.Policy) error {
 		len(conflicting), first.Name(), address, policy.For(address).Distribution)
 }
 
-// setPolicy replaces the policy. It responds when every router with a lease has the new policy, and the histories (the hidden
-// subscriptions that retain messages for replay) match the retention rules. policySweep adjusts the limits of subscriptions
-// afterwards.
+// setPolicy replaces the policy. It responds only once the policy is in force: every router that holds a lease from meta has the
+// new policy, and the histories match the new retention rules. A history is a hidden subscription that retains messages for
+// replay. policySweep adjusts the limits of subscriptions afterwards.
 func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	policy, err := model.DecodePolicy(in.Policy)
 	if err != nil {
@@ -99,8 +99,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	encoded := policy.Encode()
 	if as.machine.hasAppliedEdit(in.EditId) {
-		// This is a retry, and the first attempt passed the checks below. That attempt may have changed any history, so wait for
-		// all histories.
+		// This is a retry of a request that has already been applied, so skip the checks below. The first attempt may have
+		// changed any history, so wait for all histories.
 		as.respondWhenInForce(q, encoded, nil)
 		return
 	}
@@ -112,12 +112,14 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	// in.Base is the version that the operator's change is based on. An outdated base is no conflict if the requested policy is
 	// already in force, as when an operator repeats a command.
 	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
-		// Machine.Apply checks the base too, but by then retireUndeclaredQueues, below, would have taken queues out of service.
+		// Machine.Apply checks the base too, but that alone would be too late: retireUndeclaredQueues, below, would already have
+		// taken queues out of service for a policy that is then refused.
 		q.fail(PolicyConflict(version, in.Base))
 		return
 	}
-	// An address that has a subscription must keep its shard. Machine.Apply checks this too. Subscriptions whose creation is
-	// still being committed count, because they are applied before the policy.
+	// Refuse a policy that would assign a subscription's address to another shard, because the subscription's messages are stored
+	// in the current shard. Machine.Apply checks this too. Include the subscriptions whose creation is still being committed,
+	// because they are applied before the policy.
 	if moved := as.machine.movedBy(policy, as.quotas.pendingAddresses()); len(moved) > 0 {
 		q.fail(errMoved(moved))
 		return
@@ -130,8 +132,10 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		}
 	}
 	var unaffected map[uint64]bool
-	// The response waits for the histories, except for unaffected histories in stopped shards. A repeated request waits for all
-	// of them, because there is no telling which ones the first request changed.
+	// A stopped shard (one that has had no leader for a while) cannot update its histories. So checkStopped refuses a policy that
+	// changes such a history, and otherwise lists those histories as unaffected, so that the response does not wait for them. If
+	// the requested policy is already the current one, the request is a repeat. It then waits for all histories, because there is
+	// no telling which ones the first request changed.
 	if isRepeated := bytes.Equal(current, encoded); !isRepeated {
 		var refusal *rpc.Error
 		if unaffected, refusal = as.historyReconciler.checkStopped(policy); refusal != nil {

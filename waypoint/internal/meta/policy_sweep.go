@@ -7,8 +7,8 @@ import (
 )
 
 // policySweep brings the limits of all subscriptions in line with the policy, after a policy change and when a leader starts. A
-// sweep only compares the allowed limits with the limits in force, so a new leader can start over and no progress is stored.
-// lifecycle.advance checks the subscriptions that are created or changed during a sweep.
+// sweep only compares the allowed limits with the limits in force, so a new leader can start over and no progress is stored. A
+// sweep need not cover the subscriptions that are created or changed while it runs, because lifecycle.advance checks those.
 type policySweep struct {
 	*env
 	quotas    *quotaLedger
@@ -22,8 +22,8 @@ const (
 	// sweepBatch bounds the subscriptions checked in one iteration of the leader's loop, so that leases and requests are not
 	// delayed.
 	sweepBatch = 1000
-	// maxSweepBacklog is the number of operations waiting in the proposer at which the sweep pauses. Without the pause, clients'
-	// attaches would queue behind the sweep's operations.
+	// maxSweepBacklog is the number of operations waiting to be proposed to Raft at which the sweep pauses. Without the pause,
+	// clients' attaches would queue behind the sweep's operations.
 	maxSweepBacklog = 500
 )
 
@@ -60,7 +60,8 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	return time.Time{}
 }
 
-// warnOfLostReject logs a warning if s is about to lose the overflow mode reject because of the policy.
+// warnOfLostReject logs a warning if s has the overflow mode reject, and the policy is about to replace that with a mode that
+// drops messages.
 func (ps *policySweep) warnOfLostReject(s *Subscription) {
 	allowed := ps.quotas.allowedLimits(s).Overflow
 	if s.Limits.Overflow == model.OverflowReject && allowed != model.OverflowReject {

@@ -24,8 +24,8 @@ func CheckPriority(requested, effective model.Limits, shared bool) error {
 	return nil
 }
 
-// affectsPriority reports whether a request sets priority-delivery or max-active-consumers. Other requests skip CheckPriority, so
-// that they do not fail over a conflict that a policy change has caused.
+// affectsPriority reports whether a request sets priority-delivery or max-active-consumers. Other requests skip CheckPriority. A
+// policy change can put these two limits in conflict, and that must not make a request fail that sets neither of them.
 func affectsPriority(request model.Limits) bool {
 	return request.PriorityDelivery != 0 || request.MaxActiveConsumers != 0
 }

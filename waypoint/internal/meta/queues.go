@@ -18,9 +18,13 @@ import (
 // A queue is an ordinary subscription that the pseudo-user Operator owns and that all consumers of the address share. A queue is
 // created on first use, in two cases:
 //   - A declared queue is at an address to which the policy gives the type queue.
-//   - An auto-created queue is at an address where a client expects a queue, and the policy sets no type. Routers learn of such a
-//     queue only through its interest (its entry in the list of stored addresses), so the queue keeps its interest until the
-//     removal is certain.
+//   - An auto-created queue is at an address where a client expects a queue, and the policy sets no type.
+//
+// Routers are told which addresses need their messages stored; an entry in that list is called an interest. Only the interest
+// tells routers that an auto-created queue exists, so such a queue keeps its interest until its removal is certain.
+//
+// A bound queue is a queue that a client has bound to an exchange, as in RabbitMQ. An exclusive queue belongs to one connection,
+// which Identity.Claim names.
 type queueService struct {
 	*env
 	leases    *leaseTable
@@ -93,8 +97,9 @@ func queueIdentity(address string) *pb.Identity {
 	return &pb.Identity{Owner: Operator, Name: model.QueueName(address), Queue: true}
 }
 
-// open finds or creates the queue at an address, and responds when every router with a lease knows of the queue. created is the
-// ID of the subscription that this request has created, and awaited is the ID that the request last waited for. Either may be 0.
+// open finds or creates the queue at an address, and responds when the queue is known to every router that holds a lease from
+// meta (that is, every router in contact with the cluster). created is the ID of the subscription that this request has created,
+// and awaited is the ID that the request last waited for. Either may be 0.
 func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, awaited uint64) {
 	if q.answered {
 		return
@@ -174,9 +179,10 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 	}
 }
 
-// ensureDeclaredQueues prepares for a router's report of partition loss. A loss can be recorded only on an existing queue, but a
-// declared queue does not exist until its first use. So this creates the declared queues at the reported addresses, waits until
-// they are active, and runs the callback. A queue that cannot be created is skipped.
+// ensureDeclaredQueues prepares for a router's report of partition loss: publishes that the router accepted without storing them,
+// while it had no lease. A loss can be recorded only on an existing queue, but a declared queue does not exist until its first
+// use. So this creates the declared queues at the reported addresses, waits until they are active, and runs the callback. A queue
+// that cannot be created is skipped.
 func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
 	// pending starts at 1 for the loop below, so that the callback cannot run before all queues have been considered.
@@ -227,7 +233,8 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 			"or remove the rule, create the queue, and add a rule with the mode out or in"
 	case reason != "":
 	case s != nil:
-		// The policy no longer declares the old queue, but would let the client auto-create a new queue.
+		// The policy no longer declares the old queue, but would let the client auto-create a new queue. The old queue is removed
+		// if it is unused, and otherwise stays as an orphan.
 		if !qs.lifecycle.isOrphan(s.ID) {
 			return nil // queueService.open waits for the old queue's removal, and calls again if the queue becomes an orphan instead.
 		}
@@ -372,8 +379,8 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 	return limits, adjusted
 }
 
-// retireIdle starts to retire the queues that a shard reports as unused. Routers stop publishing to a queue before the removal,
-// so no accepted message is lost.
+// retireIdle starts to retire the queues that a shard reports as unused: each is removed unless it turns out to be in use again.
+// Routers stop publishing to a queue before the removal, so no accepted message is lost.
 func (qs *queueService) retireIdle(q *request, in *pb.ReportIdleRequest) {
 	for _, id := range in.Subs {
 		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {

@@ -7,12 +7,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// quotaLedger tracks what each user holds, and reduces the limits of a subscription to what the user's caps leave.
+// quotaLedger enforces the caps that the policy sets for each user, such as the total max-bytes of the user's subscriptions. It
+// tracks how much each user holds, and lowers a subscription's limits to fit into the remainder.
 //
-// Caps must hold under concurrent requests, so an operation reserves its cost until the leader has handled the operation's
-// outcome. The Machine applies the operation a little earlier, and from then on counts the same cost too. The ledger therefore
-// never undercounts, but is exact only while no Raft command is in flight. A request that does not fit waits for that moment
-// before being refused or reduced.
+// So that concurrent requests cannot exceed a cap together, an operation reserves its cost until the leader has handled the
+// operation's outcome. The Machine counts the same cost as soon as it applies the operation, which is a little earlier, so the
+// cost is briefly counted twice. The ledger is therefore never too low, but is exact only while no Raft command is in flight. A
+// request that does not fit waits until the ledger is exact before being refused or reduced.
 //
 // For example, a user with a cap of 10 GiB holds 8 GiB, and is creating a subscription with a max-bytes of 1 GiB. The ledger may
 // briefly show 10 GiB. A second request for 1 GiB then waits until the ledger shows the exact 9 GiB, and is granted.
@@ -92,9 +93,10 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 // large message, so the subscriber would lose messages instead of being refused.
 const minGrantBytes = 1 << 20
 
-// readerBytes returns the default max-bytes of a reader. The reader needs room for the largest history that it may replay, plus
-// an ordinary backlog. So that the owner can still subscribe while reading, the result is capped at half of the owner's free
-// quota. That cap is never below minGrantBytes.
+// readerBytes returns the default max-bytes of a reader: the temporary subscription of a non-durable link that replays retained
+// messages (a history) from a start position. The reader needs room for the largest history that it may replay, plus an ordinary
+// backlog. So that the owner can still subscribe while reading, the result is capped at half of the owner's free quota. That cap
+// is never below minGrantBytes.
 func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 	policy, _ := ql.machine.Policy()
 	var history uint64
@@ -126,8 +128,9 @@ func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Lim
 	return restrictVolatile(s.Identity.Volatile, limits)
 }
 
-// overQuota returns the deleted subscriptions that must be purged so that every user is within the caps. Deleted subscriptions
-// get only the quota that live subscriptions leave, and are chosen in the order given.
+// overQuota returns the IDs of the deleted subscriptions that must be purged so that every user is within the caps. A deleted
+// subscription is kept for an undelete only while it fits into the quota that the user's live subscriptions do not need. Those
+// that come first in deleted are purged first.
 func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	policy, _ := ql.machine.Policy()
 	// First add up what each user would hold if all deleted subscriptions were restored.

@@ -22,8 +22,8 @@ func (m *Machine) sub(id uint64) *Subscription {
 	return m.subs[id]
 }
 
-// find returns the subscription that has an identity's name, and the subscription that is being created as a replacement. Either
-// may be nil.
+// find returns the subscription that currently has the name in i, and the subscription that is being created to take over that
+// name. Either may be nil.
 func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -146,7 +146,8 @@ func (m *Machine) Shard(address string) uint32 {
 	return m.slots.Shard(m.policy.Namespace(address))
 }
 
-// listRouters returns copies of the records of all router incarnations, in order.
+// listRouters returns copies of the records of all router incarnations, in order. An incarnation is one run of a router's
+// process.
 func (m *Machine) listRouters() []*pb.MetaRouterRecord {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -193,7 +194,8 @@ func (m *Machine) lossTotals() (messages, reports uint64) {
 	return m.header.LossMessages, m.header.LossReports
 }
 
-// interestDelta holds the changes that bring a router to epoch. If full is set, the delta replaces the router's state.
+// interestDelta updates a router's table of the addresses whose publishes must be stored, to the version epoch (see
+// Machine.Epoch). If full is set, the delta replaces the whole table.
 type interestDelta struct {
 	epoch       uint64
 	full        bool
@@ -207,8 +209,8 @@ type interestDelta struct {
 
 // include adds the current state of an address. The caller holds m.mu.
 func (d *interestDelta) include(m *Machine, address string) {
-	// The tombstone of a removed queue outranks a topic's interest, so routers reject publishes even if the address has
-	// subscriptions.
+	// A tombstone is a temporary marker at the address of a removed queue. Its case comes before the cases for topics, so that
+	// routers reject publishes even if the address has subscriptions.
 	switch interest := m.interests[address]; {
 	case m.isBoundLocked(address):
 		d.queues = append(d.queues, address)
@@ -309,7 +311,8 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	defer m.mu.RUnlock()
 	names := m.names
 	if !ref.AnyOwner && ref.Owner == Operator {
-		// Operator owns only queues, which can be found by key. Any client can make this lookup, so it must not scan all names.
+		// The owner Operator has only queues, whose key in m.names follows from the name. Any client can make this lookup, so it
+		// must not scan all names.
 		if id, found := m.names[nameKeyOf(queueIdentity(ref.Name))]; found {
 			return []*Subscription{m.subs[id]}
 		}
@@ -375,7 +378,8 @@ func (m *Machine) queuesNotAllowedBy(policy *model.Policy) []*Subscription {
 	})
 }
 
-// withLossFrom returns the subscriptions that have a partition loss from any incarnation of a router.
+// withLossFrom returns the subscriptions that have a partition loss from any incarnation of a router. A partition loss counts the
+// publishes that the router may have failed to store for the subscription while it had no lease.
 func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

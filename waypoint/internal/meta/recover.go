@@ -14,9 +14,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// After a recovery, meta and each shard may be at unrelated points in time. For example, a shard may have a cursor and backlog
-// for a subscription that meta's surviving replica never saw. There is no way to tell which side is ahead, so every disagreement
-// is resolved in favor of stored messages:
+// A recovery forms a new cluster from surviving replicas. Each subscription is stored in two Raft groups: meta has its record
+// (name and settings), and a shard has its cursor (position and backlog). The surviving replicas of these groups may be from
+// different points in time, so a shard may have a cursor for a subscription that meta's replica never saw. This file makes the
+// two agree again. There is no way to tell which side is ahead, so every disagreement is resolved in favor of stored messages:
 //
 //   - A cursor without a record gets a record, unless meta's policy or a newer subscription rules that out.
 //   - A record without a cursor gets an empty cursor.
@@ -257,8 +258,8 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	return create, nil
 }
 
-// hasQueueWithBacklog reports whether any shard has messages in the named queue. Bound queues do not count, because Operator does
-// not own them.
+// hasQueueWithBacklog reports whether any shard has messages in the named queue. Queues that are bound to an exchange do not
+// count: the owner Operator identifies the ordinary queues.
 func (r *recoverer) hasQueueWithBacklog(name string) bool {
 	for _, cursors := range r.Cursors {
 		for i := range cursors {
@@ -284,7 +285,7 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 		s := r.machine.sub(id)
 		c := r.cursors[id]
 		if r.Consistent || c == nil || s.State == Removing || s.isHistory() {
-			// Nothing needs raising in these cases:
+			// The record needs no correction in these cases:
 			//   - After a consistent backup, the record is not outdated.
 			//   - Without a cursor, or during a removal, there is no backlog to keep.
 			//   - Only the policy sets the limits of a history (a hidden subscription for replay).
@@ -292,8 +293,9 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 		}
 		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // an edit proves that s had become active in the lost log
 		if s.State == Creating && (c.Seeks > 0 || wasEdited) {
-			// Meta's record is outdated: the cursor has already moved to its start position. Activate s now, so that the next
-			// leader does not repeat that seek. After any later seek the shard would refuse the repeat, and meta would remove s.
+			// The record says that s is still being created, but the cursor has already moved to its start position. Activate s
+			// now, or the next leader would continue the creation by seeking to the start position again. If the cursor has had
+			// another seek since, the shard would refuse that request, and meta would then remove s.
 			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},
 				&pb.MetaActivate{Id: id, UndeleteMs: recoveryUndeleteWindow.Milliseconds()})
 		}
@@ -372,9 +374,9 @@ func (r *recoverer) disableBrokerRules() []op {
 	return []op{&pb.MetaSetPolicy{Policy: next.Encode()}}
 }
 
-// replaceAuthKey returns the operation that sets a new auth.State.Key, if meta has stored any users. A router may have a later
-// version of the users from the lost log, and accepts the recovered users only if the key differs. The new key also ensures that
-// a restored copy shares no secret with the original cluster.
+// replaceAuthKey returns the operation that sets a new auth.State.Key, if meta has stored any users. A router may still hold a
+// newer version of the users, from the lost part of meta's log. Such a router accepts the older, recovered version only if the
+// key differs. The new key also ensures that a restored copy shares no secret with the original cluster.
 func (r *recoverer) replaceAuthKey() []op {
 	current, encoded := r.machine.authState()
 	if len(encoded) == 0 {

@@ -4,11 +4,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// belongsTo reports whether c really is the cursor of s, given that both have the same ID. Either may have an edit that the other
-// lacks.
+// After a recovery, a subscription's record in meta (Subscription) and its cursor in a shard (Cursor) may be from different
+// points in time; see recover.go. This file handles the edits that only one side has seen. An edit either makes the subscription
+// shared, or is a rebind, which changes the binding (the address and selector) and raises the binding's version.
+
+// belongsTo reports whether c really is the cursor of s. The caller has matched their IDs, but after a recovery the same ID can
+// denote two different subscriptions. belongsTo tolerates the differences that an edit can explain.
 func (c *Cursor) belongsTo(s *Subscription) bool {
-	// An operator may have made the subscription shared, and only one side may know. That edit keeps the name, so accept equal
-	// names. An undelete can rename the subscription, so also accept a record that shows the edit (WasExclusive).
+	// c and s may disagree about sharing if an operator has made the subscription shared. That edit keeps the name, so accept
+	// equal names. An undelete may have changed the name since, so also accept a record that shows the edit (WasExclusive).
 	sameKind := c.Shared == s.isShared() || c.Name == s.Name() || s.Revision.GetWasExclusive()
 	wasRebound := c.BindingVersion > 0 || s.Revision.GetVersion() > 0
 	sameView := s.view() == view{c.Address, c.Selector}
@@ -32,6 +36,8 @@ func (r *recoverer) reconcileEdits() (ops []op) {
 	return ops
 }
 
+// reconcileBinding returns the operations that give s and c the same binding. s.Pending is a rebind that meta has begun but not
+// finished.
 func (r *recoverer) reconcileBinding(s *Subscription, c *Cursor) (ops []op) {
 	if s.Pending != nil {
 		if c.BindingVersion < s.Pending.Version {

@@ -14,9 +14,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// historyReconciler maintains a hidden subscription, called a history, for each rule of the policy that retains messages. A
-// history has the ordinary lifecycle, and so the same guarantees as a backlog. reconcile derives all work from the state, so a
-// new leader continues where the previous leader stopped.
+// historyReconciler implements the policy rules that retain messages for replay. For each such rule it maintains a history: a
+// hidden subscription without a subscriber, whose backlog is the retained messages. A history is created and removed like any
+// other subscription, and so has the same guarantees. reconcile derives all work from the replicated state, so a new leader
+// continues where the previous leader stopped.
 //
 // A new history inherits the messages of existing histories with a wider or narrower pattern, by starting at their earliest
 // message. An old history is removed only after that. So when a rule changes from "orders/#" to "orders/eu/#", the retained
@@ -32,8 +33,8 @@ type historyReconciler struct {
 
 func (s *Subscription) isHistory() bool { return s.Identity.Owner == model.RetentionOwner }
 
-// isRunning reports whether the subscription stores new messages within its limits. That includes a history that is still
-// inheriting, which can take a long time.
+// isRunning reports whether the subscription stores new messages within its limits. A new history already does so while it is
+// Creating, a state in which it can spend a long time inheriting older messages.
 func (s *Subscription) isRunning() bool {
 	return s.State == Active || (s.State == Creating && s.HasInterest && s.isHistory())
 }
@@ -121,8 +122,8 @@ func (r *historyReconciler) tick() {
 	}
 }
 
-// whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then. It does not
-// wait for the excepted history IDs.
+// whenInForce calls done once the shards retain exactly what the policy says, unless q has been answered by then. It does not
+// wait for the histories whose IDs are in except.
 func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done func()) {
 	retry := func() { r.whenInForce(q, except, done) }
 	existing := r.reconcile()
@@ -183,7 +184,8 @@ const (
 )
 
 // seekToStart moves the cursor of a new subscription to s.Start, and then calls done. If the shard refuses, the subscription is
-// removed, unless s is a history. The request applies only to a cursor that has had no seek, so a late duplicate has no effect.
+// removed, unless s is a history. The shard executes the SeekRequest only if the cursor has never had a seek, so a late duplicate
+// of the request has no effect.
 func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	if s.Start == "" {
 		done()
@@ -198,8 +200,9 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	lc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
 		defer cancel()
-		// Adjust makes the shard accept a start that predates the retained messages. It is set for links, because an application
-		// cannot know how far back the history goes. An operator is refused instead, and can choose again.
+		// Adjust makes the shard accept a start that predates the retained messages. Adjust is set if a client's link has created
+		// the subscription, because an application cannot know how far back the history goes. An operator gets an error instead,
+		// and can choose another start.
 		request := &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start, Adjust: s.CreatedBy == createdByLink}
 		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, request)
 		refusal, refused := errors.AsType[*rpc.Error](err)

@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// When an operator edits a subscription's address or selector, the application may be updated earlier or later, and may be rolled
-// back. So a subscription remembers its former addresses and selectors, and a link that asks for one of these attaches to the
-// subscription as it is now.
+// When an operator edits a subscription's address or selector, clients may still attach with the old values, for example because
+// the application is not updated yet, or was rolled back. So a subscription remembers its former addresses and selectors, and a
+// link that asks for one of these attaches to the subscription as it is now.
 
 // maxFormer bounds the former addresses and selectors of a subscription. None is ever evicted, because an offline client may
 // still use it.
@@ -40,8 +40,8 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	next.Revision = revision
 	next.Pending = nil
 	if s.Identity.Bound {
-		// A bound queue remembers no former addresses: consumers ask only for the name, and bindings may change any number of
-		// times.
+		// The addresses of a bound queue are its RabbitMQ-style bindings (bound.go). Former bindings are not remembered, because
+		// consumers ask only for the queue's name, and bindings may change any number of times.
 		return &next
 	}
 	remember := func(hashes *[]uint64, text string) {
@@ -70,7 +70,7 @@ func (s *Subscription) interestAddresses() []string {
 	return slices.AppendSeq(s.addresses(), model.Elements(s.Pending.Address))
 }
 
-// hasAddresses reports whether s has every element of a list.
+// hasAddresses reports whether s has every address in list.
 func (s *Subscription) hasAddresses(list string) bool {
 	own := s.addresses()
 	return model.EveryElement(list, func(address string) bool { return slices.Contains(own, address) })
@@ -89,8 +89,8 @@ func (s *Subscription) serves(in *pb.OpenRequest) bool {
 		return selectorFits
 	}
 	if wasEdited := s.Revision.GetVersion() != 0; !wasEdited && !hasExplicitName(s.Identity) {
-		// s is named after a JMS client's link and was never edited, so the rules of JMS apply: the addresses must match exactly.
-		// Even a link that asks for a subset of the addresses replaces s.
+		// s takes its name from a link and was never edited, so the rules of JMS apply: the addresses must match exactly. A link
+		// that asks for other addresses, even a subset, gets a new subscription that replaces s.
 		return selectorFits && in.Address == s.Address
 	}
 	own := s.addresses()

@@ -11,8 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// shardCaller sends cursor operations to the shard leaders, in batches per shard, and retries until a call succeeds. A failed
-// call may have been applied, so all operations are idempotent.
+// shardCaller tells the shards about changes to subscriptions. Meta (Raft group 0) decides which subscriptions exist, but a shard
+// holds each subscription's cursor, its position in the stored messages. So meta's leader sends operations that start, change or
+// end a cursor to the shard leaders, in batches per shard, and retries until a call succeeds. A failed call may have been
+// applied, so all operations are idempotent.
 //
 // A failed call, or a call from a deposed meta leader, may also arrive arbitrarily late. The late call must not start a cursor
 // that a later call has ended, or end a queue that has returned to service. So calls are numbered, and a shard applies only the

@@ -10,7 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Slots holds the shard of each slot. A slot is one of the 256 values that rpc.Slot hashes a namespace to.
+// Slots determines which shard stores an address. The address's namespace is its leading segments, as many as the policy's
+// namespace-depth says: "orders" for "orders.eu.paid" at depth 1. rpc.Slot hashes the namespace to one of 256 slots, and Slots
+// holds the shard of each slot.
 type Slots [rpc.Slots]uint32
 
 // spreadSlots assigns the slots to shards 1 to n, round-robin.
@@ -26,8 +28,8 @@ func spreadSlots(n uint32) []uint32 {
 func (s *Slots) Shard(namespace string) uint32 { return s[rpc.Slot(namespace)] }
 
 // movedBy returns the addresses that policy would place in another shard, and the patterns that policy would spread over several
-// shards, sorted. It checks the given addresses and the addresses of all subscriptions in any state, because a subscription may
-// have a cursor for as long as the record exists.
+// shards, sorted. It checks the given addresses and the addresses of all subscriptions in any state, because even a deleted
+// subscription may have messages in its shard for as long as meta has its record.
 func (m *Machine) movedBy(policy *model.Policy, addresses []string) []string {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -8,10 +8,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A shard that is placed on only some members is stopped if it has had no leader for several seconds while another group had one
-// (rpc.ShardWatch). A request that needs such a shard fails instead of waiting. A router runs only a bounded number of requests
-// for each user at a time, so waiting requests would block the user's requests for healthy shards (G15). A creation, edit or
-// removal that has begun still finishes when the shard returns.
+// A shard that is stored on only some members can lose its quorum while the rest of the cluster works. Such a shard counts as
+// "stopped" once it has had no leader for several seconds while another Raft group had one (rpc.ShardWatch).
+//
+// Meta fails a request that needs a stopped shard, instead of letting it wait. A router runs only a bounded number of requests
+// for each user at a time, so waiting requests would block the user's requests for healthy shards (guarantee G15, isolation). A
+// creation, edit or removal that has begun still finishes when the shard returns.
 
 // checkShard returns a refusal if the shard of an address is stopped.
 func (e *env) checkShard(address string) *rpc.Error {
@@ -48,7 +50,8 @@ func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 }
 
 // checkStopped refuses a new policy that changes what a stopped shard retains for replay. Otherwise it returns the IDs of the
-// histories in stopped shards, which the policy change need not wait for. The caller must have called next.Prepare.
+// histories (the internal subscriptions that retain messages for replay) in stopped shards. The new policy does not affect these
+// histories, so the change need not wait for them. The caller must have called next.Prepare.
 func (r *historyReconciler) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
 	unaffected = map[uint64]bool{}
 	for _, s := range r.machine.retentions() {

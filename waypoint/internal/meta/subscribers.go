@@ -2,9 +2,12 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 
-// subscriberIndex tracks whether each address has no durable subscription, one or several. If there is exactly one, routers also
-// need the hash of its name; see rpc.Subscribers. Each entry keeps the XOR of all the hashes, which is the right hash whenever
-// one subscription remains.
+// subscriberIndex tracks whether each address has no durable subscription, one or several. Routers need this for the forwarding
+// rules that check whether an address has subscribers. If there is exactly one subscription, routers also get the hash of its
+// name, so that a rule can ignore the subscription of the rule for the opposite direction; see rpc.Subscribers.
+//
+// An entry keeps only the XOR of the hashes. Removing a subscription XORs its hash out again, so when one subscription remains,
+// the XOR is that subscription's hash.
 type subscriberIndex map[string]struct {
 	count int32
 	names rpc.Subscribers // the XOR of the rpc.SoleSubscriber values of the subscriptions

@@ -14,9 +14,9 @@ import (
 // State is a subscription's stage in its lifecycle. The values are part of the storage format.
 type State uint8
 
-// A subscription is Creating until every router knows that the publishes to its address must be stored (the address's interest).
-// It is then Active, and finally Removing until the record is deleted. Between Active and Removing, a subscription may be
-// Deleted, which means that an undelete can still make it Active again.
+// A subscription is Creating until every router knows that the publishes to its address must be stored. It is then Active, and
+// finally Removing until the record is deleted. Between Active and Removing, a subscription may be Deleted, which means that an
+// undelete can still make it Active again.
 const (
 	Creating State = 1
 	Active   State = 2
@@ -61,8 +61,9 @@ type Subscription struct {
 	LimitsVersion, ShardLimitsVersion uint64
 
 	State State
-	// HasInterest means that the subscription is counted in the interest of its address. That holds for every Active
-	// subscription, except for a queue that is being removed if unused (isRetiring).
+	// HasInterest means that the subscription makes the routers store the publishes to its address. (An address has an "interest"
+	// while any subscription does so.) That holds for every Active subscription, except for a queue that is being removed if
+	// unused (isRetiring).
 	//
 	// Epoch is the log index at which the interest appeared or disappeared, or 0. The routers must acknowledge Epoch before the
 	// creation, edit or removal continues.
@@ -70,8 +71,8 @@ type Subscription struct {
 	Epoch          uint64
 	ActivatedIndex uint64 // the index of the activating entry, or 0
 
-	// Retiring marks an auto-created or bound queue that is to be removed if the shard finds it unused. The queue keeps its
-	// interest meanwhile.
+	// Retiring marks a queue that is to be removed if the shard finds it unused. HasInterest stays set meanwhile. The queue is
+	// either auto-created, or bound (fed by RabbitMQ-style exchanges).
 	Retiring bool
 
 	Gen        uint64   // the generation (number) of the latest attach, or 0
@@ -91,8 +92,8 @@ type Subscription struct {
 	Replaces  uint64 // the subscription to remove on activation, or 0
 	Reason    string // why State is Removing or Deleted
 
-	// Losses bounds, for each router, the publishes that bypassed the subscription during a partition. AckedLoss is how much of
-	// the total the subscriber has acknowledged.
+	// Losses holds, for each router, an upper bound on the publishes that the router accepted during a partition without storing
+	// them for this subscription. AckedLoss is how much of the total the subscriber has acknowledged.
 	Losses    []routerLoss
 	AckedLoss rpc.PartitionLoss
 

@@ -8,20 +8,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A router's request to attach a link (pb.OpenRequest) can reach meta long after the client has timed out and attached elsewhere.
-// The request may have waited in a frozen node, behind a partition, for a quorum, or at a slow leader. Such a stale request must
-// not end the client's new link. So a takeover, which ends a link or replaces a subscription, has two steps:
+// A takeover is an attach that ends the current link of a subscription, or replaces the subscription. The danger is a stale
+// request: a router's request to attach a link (pb.OpenRequest) can reach meta long after the client has timed out and attached
+// elsewhere. The request may have waited in a frozen node, behind a partition, for a quorum, or at a slow leader. Such a request
+// must not end the client's new link, so a takeover has two steps:
 //
 //  1. Meta refuses the request, and returns the attachID of the subscription's latest link.
 //  2. The router checks that the client is still connected, and repeats the request with that ID in MayDisplace. If the client is
 //     connected to an edge router, the edge router does this.
 //
-// The ID is valid only until the next attach. So a client displaces only a link that attached while the client was still
-// connected (G16). For example, a repeated request that names the third attach is refused again if a fourth has happened
-// meanwhile.
+// The ID is valid only until the next attach. For example, a repeated request that names the third attach is refused again if a
+// fourth has happened meanwhile. So a request can end a link only if the requesting client was still connected after that link
+// attached. This protects a client that reconnects after an outage (G16 in deploy/docs/concepts/guarantees.md).
 //
-// It would not suffice to refuse requests that were sent under a router's lease that has since ended. A frozen node that resumes
-// may read an old attach after getting a new lease, and a slow leader delays requests without ending any lease.
+// A simpler design would refuse a request if the router's lease from meta has ended since the request was sent. That would miss
+// two cases. A frozen node may resume, get a new lease, and only then read an old attach from its client. And a slow leader
+// delays requests without ending any lease.
 
 // attachID returns a token that identifies one attach.
 func attachID(sub, gen uint64) string { return fmt.Sprintf("%d/%d", sub, gen) }

@@ -9,13 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// When a queue is removed, the address would turn into a topic, which would accept and discard the messages of publishers that do
-// not know of the removal. So a removed queue leaves a tombstone, and routers reject publishes to the address.
+// A tombstone is a marker that makes routers reject publishes to the address of a removed queue. Without the tombstone, the
+// address would turn into a topic, which would accept and discard the messages of publishers that do not know of the removal.
 //
 // The log entry that starts the removal adds the tombstone, so a router always sees the queue or the tombstone. Routers receive
-// and persist tombstones along with the list of stored addresses. A tombstone ends when it expires, when a new queue at the
-// address enters that list, or when the policy no longer allows a queue there. A queue leaves no tombstone if a durable
-// subscription's pattern matches its address; see patterns.go.
+// and persist tombstones along with the list of stored addresses (those whose messages must be stored). A tombstone ends when it
+// expires, when a new queue at the address enters that list, or when the policy no longer allows a queue there. A queue leaves no
+// tombstone if a durable subscription's pattern matches its address, because the address must keep working as a topic
+// (patterns.go).
 //
 // A tombstone's memory stays charged to the user who was charged for the queue. A user who creates and removes many queues is
 // therefore refused new queues, and no tombstone has to be evicted early (G15).

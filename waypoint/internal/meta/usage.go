@@ -10,10 +10,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// usage is the cost of a set of subscriptions and queues.
+// usage is the cost of a set of subscriptions, queues and exchanges. Meta sums the usage of each user (accounts), in order to
+// enforce the quotas on their number, their max-bytes limits and their memory.
 type usage struct {
-	// The next four fields omit Removing and Deleted subscriptions, which must not keep a user from creating new ones. A Deleted
-	// subscription is purged instead if the user needs the quota; see quotaLedger.overQuota.
+	// The next four fields omit subscriptions in the states Removing and Deleted, which must not keep a user from creating new
+	// ones. A Deleted subscription is kept only for an undelete, and is purged if the user needs the quota; see
+	// quotaLedger.overQuota.
 	subs      uint64 // including queues
 	queues    uint64
 	high, low uint64 // the sum of max-bytes, in 128 bits because any term may be model.Unlimited
@@ -55,14 +57,14 @@ func liveUsage(queue bool, maxBytes uint64) usage {
 // memory estimates the bytes that s takes on a member that leads both meta and the shard of s. The estimate depends only on the
 // record and not on any activity, so it also holds for a node that restarts and loads all subscriptions.
 //
-// An idle subscription takes less than half of the estimate. The rest is for a full backlog, which also needs a gap and the
-// shard's delivery state (the dispatcher). That memory is reserved from the start, because any publisher can fill the backlog,
-// and by then it is too late to refuse the subscription.
+// An idle subscription takes less than half of the estimate. The rest is for a full backlog, which also needs a gap (the record
+// of dropped messages) and the shard's delivery state. That memory is reserved from the start, because any publisher can fill the
+// backlog, and by then it is too late to refuse the subscription.
 func (s *Subscription) memory() uint64 {
 	const (
 		recordBytes    = 7168 // the record, the cursor with its gap, the shard's delivery state, and index entries
 		viewBytes      = 1024 // the index entries of a pattern, a selector or an element of a list
-		formerBytes    = 32   // a former address or selector, in the record and the cursor
+		formerBytes    = 32   // an address or selector that an edit has replaced, in the record and the cursor
 		nameCopies     = 4    // in meta, the cursor, the cursor's definition and the shard's leader
 		addressCopies  = 8    // as for names, plus the shard's feed, the router's table and file, and pattern indexes
 		selectorCopies = 4    // as for names

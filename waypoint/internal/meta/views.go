@@ -15,13 +15,14 @@ import (
 // message. This file bounds that work, called the load, for every possible address.
 //
 // Think of the views as a tree of address segments. At each node, an address follows at most one literal branch, and both
-// wildcard branches. So no address has a higher load than the root's peak, which is defined as:
+// wildcard branches: "a.b" matches the views "a.b", "a.*" and "a.#", but then cannot match "a.c". So no address has a higher load
+// than the root's peak, which is defined as:
 //
 //	peak(node) = peak("*") + peak("#") + the highest peak of a literal branch, or of the views that end at the node
 //
-// A new view is admitted if the heaviest choice of branches that includes the view stays within the bounds. Summing all
-// overlapping views would be simpler, but would refuse "devices/#" beside 10,000 patterns "devices/<id>/#": the sum is 10,001
-// views, although the peak is only 2.
+// A new view is admitted if the peak stays within the bounds, counting only the choices of branches that lead through the new
+// view. Summing all overlapping views would be simpler, but would refuse "devices/#" beside 10,000 patterns "devices/<id>/#": the
+// sum is 10,001 views, although the peak is only 2.
 //
 // A view with a list of addresses is in the tree once for each element.
 

@@ -24,6 +24,9 @@ import (
 
 // Admin implements the admin API's operations. The methods take and return the types of package admin, and are documented on the
 // matching methods of admin.Client. Admin is safe for concurrent use.
+//
+// Most operations call the leader of a Raft group: either meta, which records the subscriptions, the policy and the users, or a
+// shard, which stores messages.
 type Admin struct {
 	cfg   Config
 	nodes NodeView

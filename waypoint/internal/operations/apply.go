@@ -38,30 +38,30 @@ const (
 	// stageAccess creates and changes roles, issuers, users, grants and brokers in one commit, so that a user keeps a permission
 	// that moves from one role to another.
 	stageAccess stage = iota
-	// stageHold keeps the new policy from dropping messages halfway through the plan. It pins each limit that the policy would
-	// lower and a later stage would raise again (limitsToHold). It also shares the subscriptions that get priority-delivery,
-	// which requires sharing.
+	// stageHold keeps the new policy from dropping messages halfway through the plan. For example, if the policy lowers a
+	// subscription's max-messages from 1,000 to 100 and a later stage raises it to 2,000, this stage pins the limit at 1,000
+	// (limitsToHold). This stage also makes a subscription shared if it is about to get priority-delivery, which requires
+	// sharing.
 	stageHold
 	stagePolicy
-	// stageRelease sets the limits that do not raise a backlog's max-bytes. The policy caps the sum of a user's max-bytes, so
-	// lowering one first leaves more room for the next two stages. This stage also creates queues, before a new subscription can
-	// turn a queue's address into a topic.
+	// stageRelease, stageClaim and stageRemainder are ordered by their use of a quota: the policy caps the sum of max-bytes over
+	// a user's backlogs. stageRelease makes the limit changes that keep or lower max-bytes, which leaves the most quota for the
+	// next two stages. It also creates queues, before a new subscription can turn a queue's address into a topic.
 	stageRelease
-	// stageClaim creates subscriptions and sets limits where the manifest gives an explicit max-bytes, which meta either grants
-	// in full or refuses.
+	// stageClaim creates subscriptions and sets limits where the manifest gives an explicit max-bytes. Such a request fails
+	// unless the quota covers the whole amount.
 	stageClaim
-	// stageRemainder creates the other subscriptions and sets the other limits, which accept whatever remains of the user's
-	// max-bytes cap.
+	// stageRemainder creates the other subscriptions and sets the other limits, which accept whatever remains of the quota.
 	stageRemainder
 	// stageEdit changes the addresses, selectors and sharing of subscriptions. The limits are set earlier, so that the edited
 	// subscription already has the manifest's limits.
 	stageEdit
-	// stageConflict fails the plan if a client has taken the name of one of the manifest's subscriptions. Failing any earlier
-	// would let that client block every change, even the removal of its own roles. The later stages must not run, because they
-	// need those subscriptions.
+	// stageConflict fails the plan if a client has created a different subscription with a name that the manifest uses. The
+	// failure comes this late so that such a client cannot block the earlier stages, which may even revoke the client's roles.
+	// The later stages must not run, because they need the manifest's subscriptions.
 	stageConflict
-	// stageBrokerRules replaces the broker rules once the rules' backlogs exist. The replacement is a single commit, because an
-	// address whose rule was briefly missing would discard messages.
+	// stageBrokerRules replaces the rules that connect addresses to external brokers, once the rules' backlogs exist. The
+	// replacement is a single commit, because an address whose rule was briefly missing would discard messages.
 	stageBrokerRules
 	// stagePrune deletes subscriptions, after the replacement subscriptions have begun to store messages.
 	stagePrune

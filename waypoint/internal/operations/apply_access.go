@@ -14,7 +14,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// planAccess plans the roles, issuers, users, router grants and brokers, which meta stores as one document.
+// This file plans the access-control sections of a manifest, which describes the desired state of the cluster (see apply.go).
+// Planning changes nothing in the cluster. Each method edits p.access, a copy of the cluster's auth.State, and reports
+// differences with plan.record and problems with plan.check. The steps that are passed to plan.schedule commit the changes later.
+
+// planAccess plans the roles, issuers, users, router grants and brokers, which the meta group stores as one document.
 func (p *plan) planAccess(ctx context.Context) error {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
@@ -116,7 +120,8 @@ func errNothingToKeep(field string) error {
 	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
 }
 
-// userEntries returns the fields of u for a diff. It marks a password as new if the user's previous state, if given, had another.
+// userEntries returns the fields of u for a diff. If previous is not nil, a password that differs from the one in previous is
+// marked as new.
 func userEntries(u, previous *auth.User) []model.Entry {
 	if u == nil {
 		return nil
@@ -214,7 +219,7 @@ func (p *plan) planRouters() {
 	}
 }
 
-// brokerEntries returns the fields of b for a diff. It marks a secret as new if the old broker had another.
+// brokerEntries returns the fields of b for a diff. A secret that differs from the one in old is marked as new.
 func brokerEntries(b, old *model.Broker) []model.Entry {
 	secret := func(field, value, oldValue string) model.Entry {
 		return secretEntry(field, value != "", value != oldValue)
@@ -294,8 +299,8 @@ func unlisted[Object, Entry any](table map[string]Object, list []Entry, name fun
 func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
-	// A manifest with only a policy uses the users section for the users' caps, and lists no users. Such a manifest must not
-	// prune any user.
+	// A manifest can have a users section and yet no entries in manifest.Users, because the section may only set the policy's
+	// caps (per-user resource limits). Such a manifest must not prune any user.
 	if p.prunes(admin.SectionUsers) && len(p.manifest.Users) > 0 {
 		p.pruneUsers(rules)
 	}

@@ -19,6 +19,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// This file plans the part of Admin.Apply that concerns subscriptions and queues, which are both called backlogs here. Apply
+// takes a manifest, which describes the desired state of the cluster, and turns the differences from the current state into a
+// plan. Each step of the plan is one request to the cluster, and the steps run in ordered stages (see the type stage in
+// apply.go).
+//
+// Limits apply to one backlog, and may be set by an operator, requested by a client, or taken from the policy. Caps are the
+// policy's maximums, for example for the sum of a user's max-bytes. A request that uses up more of a user's cap is called a
+// claim. To prune is to delete what the manifest does not list.
+
 // backlogKey identifies a subscription or a queue.
 type backlogKey struct{ owner, name string }
 
@@ -66,8 +75,8 @@ func subscriptionEntries(address, selector string, shared bool, limits model.Lim
 		limitEntries(limits)...)
 }
 
-// backlogPlan plans the subscriptions and queues. It tries each request on a meta.Draft, which applies meta's checks and the
-// users' caps without changing the cluster.
+// backlogPlan plans the subscriptions and queues. It tries each request on a meta.Draft, a local simulation of the meta group
+// that checks the request and the users' caps without changing the cluster.
 type backlogPlan struct {
 	*plan
 	draft      *meta.Draft
@@ -127,8 +136,9 @@ func (p *plan) planBacklogs() {
 }
 
 // checkClaim handles the draft's answer to a request that counts against a user's caps. Normally an error invalidates the
-// manifest. But clients can use up a cap with their own backlogs, and must not be able to block the whole manifest. So if the
-// user has such backlogs, an exceeded cap only fails the step when it runs.
+// manifest. But a client could then block the whole manifest, by creating backlogs until its user's cap is used up. So if a cap
+// is exceeded and the user has backlogs that clients created, the manifest is accepted, and the error appears only when the step
+// runs.
 func (b *backlogPlan) checkClaim(at manifestLocation, user string, err error) {
 	refusal, _ := errors.AsType[*rpc.Error](err)
 	isOverCap := refusal != nil && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLimitExceeded
@@ -152,11 +162,11 @@ func (b *backlogPlan) list(at manifestLocation, key backlogKey) bool {
 	return true
 }
 
-// checkCaps reports each limit that the policy has refused, and returns whether the backlog can still be planned. For a new
-// backlog, existing is nil.
+// checkCaps records a problem for each of the manifest's limits that the policy has refused, and returns whether the backlog can
+// still be planned. For a new backlog, existing is nil.
 func (b *backlogPlan) checkCaps(at manifestLocation, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
-	// Only warn if the backlog already has these limits and the policy stays the same. A cap may have been lowered after the
-	// limits were set, and a manifest exported from that state must still be accepted.
+	// If the backlog already has these limits and the policy stays the same, the problem is only a warning. A cap may have been
+	// lowered after the limits were set, and a manifest exported from that state must still be accepted.
 	isInForce := existing != nil && b.keepsRules && limits == rpc.Limits(existing.OperatorLimits)
 	for _, adjustment := range refused {
 		if isInForce {
@@ -228,8 +238,9 @@ func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error
 	return err
 }
 
-// checkInterimLimits refuses an edit that could drop messages halfway through the plan. The address changes only in stageEdit, so
-// until then the new policy's rule for the old address applies, which may have stricter limits.
+// checkInterimLimits refuses an edit that could drop messages halfway through the plan. The policy changes in stagePolicy, but
+// the subscription's address changes only later, in stageEdit. In between, the subscription gets the limits that the new policy
+// gives to the old address, and those limits may be stricter.
 func (b *backlogPlan) checkInterimLimits(e subscriptionEdit, operator model.Limits) error {
 	interim := b.draft.Resolve(e.from, operator)
 	final, _ := b.policy.Resolve(e.to.Address, operator.Or(rpc.Limits(e.from.ClientLimits)))
@@ -405,8 +416,8 @@ func (b *backlogPlan) planQueue(at manifestLocation, wanted *admin.ManifestQueue
 	}
 	operator := withExpiryDefault(b.policy, address, wanted.Limits)
 	if s != nil {
-		// Applying an exported manifest must change nothing. So skip the expiry default if an export would list the queue
-		// (isConfigured) with exactly these limits.
+		// Applying an exported manifest must change nothing. So if an export would list the queue (isConfigured) with exactly
+		// these limits, keep them, without the expiry that withExpiryDefault may have added.
 		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {
 			operator = before
 		}

@@ -21,6 +21,8 @@ const (
 	firstFetchWait = 3 * time.Second
 )
 
+// planIssuers validates the manifest's issuers, and adds their creation or update to the plan. An issuer is an identity provider
+// whose signed tokens (JWTs) users can log in with.
 func (p *plan) planIssuers() {
 	if p.access.Issuers == nil {
 		p.access.Issuers = map[string]*auth.Issuer{}
@@ -38,7 +40,7 @@ func (p *plan) planIssuers() {
 		} else {
 			old = &auth.Issuer{}
 		}
-		// Add the issuer even if invalid, so that the logins that refer to the issuer report no further problems.
+		// Add the issuer even if it is invalid. Otherwise every user who logs in with it would be reported as a problem too.
 		issuer := &auth.Issuer{URL: wanted.URL, Audience: wanted.Audience}
 		p.access.Issuers[wanted.Name] = issuer
 		p.check(at, completeIssuer(issuer, wanted, old))
@@ -128,8 +130,8 @@ func setConsole(i *auth.Issuer, wanted admin.ManifestIssuer, old *auth.Issuer) e
 
 func consoleOf(i *auth.Issuer) *auth.ConsoleClient { return cmp.Or(i.Console, &auth.ConsoleClient{}) }
 
-// issuerEntries returns the fields of i for a diff, without the data fetched from the provider. It marks a secret as new if the
-// old issuer had another.
+// issuerEntries returns the fields of i for a diff, without the data fetched from the provider. A secret is marked as new if it
+// differs from the secret in old.
 func issuerEntries(i, old *auth.Issuer) []model.Entry {
 	m := exportIssuer("", i)
 	return []model.Entry{

@@ -15,6 +15,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// This file plans the changes to the policy when a manifest (the desired state of the cluster) is applied; see the type plan. The
+// policy consists of address rules (settings for the addresses that match a pattern), caps (quotas for users) and broker rules,
+// which move messages to or from an external broker. If a change destroys something, its Change.Loss describes that, so that the
+// operator can be asked to confirm.
+
 // maxConflicts bounds the conflicts between patterns that a plan reports.
 const maxConflicts = 20
 
@@ -61,8 +66,9 @@ func (p *plan) planPolicy(ctx context.Context) error {
 	return nil
 }
 
-// confirmLostDeadLetters asks for confirmation if a backlog would lose its dead-letter queue. Forgetting one address rule is
-// enough for that, because the rules are replaced as a whole. The warning goes into the Loss of the first real change.
+// confirmLostDeadLetters asks for confirmation if a backlog would lose its dead-letter queue. That can happen if the manifest
+// merely omits one address rule, because the rules are replaced as a whole. The warning goes into the Loss of the first change
+// whose action is not ActionUnchanged.
 func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
 	before := p.current.Policy
 	before.Prepare()
@@ -98,8 +104,8 @@ func isPolicyAtFault(err error) bool {
 
 func (p *plan) changesPolicy() bool { return len(model.Diff(&p.current.Policy, p.policy)) > 0 }
 
-// ruleEntries returns a rule's fields, except the pattern. The result is never nil, which plan.record would take for a missing
-// object.
+// ruleEntries returns a rule's fields, except the pattern. The result is never nil, because to plan.record nil means that the
+// object does not exist.
 func ruleEntries(r *model.Rule) []model.Entry {
 	return slices.DeleteFunc(append([]model.Entry{}, r.Entries()...), func(e model.Entry) bool { return e.Field == "pattern" })
 }
@@ -107,8 +113,8 @@ func ruleEntries(r *model.Rule) []model.Entry {
 // capsEntries returns the caps that are set. As with ruleEntries, the result is never nil.
 func capsEntries(c *model.UserCaps) []model.Entry { return append([]model.Entry{}, c.Entries()...) }
 
-// planAddressRules replaces all address rules, even without pruning. The rules depend on each other, and so count as a single
-// object.
+// planAddressRules replaces all address rules, and so deletes the unlisted rules even if ApplyRequest.Prune is not set. The rules
+// depend on each other, and so count as a single object.
 func (p *plan) planAddressRules() {
 	before := map[string][]model.Entry{}
 	for _, rule := range p.current.Rules {
@@ -200,7 +206,8 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		return current
 	}
 	// Check each of the manifest's broker rules against a policy without broker rules. An existing broker rule can make its
-	// address balanced, and completeBrokerRule skips the conflict checks for a balanced address.
+	// address balanced (each message goes to one consumer). completeBrokerRule skips its conflict checks for such an address, so
+	// the rule that is being replaced would hide conflicts.
 	addressRules := *p.policy
 	addressRules.BrokerRules = nil
 	addressRules.Prepare()
@@ -237,7 +244,7 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		if old.Forward && !hasSameBacklog(&old, &rule) {
 			c.Loss = fmt.Sprintf("takes the broker rule %s off its backlog; %s", rule.Name, abandonedBacklog(&old))
 		} else if lowered := old.Limits.LoweredBy(rule.Limits.Or(old.Limits)); old.Forward && lowered != "" {
-			// The backlog is at the hub, so only the requested limits can be compared.
+			// The backlog is at the hub (the remote cluster), so only the requested limits can be compared.
 			c.Loss = fmt.Sprintf("lowers the limits that the broker rule %s requests for its backlog (%s)", rule.Name, lowered)
 		}
 		if old.Disabled && !rule.Disabled {

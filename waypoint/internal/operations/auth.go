@@ -18,7 +18,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// readAuth returns the auth state from meta's leader. The caller owns the result.
+// readAuth fetches the auth state (all users, roles, tokens and router grants) from the leader of meta, the Raft group that holds
+// the cluster's metadata. The caller owns the result.
 func readAuth(ctx context.Context, leaders rpc.Caller) (*auth.State, error) {
 	resp, err := rpc.Call[*pb.AuthUpdate](ctx, leaders, rpc.MetaGroup, &pb.GetAuthRequest{})
 	if err != nil {
@@ -36,8 +37,8 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 			return err
 		}
 		hadAdministrator := s.HasAdministrator()
-		// Meta accepts only the next version. The first edit also creates the random key that distinguishes this cluster's state
-		// from that of other clusters.
+		// Meta accepts a state only if its Version is one higher than the stored Version. The first edit also creates the random
+		// key that distinguishes this cluster's state from that of other clusters.
 		if s.Version++; s.Key == nil {
 			s.Key = []byte(rand.Text())
 		}
@@ -374,7 +375,7 @@ func grantView(name string, g *auth.Grant) admin.RouterGrant {
 	return admin.RouterGrant{Name: name, Interior: g.Interior, Users: g.Users, Addresses: g.Addresses}
 }
 
-// RouterGrants lists the router grants.
+// RouterGrants lists the grants. A grant says which users and addresses a router that is not a cluster member may serve.
 func (a *Admin) RouterGrants(ctx context.Context) ([]admin.RouterGrant, error) {
 	return listAuth(ctx, a, func(s *auth.State) map[string]*auth.Grant { return s.Routers }, grantView)
 }

@@ -17,11 +17,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// This file manages external brokers and broker rules. A backlog "feeds" a rule that sends the backlog's messages to a broker. A
-// rule "fills" the backlogs that store what the rule brings in. A bridge is the running side of a rule, which moves the messages.
+// This file manages external brokers and broker rules. A broker rule moves messages between a Posthouse address and an address at
+// a broker, and a bridge is the component that runs a rule. In a forwarding rule, the broker is another Posthouse cluster.
 //
-// Brokers are stored with the users, because only members may know a broker's credentials. Broker rules are stored in the policy,
-// because a rule changes how every router treats an address.
+// A backlog (a queue or a subscription) "feeds" a rule that sends the backlog's messages to a broker. A rule "fills" the backlogs
+// that store what the rule brings in.
+//
+// Brokers are stored together with the users (auth.State), because only the cluster's members may know a broker's credentials.
+// Broker rules are stored in the policy, because a rule changes how every router treats an address.
 
 func brokerView(name string, b *model.Broker) admin.Broker {
 	return admin.Broker{
@@ -138,8 +141,9 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
-	// A direct rule bypasses storage, and so makes its address balanced. The checks below guard that change. They are unnecessary
-	// if the address is already balanced or closest (anycast).
+	// A direct rule sends published messages to the broker without storing them, and makes its address balanced: each message
+	// goes to one consumer. The checks below keep that change from breaking an existing queue or topic. They are unnecessary if
+	// the address already gives each message to one consumer (anycast).
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
 	}
@@ -235,8 +239,8 @@ func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 	return atRisk
 }
 
-// addRisks sets change.MayDrop to the backlogs that the rule puts at risk. If only a history would store the rule's messages,
-// addRisks sets change.OnlyHistory.
+// addRisks sets change.MayDrop to the backlogs that the rule puts at risk. If the rule fills no backlog, and only a history (the
+// messages that the policy retains for replay) would store the rule's messages, addRisks sets change.OnlyHistory.
 func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.BrokerRuleChange) {
 	if !takesMessages(&change.BrokerRule) {
 		return

@@ -7,14 +7,16 @@
 //
 // # Terms
 //
-//   - store: meta and the shards together.
-//   - backlog: besides the glossary's sense, a subscription or a queue as an object, where the difference does not matter.
+//   - store: the shards, which are the Raft groups that hold the messages, and meta, the Raft group that holds the subscriptions'
+//     definitions, the policy and the users.
+//   - backlog: usually the unacknowledged messages of a subscription or queue. Here it is also short for "subscription or queue".
 //   - history: a hidden subscription that retains messages for replay. [Admin.BacklogHistory] is unrelated, and returns a
 //     backlog's recent sizes.
 //   - operator's limits: the limits that an operator has set on one backlog. They override the limits that a client requests,
 //     and the policy's defaults and caps then determine the limits in force.
-//   - user's caps: the policy's maximums for everything that one user holds, such as the sum of max-bytes. A request that uses
-//     more of a cap is said to claim it. The claim on an exclusive queue instead names the connection that owns the queue.
+//   - user's caps: the policy's maximums for everything that one user holds, such as the sum of max-bytes.
+//   - claim: a request claims a cap if it uses more of that cap. Unrelated to that, an exclusive queue's claim names the
+//     connection that owns the queue.
 //   - deleted: a deleted subscription keeps its backlog, and can be restored until meta purges the subscription. [Admin.Purge]
 //     is different: it drops messages from a backlog, and keeps the subscription.
 //   - declared queue: a queue at an address to which the policy gives the type queue. A client also "declares" a queue, as in
@@ -24,9 +26,10 @@
 //     to read these.
 //   - access, or auth state: the users, roles, issuers, router grants and brokers, which meta stores as one versioned document.
 //   - prepared policy: a policy on which model.Policy.Prepare has been called, so that an address's rule can be looked up.
-//   - bridge: the running side of a broker rule, which moves the messages.
-//   - feed: a backlog feeds a broker rule if the rule sends the backlog's messages to the broker, and a rule fills the backlogs
-//     that store what the rule brings in. The word is unrelated to shard.Feed.
+//   - broker rule, bridge: a broker rule moves messages between an address and an external broker, like a shovel in RabbitMQ. The
+//     bridge is the running code that moves the rule's messages.
+//   - feed, fill: a backlog feeds a broker rule if the rule sends the backlog's messages to the broker. A rule fills a backlog if
+//     the backlog stores the messages that the rule gets from the broker. The verb is unrelated to shard.Feed.
 //   - draft (meta.Draft): a local simulation of meta's checks, on which requests are tried without changing the cluster.
 //   - plan: the work that [Admin.Apply] derives from a manifest. A step of the plan is one request to the cluster. The steps are
 //     grouped into stages, which run one after another (apply.go).

@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Drops summarizes a subscription's drop log. A caller without the role monitor needs the receive permission on the
-// subscription's address.
+// Drops summarizes a subscription's drop log, the record of which messages the subscription has dropped, when and why. A caller
+// without the role monitor needs the receive permission on the subscription's address.
 func (a *Admin) Drops(ctx context.Context, caller *auth.Permissions, req admin.DropsRequest) (drops admin.Drops, err error) {
 	defer a.translate(ctx, &err)
 	filter, err := dropFilter(req.DropFilter)
@@ -58,8 +58,9 @@ func dropInfo(m *pb.PeekedMessage) admin.DropInfo {
 	return info
 }
 
-// Redeliver appends copies of a page of recoverable messages to the backlog. The caller needs the receive permission on the
-// subscription's address, and also the send permission unless the caller owns the subscription.
+// Redeliver appends copies of dropped messages that are still recoverable to the subscription's backlog, one page per call. The
+// caller needs the receive permission on the subscription's address, and also the send permission unless the caller owns the
+// subscription.
 func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req admin.RedeliverRequest) (page admin.RedeliverPage, err error) {
 	defer a.translate(ctx, &err)
 	filter, err := dropFilter(req.DropFilter)
@@ -84,8 +85,8 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
 		return page, err
 	}
-	// Stop at the message that was the newest when the request began. The copies are appended after it, and a range that included
-	// them could drop and redeliver them forever.
+	// Stop at the message that was the newest when the request began. The copies are appended after it, and may be dropped again.
+	// If the range included the copies, they could be redelivered forever.
 	through := min(cmp.Or(req.Through, s.LastSeq), s.LastSeq)
 	if through == 0 {
 		return admin.RedeliverPage{ID: s.ID}, nil // nothing was ever stored

@@ -195,7 +195,8 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 	case s.Stats.GetForwarded():
 		return admin.Errorf(admin.ErrConflict, "%q belongs to a forwarding rule, and cannot be edited; add a rule with another name", s.Name)
 	case s.ShardUnreachable:
-		// Only the shard knows whether a forwarding rule uses the subscription, so the previous case could not be checked.
+		// The previous case relies on s.Stats, which come from the shard. Without them, a forwarding rule may be using the
+		// subscription unnoticed.
 		return admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.StatsError)
 	case e.to.Address != s.Address && model.CheckListSize(s.Stats.GetStoredAddresses()) != nil:
 		// The shard remembers earlier addresses while their messages are stored, to check the consumers' permissions. That list

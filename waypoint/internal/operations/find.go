@@ -30,8 +30,9 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 	defer a.translate(ctx, &err)
 	address := model.CanonicalQueue(req.Address)
 	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
-	// If the permission is missing and the address is also invalid, the error depends on the caller. A caller with a role gets
-	// the validation error below. A caller without a role (owner is set) only learns that access is denied.
+	// If the permission is missing and the address is also invalid, the error depends on the caller. Admin.Find returns the
+	// validation error below. OwnerView.Find, which sets owner and serves users without an admin role, only says that access is
+	// denied.
 	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {
 		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}
@@ -67,8 +68,8 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 var truncatedID = regexp.MustCompile(`\.\.\.\(\d+[ -]bytes\)"?$`)
 
 // searchSelector validates selector, and adds a condition that matches id, which is a message-id as Peek prints it. Either
-// argument may be empty. A shell removes the quotes that distinguish "7" from 7, so the result matches an ID of any type with
-// that text.
+// argument may be empty. Peek prints the string ID "7" with quotes and the number 7 without, but a shell removes the quotes when
+// the user passes the ID back. The condition therefore matches an ID of any type that has the given text.
 func searchSelector(selector, id string) (string, error) {
 	if err := checkSelector(selector); err != nil || id == "" {
 		return selector, err

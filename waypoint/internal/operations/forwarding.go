@@ -11,12 +11,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A forwarding rule moves messages between this cluster (the site) and a hub. The messages wait in a subscription at the sending
-// cluster, which is the rule's backlog. This file sets up that subscription, and refuses changes that would cut the rule off from
-// it.
+// A forwarding rule moves messages between this cluster (the site) and another Posthouse cluster (the hub). The messages wait in
+// a subscription at the sending cluster, which is called the rule's backlog. So the backlog is at the site for an outbound rule,
+// and at the hub for an inbound rule. This file prepares that subscription, and refuses configuration changes after which the
+// rule could no longer consume from it.
 
-// splitFeed returns the subscription that must be created to feed an outbound forwarding rule, and changes the rule to refer to
-// that subscription. The result is nil for other rules, and for a rule that already names a subscription.
+// splitFeed splits an outbound forwarding rule in two: the request to create the rule's backlog, which it returns, and the rule
+// itself, which it changes to consume from that backlog. The result is nil for other rules, and for a rule that already names a
+// subscription.
 func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	if !rule.Forward || rule.Mode != model.BrokerOut || rule.Subscription != "" {
 		return nil
@@ -28,8 +30,8 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	// requests them only once the hub has been reached.
 	feed.Limits.ExpiresAfterMS = model.Unlimited
 	feed.Limits.KeepDroppedMS = model.Off
-	// The limits have moved to the subscription. Leave only an expiry or keep-dropped in the rule, so that validation refuses
-	// these settings instead of ignoring them.
+	// The limits now belong to the subscription, so clear them in the rule. An expiry or keep-dropped that the operator has set
+	// was overridden above. Leave these settings in the rule, so that validation refuses them and they are not silently ignored.
 	rule.Limits = model.Limits{
 		ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS),
 		KeepDroppedMS:  rule.Limits.KeepDroppedMS, KeepDroppedBytes: rule.Limits.KeepDroppedBytes,

@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Issuers lists the token issuers, with the outcome of each issuer's key fetch.
+// Issuers lists the token issuers, which are the identity providers whose signed tokens (JWTs) users can log in with. The cluster
+// fetches the keys that verify those tokens from the issuer, and each entry also reports how that fetch went.
 func (a *Admin) Issuers(ctx context.Context) (_ []admin.Issuer, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
@@ -45,14 +46,15 @@ func loginViews(u *auth.User) (logins []admin.Login) {
 	return logins
 }
 
-// KeyStore stores the issuers' published keys and endpoints in meta.
+// KeyStore saves the keys and endpoint URLs that were fetched from issuers. They are stored in the meta group, with the users.
 type KeyStore struct {
 	Leaders rpc.Caller
 	Guard   *auth.Guard // audits the changes
 }
 
-// Commit stores the keys and endpoints p that were fetched for the named issuer. It does nothing if p is already stored, or if
-// the issuer no longer uses the source that p came from. It implements issuers.Config.Commit.
+// Commit stores the keys and endpoints p that were fetched for the named issuer. The argument from says where p was fetched.
+// Commit does nothing if the issuer is no longer configured with that source, or if p is already stored. It implements
+// issuers.Config.Commit.
 func (k KeyStore) Commit(ctx context.Context, name string, from issuers.Source, p issuers.Published) error {
 	errNoChange := errors.New("nothing to commit")
 	err := editAuth(ctx, k.Leaders, func(s *auth.State) error {

@@ -82,7 +82,8 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 	keepSecret := func(secret string) admin.Secret { return admin.Secret{Keep: secret != ""} }
 	for _, name := range slices.Sorted(maps.Keys(s.Brokers)) {
 		b := s.Brokers[name]
-		// Omit Site, because another site that applied the manifest would consume this site's messages.
+		// Omit Site, the name by which the remote broker knows this cluster. If another cluster applied the manifest, it would
+		// get the same name, and consume the messages that are meant for this cluster.
 		m.Brokers = append(m.Brokers, admin.ManifestBroker{
 			Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User,
 			Password: keepSecret(b.Password), CA: keepSecret(b.CA), Certificate: keepSecret(b.Certificate), Key: keepSecret(b.Key),

@@ -23,10 +23,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A peek truncates a text body to these sizes, in admin.Message.Message and admin.Message.Text respectively.
+// Peek truncates a text body to peekBodyBytes in the JSON form of a message (admin.Message.Message), and to peekLineBytes in the
+// one-line form (admin.Message.Text).
 const peekBodyBytes, peekLineBytes = 4096, 256
 
-// Peek returns a page of a backlog. The caller needs the receive permission on the subscription's address.
+// Peek returns a page of a subscription's backlog, without consuming the messages. The caller needs the receive permission on the
+// subscription's address.
 func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
 	if req.Selector, err = searchSelector(req.Selector, req.MessageID); err != nil {
@@ -117,8 +119,9 @@ func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref a
 	return rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
 }
 
-// checkRemovedAddresses checks the caller's permission to receive from the earlier addresses of s. After an edit removes an
-// address, its messages may still be stored, and only permitted users may read them (G13).
+// checkRemovedAddresses checks the caller's permission to receive from the earlier addresses of s. After an operator has removed
+// an address from a subscription, that address's messages may still be in the backlog, and only permitted users may read them
+// (G13).
 func (a *Admin) checkRemovedAddresses(ctx context.Context, caller *auth.Permissions, s *admin.Subscription) error {
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, a.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.ID}})
 	for _, stats := range resp.GetStats() {

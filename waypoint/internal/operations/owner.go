@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// OwnerView is the part of Admin that needs no role. A user's own subscriptions, and the queues that the user may receive from,
-// are "visible". The user can read the visible subscriptions, and redeliver their dropped messages. A request for any other
-// subscription gets the same refusal whether or not the subscription exists.
+// OwnerView offers the operations of Admin that any user may call, even without a role such as monitor or operator. A user's own
+// subscriptions, and the queues that the user may receive from, are "visible". The user can read the visible subscriptions, and
+// redeliver their dropped messages. A request for any other subscription gets the same refusal whether or not the subscription
+// exists.
 type OwnerView struct {
 	admin *Admin
 	user  *auth.Permissions
@@ -50,7 +51,7 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		// With an ID, the name does not match. Hide that error, because it quotes the real name of what may be another user's
 		// subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
-		// A bound queue is visible to the users who may consume from the queue, even if another user is the owner.
+		// A queue with bindings to exchanges is visible to the users who may consume from it, even if another user is the owner.
 		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
 		switch {
 		case err == nil && (v.visible(s.Owner, s.Address) || consumesBound):
@@ -111,7 +112,7 @@ func (v OwnerView) firstVisible(ctx context.Context, req *pb.ListSubscriptionsRe
 	}
 }
 
-// redact removes what a subscription reveals about brokers and other users.
+// redact removes what a subscription reveals about external brokers and other users.
 func (v OwnerView) redact(s admin.Subscription) admin.Subscription {
 	if s.Creator != v.user.User {
 		s.Creator = ""

@@ -11,8 +11,11 @@ import (
 // This file changes users' passwords, which the cluster stores as verifiers (salted keys). During a rotation a user has two valid
 // passwords: the current one, and the old one until an operator retires it.
 //
-// When a request sets a password that the user already has, the existing verifier is kept. A new verifier would end the logins
-// that used the password.
+// When a request sets a password that the user already has, the existing verifier is kept. Replacing the verifier would
+// disconnect the clients that logged in with that password.
+//
+// A password can also come from a manifest, the document of desired settings that Admin.Apply takes. Instead of a value, a
+// manifest may say "keep" (admin.Secret.Keep), which keeps the password that the cluster has.
 
 // changePasswords applies the password fields of req to u.
 func changePasswords(u *auth.User, req admin.UpdateUserRequest) error {
@@ -89,7 +92,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 	if current == nil && old != nil {
 		return errors.New("old-password: the user has no password; add that field, or remove this one")
 	}
-	// The same value in both fields means that there is no old password. A secret store may supply that between rotations.
+	// The same value in both fields means that there is no old password. This lets a manifest that is filled in from a secret
+	// store always have both fields, even between rotations.
 	sameValue := wanted.Password.Value != "" && wanted.Password == wanted.OldPassword
 	if sameValue || old == current {
 		old = nil
@@ -98,8 +102,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 	return nil
 }
 
-// existingVerifier returns the verifier that u already has for a password in the manifest, or nil. For "keep", that is the
-// field's current verifier.
+// existingVerifier returns the verifier that u already has for a password in the manifest, or nil. For "keep", it returns
+// current, which is the verifier that u now has in that field (password or old-password).
 func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier) *auth.Verifier {
 	switch {
 	case secret.Keep:

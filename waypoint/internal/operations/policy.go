@@ -49,7 +49,7 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 }
 
 // policyEffect reports what a new policy would do to the live and the deleted subscriptions. Both lists must have statistics, and
-// the new policy must be prepared. The caller fills in MayPurge.
+// the new policy must be prepared (model.Policy.Prepare). The caller fills in PolicyChange.MayPurge.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
 	all, deleted []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
 	from := &current.Policy
@@ -96,8 +96,9 @@ func (a *Admin) listDeleted(ctx context.Context) ([]*pb.SubscriptionInfo, error)
 	return a.listAll(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true})
 }
 
-// purgeable names the deleted subscriptions whose backlogs meta may purge after the changes simulated in draft, because the
-// users' caps would leave no room to restore them.
+// purgeable names the deleted subscriptions that could lose their backlogs through the changes simulated in draft. A deleted
+// subscription keeps its backlog so that it can be restored. But the meta group may purge the backlog early if restoring would
+// take the user over a cap (an upper bound that the policy sets).
 func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []string) {
 	for _, s := range draft.OverCaps(deleted) {
 		if mayHaveBacklog(s) {
@@ -230,8 +231,8 @@ func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo
 		address, declared := model.QueueAddress(s.Name), rpc.Limits(s.ClientLimits)
 		highest, _ := current.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
 		if declared.MaxBytes != 0 && declared.MaxMessages >= highest.MaxMessages {
-			// Ignore max-messages if the client declared only max-bytes. Meta then filled in the current cap as max-messages, and
-			// would fill in the next policy's cap instead of refusing.
+			// If a client declares only max-bytes, meta records the current cap as the queue's max-messages. Ignore that value,
+			// because the client did not ask for it: under the next policy, meta would record the new cap, and not refuse.
 			declared.MaxMessages = 0
 		}
 		_, before := current.ResolveQueue(address, declared)
@@ -343,8 +344,9 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		s := all[i]
 		current := rpc.Limits(s.Limits)
 		onlyIfEmpty := s.Bound && meta.ExpiresOnlyIfEmpty(policy, s.Name, rpc.Limits(s.RequestedLimits), limits)
-		// A bound queue that gets expires-after from the default rule expires only when empty. If the same value moves to the
-		// queue's own rule, no limit changes, but the queue can expire with messages, so report that too.
+		// A bound queue (a queue that is bound to an exchange) that gets expires-after from the default rule expires only when
+		// empty. If the same value moves to the queue's own rule, no limit changes, but the queue can expire with messages, so
+		// report that too.
 		startsDeletingMessages := s.ExpiresOnlyIfEmpty && !onlyIfEmpty
 		isUnchanged := limits == current && !startsDeletingMessages
 		if isUnchanged || s.State == meta.Removing.String() {
@@ -495,13 +497,13 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			depth = r.NamespaceDepth
 			e.NamespaceRule = r.Pattern
 		}
-		// Report the most specific of the matching rules that keep a history.
+		// Report the most specific of the matching rules that retain messages for replay.
 		if _, ok := r.Retention(); ok && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
 			retaining = r
 		}
 	}
-	// The namespace depth and the history apply even if they come from a shadowed rule (one that matches the address, but loses
-	// to the effective rule).
+	// The namespace depth and the retention for replay apply even if they come from a shadowed rule (one that matches the
+	// address, but loses to the effective rule).
 	written.NamespaceDepth = depth
 	written.RetainAgeMS = retaining.RetainAgeMS
 	written.RetainBytes = retaining.RetainBytes

@@ -59,8 +59,9 @@ func withExpiryDefault(policy *model.Policy, address string, limits model.Limits
 	return limits
 }
 
-// checkQueueLimits returns a conflict unless each wanted limit is in force, or was declared when the queue was created. Accepting
-// the declared value lets an application start after an operator has overridden the limit.
+// checkQueueLimits returns a conflict if a limit in wanted matches neither the value in force nor the value that was declared
+// when the queue was created. For example, an application declares max-messages 100, and an operator later overrides that with
+// 500. When the application restarts and declares 100 again, the declaration still succeeds.
 func checkQueueLimits(address string, wanted, inForce, declared model.Limits) error {
 	conflict := func(name, has, wants string) error {
 		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s %s, not %s; omit that limit, or change it with "+
@@ -135,8 +136,8 @@ func (c clientQueues) claimOf(q store.QueueRequest) *pb.QueueClaim {
 }
 
 // checkLevel returns an error if the cluster's feature level is too low for exchanges and exclusive queues
-// (storage.ExchangesLevel). It sends an empty ExchangeRequest, for which meta checks the level. The real request cannot serve as
-// the check, because an older leader would silently ignore its unknown fields.
+// (storage.ExchangesLevel). It sends an empty ExchangeRequest to meta (the Raft group for cluster-wide state), which checks the
+// level. The real request cannot serve as the check, because an older leader would silently ignore its unknown fields.
 func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 	_, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{})
 	return c.toAMQP(ctx, err)
@@ -279,7 +280,7 @@ func errNoQueue(address string) error {
 	return admin.Errorf(admin.ErrNotFound, "there is no queue %q; declare it first", address)
 }
 
-// findRecord returns the queue at a canonical address, bound or not.
+// findRecord returns meta's record of the queue at a canonical address, whether or not the queue has bindings to exchanges.
 func (c clientQueues) findRecord(ctx context.Context, address string) (*pb.SubscriptionInfo, error) {
 	list := &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Name: address, Owner: model.QueueOwner}}
 	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, c.admin, list)

@@ -42,7 +42,9 @@ func (a *Admin) Seek(ctx context.Context, req admin.SeekRequest) (result admin.S
 	}, nil
 }
 
-// histories returns the hidden subscriptions that retain messages, sorted by pattern.
+// histories returns all histories, sorted by pattern. A history is a hidden subscription that keeps messages for replay, whether
+// or not they have been acknowledged. Each policy rule that sets retain-age or retain-bytes has one history, whose Address is the
+// rule's pattern.
 func (a *Admin) histories(ctx context.Context) ([]*pb.SubscriptionInfo, error) {
 	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true, Retentions: true})
 	all = slices.DeleteFunc(all, func(s *pb.SubscriptionInfo) bool { return s.State == meta.Removing.String() })
@@ -100,9 +102,11 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 	return changes, err
 }
 
-// limitsAfter returns the limits that the new rules give to the messages of the history s. If the rule of s is gone, a new rule
-// with a wider pattern inherits the messages. isCovered is false if no rule covers the whole history. The second argument lists
-// all existing histories.
+// limitsAfter returns the limits that apply to the messages of the history s after a change of the policy. rules holds the
+// retention limits of the changed policy, by pattern, and all lists the existing histories.
+//
+// If the change removes the rule of s, a newly added rule with a wider pattern inherits the messages, as when orders/# replaces
+// orders/eu/#. isCovered is false if the rule of s is removed and there is no such new rule.
 func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, isCovered bool) {
 	if limits, ok := rules[s.Address]; ok {
 		return limits, true

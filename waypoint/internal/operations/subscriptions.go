@@ -84,8 +84,9 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 	return a.change(ctx, create)
 }
 
-// PreviewSubscription reports the broker rules that could make a backlog drop messages once a subscription exists.
-// It fails if the request is invalid, conflicts with an existing subscription, or exceeds the policy's caps.
+// PreviewSubscription is a dry run of CreateSubscription. It reports the broker rules (which move messages from an external
+// broker into Posthouse) that could make a backlog drop messages once the new subscription exists. It fails if the request is
+// invalid, conflicts with an existing subscription, or exceeds the policy's caps.
 func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (preview admin.SubscriptionPreview, err error) {
 	defer a.translate(ctx, &err)
@@ -107,7 +108,8 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 	return preview, err
 }
 
-// checkCreation validates a request for a new subscription, and returns the corresponding request to meta.
+// checkCreation validates a request for a new subscription, and converts it into a request for meta, the Raft group that records
+// the subscriptions.
 func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest,
 	userExists func(name string) bool) (*pb.CreateSubscriptionRequest, error) {
 	if req.Name == "" || req.Address == "" {
@@ -209,8 +211,9 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	return p, nil
 }
 
-// expiresUnder reports whether the limits l would remove a subscription for having had no subscriber for too long.
-// isExemptFromExpiry is true for a bound queue that cannot expire while nonempty or paused.
+// expiresUnder reports whether the limits l would remove a subscription for having had no subscriber for too long. The caller
+// sets isExemptFromExpiry for a bound queue (a queue that is bound to exchanges) that may expire only when empty, but is paused
+// or has messages.
 func expiresUnder(i *pb.SubscriptionInfo, l model.Limits, isExemptFromExpiry bool) bool {
 	if i.Queue {
 		return false // Only the shard knows how long a queue has been idle, and a queue's expiry loses neither messages nor bindings.

@@ -20,7 +20,8 @@ import (
 //     operations and encodings of that level, and writes the level as the min_version of each command.
 //   - A state machine's level is the highest min_version of the commands applied so far. The state machine stores this level as
 //     the min_version of its header record, so an older build refuses the whole state and every snapshot. A state machine chooses
-//     record formats by its own level, not the cluster's, which replicas learn at different times.
+//     record formats by its own level. It cannot use the cluster's level, because replicas learn that level at different times,
+//     and would write different records for the same command.
 //
 // "Changing a format" in CONTRIBUTING.md lists the steps to add a level.
 //

@@ -74,7 +74,8 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		h.mu.Unlock()
 		return 0
 	}
-	// Prefer the hint, which may be newer than the advertised leader.
+	// Hub.Resolve returns the advertised leader: the node that has announced on the network that it leads the group. Prefer the
+	// hint from a NotLeader response, which may be newer.
 	node, ok := d.hint, d.hint != ""
 	resolved, found := h.Resolve(d.group)
 	if !ok {
@@ -129,8 +130,8 @@ func (s *Session) checkLeader() {
 		// The session's node is the advertised leader. Record that, so that the advertisement of any other node ends the session.
 		s.resolved = node
 	case node != s.resolved:
-		// The advertised leader has changed, and is not the session's node. Comparing with s.node alone would be wrong, because a
-		// session that followed a hint differs from the advertised leader from the start.
+		// The advertised leader has changed, and is not the session's node. Comparing with s.node alone would be wrong: if the
+		// Dialer followed a hint to node b while node a was still advertised, the session with b would end at once.
 		s.abortLocked(ErrMoved, ErrMoved.Error())
 	}
 }

@@ -1,5 +1,6 @@
-// Package rpc is the transport between waypoints. It provides ordered sessions from a node's store client to the leaders of the
-// shards and of meta, and calls with one request and one response.
+// Package rpc is the transport between waypoints, the components that implement the replicated store on each node. A node uses
+// the transport to reach the leaders of the Raft groups: the shards, which store messages, and meta, which stores the
+// subscriptions and the policy. The package provides ordered sessions, and calls with one request and one response.
 //
 // The package does not interpret the messages, which are defined in package pb and in messages.go. Packets (pb.Packet) travel
 // over a Network, which the router implements on router connections and package rpctest implements in memory. Each group has a
@@ -7,7 +8,7 @@
 //
 // # Terms
 //
-//   - hub: a node's endpoint in this transport (Hub). It is unrelated to the glossary's hub, which is a cluster.
+//   - hub: a node's endpoint in this transport (Hub). It is unrelated to the hub cluster that sites forward messages to.
 //   - client: a node's store client (Client), not an AMQP client. The exception is PublishItem.Client, which names the publisher.
 //   - message, packet: a Message is one unit of this protocol, such as Hello or Deliver, and may carry AMQP messages as payloads.
 //     A packet is a batch of messages. A framed message is encoded by hand instead of by protobuf, and is not an AMQP frame.
@@ -22,8 +23,8 @@
 //   - head, tail: the start of a large AMQP message, which has everything that the waypoint inspects, and the remaining bytes. An
 //     upload sends the tail to the shard before the head is published; see messages.go.
 //   - part: a piece of an uploaded tail (UploadPart), or one shard's share of a transaction (pb.TransactionPart).
-//   - moved message: a dead letter or a requeued message, which a shard's leader publishes (IsMoved). This is not the glossary's
-//     move of a replica.
+//   - moved message: a dead letter or a requeued message, which a shard's leader publishes (IsMoved). This is unrelated to moving
+//     a replica between nodes.
 //   - pressure: a shard's shortage of disk space or memory (Pressure). Depending on the Level, publishers are warned, throttled
 //     or refused.
 //   - stall: a reason, for operators, why a subscription's messages are not being delivered (pb.Stall).
@@ -57,6 +58,7 @@
 // fields within a message. Every packet has a min_version, and a receiver whose pb.FeatureLevel is lower ends the session or
 // fails the call. An unknown session message also ends the session.
 //
-// The cluster's feature level covers only the members, and other routers may be one release older. So packets stay at the base
-// level, and a leader sends a new kind of message only to a client that has asked for that kind on the session.
+// The cluster's feature level says which features all members support, but routers that are not members may be one release older.
+// So packets keep their min_version at the base level, and a leader sends a new kind of message only to a client that has asked
+// for that kind on the session.
 package rpc

@@ -70,13 +70,15 @@ type UnavailableError struct {
 
 func (e *UnavailableError) Error() string { return e.Text }
 
-// InfoReplaces is a key of Error.Info. When a pb.OpenRequest is refused because the existing subscription has another address,
-// the value is that address. The router checks the user's permission there, and repeats the request with MayReplace.
+// InfoReplaces is a key of Error.Info. Meta sets it when refusing a pb.OpenRequest (a request to attach a link) because a
+// subscription of that name exists at another address. The value is that address. The router checks the user's permission for
+// that address, and then repeats the request with the address in MayReplace.
 const InfoReplaces = "replaces"
 
-// InfoDisplaces is a key of Error.Info. When a pb.OpenRequest is refused because it would displace an earlier link, the value
-// names that link. The request succeeds if it is repeated with the value in MayDisplace. The router knows the key as
-// store.InfoDisplaces.
+// InfoDisplaces is a key of Error.Info. Meta sets it when refusing a pb.OpenRequest that would take an exclusive subscription
+// over from an earlier link. The value identifies that link. The router checks that its own client is still connected, and then
+// repeats the request with the value in MayDisplace. This keeps a delayed request from ending the link of a client that has
+// reconnected. The router knows the key as store.InfoDisplaces.
 const InfoDisplaces = "displaces"
 
 // InfoLowers is a key of Error.Info. When a pb.OpenRequest is refused because it would lower a subscription's limits, the value

@@ -46,7 +46,9 @@ func (h *Hub) scaled(d time.Duration) time.Duration {
 	return d / time.Duration(max(h.cfg.TimeScale, 1))
 }
 
-// Hub is a node's endpoint for all sessions and calls. The node's store client and the node's leaders share one Hub.
+// Hub is a node's endpoint for talking to the leaders of Raft groups. It carries sessions, which are ordered exchanges of
+// messages between a store client and a leader, and calls, which are single requests with a response. The node's store client and
+// the node's leaders share one Hub.
 //
 // Packets arrive on the network's goroutines. The hub's own goroutine handles timeouts, dials, and reports each ended session to
 // the session's owner (a Client or Server). An owner is therefore never called back while inside a call to a Session.
@@ -159,8 +161,9 @@ func (h *Hub) addGroupLocked(group uint32) {
 	}
 }
 
-// send sends a copy of packet on the link of a group. A group that is not known to exist uses the link of NodeGroup.
-// Otherwise a peer could make this node attach any number of links, by sending requests to invented groups (G7).
+// send sends a copy of packet to node. Each group's packets have their own link between two nodes. A group that is not known to
+// exist uses the link of NodeGroup. Without that rule, a peer could make this node attach any number of links, by sending
+// requests to invented groups (G7).
 func (h *Hub) send(node string, group uint32, packet []byte) bool {
 	if group > h.maxGroup.Load() {
 		group = NodeGroup

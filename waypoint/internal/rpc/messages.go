@@ -11,12 +11,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file defines the session messages that are encoded by hand in frames.go. The other session messages are in
-// pb/session.proto. In all of them, Sub is a subscription's ID, and Gen is the generation, which tells apart the links that
-// attach to that subscription.
+// This file defines messages of a session, which connects a router's store client ("client" below) to the leader of a shard. The
+// messages here are encoded by hand in frames.go, and the others are in pb/session.proto. In all of them, Sub is a subscription's
+// ID, and Gen is the generation, which tells apart the links that attach to that subscription.
 //
-// An AMQP message larger than MaxInlineBytes is split into a head, which has everything that the waypoint must inspect, and a
-// tail, which is the rest:
+// An AMQP message larger than MaxInlineBytes is split into a head, which has everything that the store must inspect, and a tail,
+// which is the rest:
 //
 //  1. The router uploads the tail in parts (UploadPart), which the shard commits individually. A tail of 3 MiB takes at least 12
 //     parts of up to 256 KiB.
@@ -61,8 +61,9 @@ type PublishItem struct {
 	// ToQueue means that the address is a queue. The shard refuses the message if the queue no longer exists, even if
 	// other subscriptions match.
 	ToQueue bool
-	// NoLease means that the router had no lease, and so chose the shard by a policy that may be outdated. If this shard has no
-	// subscription on the address, the shard refuses the message, because another shard may have such a subscription.
+	// NoLease means that the router had no lease from the meta group, and so chose the shard by a policy that may be outdated. If
+	// this shard has no subscription on the address, the shard refuses the message, because another shard may have such a
+	// subscription.
 	NoLease bool
 	// Transaction means that Payload is not an AMQP message, but this shard's share of a transaction (pb.TransactionPart). If
 	// earlier pb.TransactionFragment messages carried the start of that part, Payload is the rest. The part is refused or takes
@@ -99,7 +100,7 @@ type PublishItem struct {
 
 // MovedFor is the prefix of PublishItem.User for a dead letter or a requeued message. The rest names the user who is charged for
 // the message. The prefix gives these moves their own Publisher, so that they do not wait behind that user's publishes. Such a
-// wait would block the dead letters of all users, because a shard runs one move at a time.
+// wait could delay the dead letters of other users too, because a shard runs only a few moves at a time.
 const MovedFor = "$moved-for:"
 
 // IsMoved reports whether a publish with the given user is a dead letter or a requeued message.
@@ -148,7 +149,7 @@ type PublishException struct {
 	Refusal   *pb.Refusal // nil if the message was unmatched
 }
 
-// Unmatched reports whether no subscription matched the message. The rules for direct messages then apply.
+// Unmatched reports whether no subscription matched the message. The router then treats it like any message that is not stored.
 func (e PublishException) Unmatched() bool { return e.Refusal == nil }
 
 // UploadPart carries part of the tail of a large message (client to leader). The parts of an upload are contiguous and in order;

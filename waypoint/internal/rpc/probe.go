@@ -2,12 +2,15 @@ package rpc
 
 import "github.com/posthouse/posthouse/waypoint/internal/pb"
 
-// probeGroup is the group that probes are sent to. The group has no handler, so every node answers NotLeader at once.
+// probeGroup is the group number that probes are sent to. No node has a handler for this number, so every node answers NotLeader
+// at once. Any answer shows that the connection works.
 const probeGroup = NodeGroup - 1
 
-// Probe reports whether the connection that carries the sessions with node has made progress since the previous call, and whether
-// a route to node exists. Progress is a response to a probe, or traffic in an established session. Both kinds of progress cease
-// if either direction is stuck. Each call sends a probe request, so that an idle connection makes progress too.
+// Probe lets a periodic monitor detect that the connection to node is stuck. progress reports whether the connection has worked
+// since the previous call: node has answered a probe, or has sent traffic in an established Session. Both cease if either
+// direction is stuck. route reports whether the network has a route to node.
+//
+// Each call sends a new probe, so that an idle connection shows progress too.
 func (h *Hub) Probe(node string) (progress, route bool) {
 	h.mu.Lock()
 	progress = h.probed[node]

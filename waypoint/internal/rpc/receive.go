@@ -12,8 +12,8 @@ import (
 func (h *Hub) receive(from string, packet []byte) {
 	if len(packet) > BatchBytes && h.cfg.IsEdge != nil && h.cfg.IsEdge(from) && !isResult(packet) {
 		// Limit the memory that an edge router can make this node allocate: a message of two bytes can decode into hundreds of
-		// bytes. An edge opens no sessions and sends only small requests. Its only legitimate large packets are query results,
-		// such as the list of the edge's connections.
+		// bytes. An edge opens no sessions and sends only small requests. Its only legitimate large packets are the results of
+		// queries that were sent to the edge, such as the list of the edge's connections.
 		h.rejectPacket(from, header{}, fmt.Errorf("%w: an edge has sent %d bytes that are not a result", ErrMalformed, len(packet)))
 		return
 	}
@@ -35,7 +35,8 @@ func (h *Hub) receive(from string, packet []byte) {
 }
 
 // rejectPacket handles a packet that cannot be decoded. The packet's messages are lost, so the session named in the header must
-// end. If the packet is a request or response of a newer version, the call fails with an explanation instead of timing out.
+// end. If the packet is a request or response in a format that is too new for this node, rejectPacket fails that call with an
+// explanation, so that the caller need not wait for a timeout.
 func (h *Hub) rejectPacket(from string, hd header, err error) {
 	h.log.Error("cannot decode a packet from another waypoint", "node", from, "error", err)
 	h.mu.Lock()

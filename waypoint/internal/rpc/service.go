@@ -2,7 +2,8 @@ package rpc
 
 import "github.com/posthouse/posthouse/waypoint/internal/pb"
 
-// Server is implemented by a leader to accept sessions.
+// Server is implemented by the leader of a Raft group, to accept sessions from the nodes' store clients. A [Session] is an
+// ordered exchange of messages, not an AMQP session.
 //
 // The callbacks for a session are serialized, and must not block. They run on the Network's or the Hub's goroutine, and never
 // inside a call to this package.

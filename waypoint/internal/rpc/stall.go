@@ -55,8 +55,8 @@ const (
 	DetailSuspects = "suspects" // StallUnacked: messages that may have crashed a consumer are retried one at a time
 	DetailHandover = "handover" // StallUnacked: the new active consumer waits until the previous one's deliveries are settled
 	DetailOverdue  = "overdue"  // StallConsumerBusy: the router withholds credit after an ack-timeout
-	// StallDelayed: a jump of the wall clock has not taken effect yet, and Count includes the messages that the jump would
-	// expire.
+	// StallDelayed: the wall clock has jumped, and the cluster has not yet confirmed the new time. Count also includes the
+	// messages that have expired only if the new time is right.
 	DetailClock = "clock"
 )
 

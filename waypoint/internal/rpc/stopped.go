@@ -15,13 +15,14 @@ const stopTimeout = 5 * time.Second
 
 // ShardWatch distinguishes a stopped shard from a shard that is only electing a leader. It is safe for concurrent use.
 //
-// Work for a shard normally waits for a leader, and meanwhile holds link credit, memory and workers. That is harmless if all
-// groups have the same voters, because all groups then stop together. But a shard that is placed on only some members can stop
-// alone, and the waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
+// Each shard is a Raft group, and so is meta, which holds the cluster's metadata. Work for a shard normally waits for a leader,
+// and meanwhile holds link credit, memory and workers. That is harmless if all groups have the same voters, because all groups
+// then stop together. But a "placed" shard, which has replicas on only some members, can stop alone. Its waiting work would then
+// starve the other shards (guarantee G15), so all work for a stopped shard fails at once.
 //
-// A placed shard counts as stopped once it has had no leader for stopTimeout while another group had a leader, and until the
-// shard has a leader again. For example, if two of five members fail, a shard with replicas on both loses its quorum while meta
-// keeps serving. Requests for that shard wait during the first 5 s, and fail from then on.
+// A placed shard counts as stopped once it has had no leader for stopTimeout while another group had a leader. It stays stopped
+// until it has a leader again. For example, if two of five members fail, a shard with replicas on both loses its quorum while
+// meta keeps serving. Requests for that shard wait during the first 5 s, and fail from then on.
 type ShardWatch struct {
 	mu     sync.Mutex
 	placed bool

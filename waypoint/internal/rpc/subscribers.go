@@ -2,11 +2,12 @@ package rpc
 
 import "github.com/cespare/xxhash/v2"
 
-// Subscribers tells a router whether a stored address has no durable subscription, exactly one, or several. Histories and removed
-// subscriptions do not count.
+// Subscribers tells a router whether a stored address has no durable subscription, exactly one, or several. Histories (messages
+// retained only for replay) and removed subscriptions do not count.
 //
-// A sole subscription is identified by a hash of its name. This lets a forwarding rule that checks for subscribers ignore the
-// subscription of the opposite direction's rule; see store.Store.WatchPattern.
+// A sole subscription is identified by a hash of its name. Forwarding between clusters needs this: a router refuses a forwarding
+// rule's messages until some subscription would store them (store.Store.WatchPattern). If two clusters forward to each other, the
+// subscription that only forwards messages back must not count, and the router recognizes that subscription by the hash.
 type Subscribers uint32
 
 // Special values of Subscribers. Any other value is a result of SoleSubscriber.

@@ -8,6 +8,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// This file applies the operations of a Raft command that change a cursor, which is the shard's state for one subscription or
+// queue. A cursor reads a feed: the log of messages for one view (an address or pattern, with an optional selector). A message is
+// settled once the cursor has acknowledged or dropped it, and every message up to the cursor's floor is settled. doc.go defines
+// the other terms.
+//
+// An operation changes the cursor in memory and calls touch. At the end of the command, writeCursor stores the changed records.
+
 // createCursor creates a cursor. The operation is idempotent: it also succeeds if the cursor exists with the same view.
 func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m := ac.m
@@ -108,8 +115,8 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
-	// A suspended cursor logs its drops lazily. Log them first, because the old limits must decide whether these messages are
-	// recoverable.
+	// A suspended cursor drops every new message, but adds those drops to its drop log only later. Add them now, because the old
+	// limits must decide whether these messages are recoverable.
 	ac.logDroppedWhileSuspended(c, c.feed.head)
 	// The max-age deadline must be recomputed from the age of the backlog. Read that first, because oldestBound depends on the
 	// old max-age.
@@ -143,11 +150,12 @@ func (ac *applyContext) detach(x *Detach) {
 	}
 }
 
-// removeHolder removes the first matching holder. When the last holder leaves, it also lowers the high-water mark, so that
-// messages that were never sent are not flagged as redelivered.
+// removeHolder removes the first matching holder. When the last holder leaves, removeHolder also lowers the high-water mark (the
+// seq up to which messages may have been delivered) to mark, so that messages that were never sent are not flagged as
+// redelivered.
 //
-// The caller passes a mark above which nothing was ever delivered, to this holder or an earlier holder. Zero leaves the
-// high-water mark unchanged.
+// The caller guarantees that no message above mark was ever delivered, to this holder or an earlier holder. If mark is 0, the
+// high-water mark is unchanged.
 func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark uint64) {
 	i := slices.IndexFunc(c.holders, match)
 	if i < 0 {

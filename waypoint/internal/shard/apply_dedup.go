@@ -6,18 +6,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// recordDedupKey remembers k, the deduplication key of the message that was just appended to the feed. A producer's keys are
-// stored in pages, which are batches that are deleted together (see DedupIndex). A nonzero window is the leader's request to
-// start a new page. A page is also started if the producer has none.
+// recordDedupKey remembers k, the deduplication key of the message that was just appended to the feed, so that the message is not
+// stored again if its producer resends it.
+//
+// A producer's keys are grouped into pages, and a page is deleted as a whole (see DedupIndex). k normally goes into the
+// producer's newest page. A new page is started if the producer has none, or if the leader requests one by passing a nonzero
+// window.
 func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWindow) {
 	m, seq := ac.m, feed.head.Seq
 	var page *dedupPage
 	if p := feed.keys.producers[k.Producer]; p != nil {
 		page = p.pages[len(p.pages)-1]
 	}
-	// Several feeds can share one keySet, and therefore the same pages. The leader requests a new page for each feed separately,
-	// so all these feeds request a page in the same command. Only the first request starts a page, and the other feeds add their
-	// keys to that page.
+	// A feed that was copied for an edited subscription shares the original feed's keySet, and therefore its pages. The leader
+	// requests a new page for each feed separately, so all these feeds request a page in the same command. Only the first request
+	// starts a page, and the other feeds add their keys to that page.
 	startedInThisCommand := page != nil && feed.keys.feeds > 1 && page.number > ac.lastBefore.dedupPage
 	needsNewPage := window != (DedupWindow{}) && !startedInThisCommand
 	if page == nil || needsNewPage {
@@ -33,8 +36,8 @@ func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWind
 }
 
 // isDuplicate reports whether the feed has stored a message with key k for a subscription that still exists. Apply uses
-// isDuplicate to verify the leader's DecisionDuplicate. The original message may be an earlier publish of the same command, in
-// which case the leader could not know whether the original would be stored.
+// isDuplicate to verify the leader's DecisionDuplicate. The check is needed because the original message may be an earlier
+// publish of the same command. When the leader built that command, it could not know whether Apply would store the original.
 func (t *feed) isDuplicate(k *DedupKey) bool {
 	if t == nil || k == nil || t.keys.producers[k.Producer] == nil {
 		return false

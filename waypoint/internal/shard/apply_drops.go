@@ -9,8 +9,10 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// This file changes drop logs, which drops.go describes. A drop log consists of extents. An extent is a range of consecutive
-// messages that one cursor has dropped for the same cause, with the times of the first and the last drop.
+// This file changes drop logs (see drops.go). A drop log records which messages a cursor (the shard's state for one subscription)
+// has dropped from its feed (the ordered log of its messages). The drop log consists of extents. An extent is a range of
+// consecutive messages that were dropped for the same cause, with the times of the first and the last drop. A recoverable
+// extent's messages are still on disk, and can be redelivered.
 //
 // Two adjacent extents merge if all their drops happened within one of the following periods. The period is therefore the
 // precision of the times in a drop log.
@@ -72,7 +74,8 @@ func (ac *applyContext) dropsOf(c *cursor) dropWriter {
 
 // logDrop adds messages that c has just dropped to the drop log.
 func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
-	// Log only losses (see Cause.IsLoss). A history loses nothing: its messages have merely reached the end of their retention.
+	// Log only losses (see Cause.IsLoss). A history (a cursor that only retains messages for replay) loses nothing: its messages
+	// have merely reached the end of their retention.
 	if !cause.IsLoss() || c.isHistory() || r.After == r.Before {
 		return
 	}
@@ -142,8 +145,9 @@ func (w dropWriter) canMerge(a, b DropExtent, period time.Duration) bool {
 		return false
 	}
 	if a.State == DropRecoverable {
-		// The messages of an extent stay recoverable until keep-dropped has passed since the extent's last drop. Merging
-		// therefore keeps the earlier drops on disk for longer. Limit the extra time to a tenth of keep-dropped.
+		// The messages of an extent stay recoverable until the subscription's keep-dropped period has passed since the extent's
+		// last drop. Merging therefore keeps the earlier drops on disk for longer. Limit the extra time to a tenth of
+		// keep-dropped.
 		period = min(period, w.c.limits.KeepDropped()/10)
 	}
 	// Also allow a merge that spans no more time than a or b already does. When cut splits an extent, each piece keeps the times
@@ -225,8 +229,9 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 }
 
 // shrink reduces the log by n extents. It first merges extents within compactedExtentPeriod, which loses only the precision of
-// the times. If that is not enough, shrink folds the oldest extents, which replaces them with one sum per cause. The extents that
-// are not recoverable are folded first, and the recoverable extents of rejections and max-deliveries last.
+// the times. If that is not enough, shrink folds the oldest extents, which replaces them with one sum per cause. Folded messages
+// cannot be recovered. So shrink starts with the extents that are already unrecoverable, and folds last the recoverable messages
+// that were rejected or reached max-deliveries.
 func (w dropWriter) shrink(n uint64) {
 	target := w.len() - int(min(n, math.MaxInt32))
 	for i := range w.tiers {
@@ -321,7 +326,8 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	ac.copiesOf(c.feed).add(between(begin, c.feed.head))
 	if x.Original.From <= c.feed.earlierEnd.Seq {
 		// The original was stored before the subscription's addresses were last edited (a Rebind), so the copy may have an
-		// address that the edit removed. feed.earlierEnd marks where such messages end, so move it past the copy.
+		// address that the edit removed. Only messages up to feed.earlierEnd may have such an address, so move that position past
+		// the copy.
 		c.feed.earlierEnd = c.feed.head
 		ac.touchFeed(c.feed)
 	}

@@ -6,9 +6,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// appendPart stores one part (chunk) of an upload. An upload carries the tail of a large message, meaning the bytes after its
-// payload, ahead of the publish; see parts.go. A part that does not start exactly where the upload's stored bytes end is ignored,
-// and the router then resumes from the upload's stored size.
+// appendPart stores one part (chunk) of an upload. A router sends only the start of a large message in the publish itself. The
+// rest, called the tail, goes ahead of the publish as an upload; see parts.go.
+//
+// A part is ignored unless it starts exactly where the upload's stored bytes end. The router then resumes from the upload's
+// stored size.
 func (ac *applyContext) appendPart(p *Part) {
 	s := ac.m.streams[p.Stream]
 	if s == nil || p.Upload == 0 || len(p.Payload) == 0 {
@@ -74,7 +76,7 @@ func (ac *applyContext) deleteUploads(s *publishStream) {
 	}
 }
 
-// recordTail records parts as the tail of the feed's last message.
+// recordTail records parts as the tail of the newest message in a feed (a log of stored messages).
 func (ac *applyContext) recordTail(feed *feed, parts partsRef) {
 	feed.tails = append(feed.tails, partsEntry{feed.head.Seq, parts})
 	ac.setProto(parts.record(), keyTail, feed.id, feed.head.Seq)

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// openStream creates the publish stream of a router incarnation, which numbers that router's publishes to this shard. The
-// operation is idempotent, so a router that missed the response gets the same stream again.
+// openStream creates the publish stream of a router incarnation (one run of the router's process). The stream numbers that
+// router's publishes to this shard. The operation is idempotent, so a router that missed the response gets the same stream again.
 func (ac *applyContext) openStream(i int, x *OpenStream) {
 	m := ac.m
 	owner := streamOwner{x.Router, x.Incarnation}
@@ -57,7 +57,9 @@ func (ac *applyContext) ackRefusals(x *AckRefusals) {
 	s.refused = slices.Delete(s.refused, 0, n)
 }
 
-// publish applies p only if p.Number is the stream's next number, so a publish that is proposed twice takes effect once.
+// publish carries out p.Decision, which is what the leader decided to do with the publish before proposing it, such as to store
+// or to refuse the message. publish applies p only if p.Number is the stream's next number, so a publish that is proposed twice
+// takes effect once.
 func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if p.Stream == 0 {
 		// A publish without a stream belongs to a transaction part (this shard's share of a transaction). The part as a whole has
@@ -84,14 +86,16 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		return ac.transaction(s, p)
 	}
 	if p.Decision == DecisionNotice {
-		// A notice carries no message, but reports the drops of a source (a subscription in another cluster that forwards to this
-		// shard). Reserve a seq, which recordOrigin uses as the ID of the source if the source is new.
+		// A notice carries no message. It reports that a source (a subscription in another cluster that forwards to this shard)
+		// has dropped messages. Reserve a seq (a number from the shard's sequence counter), which recordOrigin uses as the ID of
+		// the source if the source is new.
 		ac.m.last.seq++
 		ac.recordOrigin(p.Origin, false)
 		return PublishResult{Status: StatusNotice}
 	}
-	// The tail of a large message (the bytes after its payload) was uploaded ahead of this publish. Take the tail out of the
-	// stream's uploads, whatever the leader has decided. The message may be stored only if the whole tail has arrived.
+	// A large message has only its start in the publish's payload. The rest, called the tail, was uploaded ahead of this publish.
+	// Take the tail out of the stream's uploads, whatever the leader has decided. The message may be stored only if the whole
+	// tail has arrived.
 	parts := ac.takeUpload(s, p.Upload)
 	complete := parts.size == p.TailSize
 	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
@@ -139,8 +143,9 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 	return PublishResult{Status: StatusRefused}
 }
 
-// storeIn appends a message to the feed k.feed, under the shard's last seq. Nothing is written for the feed's individual cursors.
-// parts is the message's tail, and shared means that other feeds store the message too.
+// storeIn appends a message to k.feed, under the shard's last seq. A feed is the message log that subscriptions with the same
+// address and selector share, and nothing is written per subscription. parts is the message's tail, and shared means that other
+// feeds store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, priority: p.Priority, valueKey: p.ValueKey, tail: parts, shared: shared}
 	ac.appendMessage(k.feed, record, p.Address, payload)

@@ -2,9 +2,12 @@ package shard
 
 import "slices"
 
-// trim deletes those messages of x.Range that no cursor needs. A deletion at the front (oldest end) of the feed advances
-// feed.trimmed, the position up to which all messages are deleted. A deletion elsewhere leaves a hole, which is a record of the
-// deleted range and its totals (message and byte counts).
+// trim frees storage by deleting the messages of x.Range that no subscription needs any more. A feed is an ordered log of
+// messages, and each subscription reads its feed through a cursor.
+//
+// A deletion at the front (oldest end) of the feed advances feed.trimmed, the position up to which all messages are deleted. A
+// deletion elsewhere leaves a hole, which records the deleted range and its totals (message and byte counts). For example, if
+// feed.trimmed is at 10, deleting 13-15 leaves a hole. Deleting 11-12 then removes the hole, and moves feed.trimmed to 15.
 func (ac *applyContext) trim(i int, x *Trim) {
 	feed := ac.m.feedsByID[x.Feed]
 	if feed == nil {
@@ -66,8 +69,8 @@ func (ac *applyContext) writeFeed(feed *feed) {
 	ac.setProto(feed.record(), keyFeed, feed.id)
 }
 
-// clamp intersects r with the range between the feed's trimmed position and head. An empty result has Through < From. clamp
-// returns false if r's totals are inconsistent with the feed.
+// clamp intersects r with the range between the feed's trimmed position and its head (newest end). An empty result has Through <
+// From. clamp returns false if the message and byte counts in r are impossible for this feed (see Position.follows).
 func (t *feed) clamp(r Range) (Range, bool) {
 	empty := Range{From: 1}
 	if r.After == r.Before {
@@ -94,8 +97,8 @@ func (t *feed) clamp(r Range) (Range, bool) {
 // unneeded appends to buf, in order, the parts of r that every cursor has settled (acknowledged or dropped). r must be a result
 // of clamp. It returns false if r's totals are inconsistent.
 //
-// A cursor has settled everything up to its floor. So if r ends at or below the lowest floor, all of r is unneeded, and the call
-// does not have to visit every cursor.
+// A cursor's floor is the position up to which the cursor has settled every message. So if r ends at or below the lowest floor,
+// all of r is unneeded, and the call does not have to visit every cursor.
 func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	if r.Through < r.From {
 		return buf, true
@@ -103,7 +106,7 @@ func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	buf = append(buf, r)
 	if r.Through <= t.floor().Seq {
 		// Check r's totals against one cursor's floor. All replicas must choose the same cursor, so take the first that needs
-		// messages. feed.floor would not do, because replicas may break its ties differently.
+		// messages. Do not use t.floor(): if several cursors share the lowest floor, replicas may pick different ones.
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}

@@ -2,7 +2,8 @@ package shard
 
 import "container/list"
 
-// changeList orders the feeds by their latest change, so that periodic work can skip idle subscriptions.
+// changeList lets periodic work skip idle subscriptions, by ordering the feeds by their latest change. A feed is a log of
+// messages, and each subscription that reads the feed has a cursor in it.
 //
 // A command moves a feed to the front, in constant time, when the command stores a message in the feed, or writes the records,
 // drop log or annotations of any of the feed's cursors. Each reader keeps its own position (ChangeReader), so even a reader that

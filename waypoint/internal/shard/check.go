@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Check verifies the invariants of the in-memory state, such as acknowledged + dropped + backlog = received for each cursor. The
+// Check verifies the invariants of the in-memory state, which consists mainly of feeds (logs of messages) and cursors (each
+// subscription's state in its feed). For example, acknowledged + dropped + backlog = received must hold for each cursor. The
 // error wraps storage.ErrCorrupt.
 func (m *Machine) Check() error {
 	m.mu.RLock()
@@ -16,7 +17,8 @@ func (m *Machine) Check() error {
 	return m.check()
 }
 
-// check implements Check. It also recounts the references to the parts of large messages, to verify Machine.partRefs.
+// check implements Check. The tail of a large message is stored in parts under one ID, to which feeds, uploads and prepared
+// transactions can refer. check recounts those references, to verify Machine.partRefs.
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // references to each parts ID
 	for _, t := range m.feeds {

@@ -11,11 +11,16 @@ import (
 // Command is a batch of operations that the leader proposes as one Raft entry. Every replica applies the operations in the order
 // of the fields, and skips the same stale or invalid operations.
 //
+// The operations act on feeds and cursors. A feed is the ordered log of the messages stored for one view (an address or pattern,
+// with an optional selector). A cursor is the state of one subscription, including its position in a feed. A seq is a message's
+// sequence number in the shard. See doc.go for the other terms.
+//
 // A command carries everything that Apply would otherwise have to read from disk or decide: the message and byte totals of each
 // range of messages, whether a publish is stored, and which messages a limit drops.
 type Command struct {
-	// Fork copies message records that the leader has read with Machine.ReadFork; see rebind.go. It is applied first, so that no
-	// other operation of the command has changed these records since the read.
+	// Fork gives a subscription a private copy of a feed that it shares with others; see rebind.go. The leader has read the
+	// records to copy beforehand (Machine.ReadFork). Fork is applied first, so that no other operation of the command can have
+	// changed these records since that read.
 	Fork               []*Fork
 	OpenStream         []*OpenStream
 	DeleteStream       []uint64 // stream IDs
@@ -55,8 +60,8 @@ type Command struct {
 	Evict         []Drop // messages that this command's publishes push over a limit
 	// EditDrops is applied after all operations that drop messages, so that it can edit this command's own drops.
 	EditDrops []EditDrops
-	// Part is applied after Publish. The first part of an upload consumes a seq, which would otherwise shift the seqs that the
-	// leader has predicted for this command's publishes.
+	// Part uploads pieces of large messages, and is applied after Publish. The first part of an upload consumes a seq, which
+	// would otherwise shift the seqs that the leader has predicted for this command's publishes.
 	Part        []Part
 	SetStatus   []SetStatus
 	Rename      []*Rename
@@ -185,9 +190,9 @@ type EditDrops struct {
 	Shrink uint64  // Shrink is the number of extents (entries of the log) to eliminate, by merging them or by reducing them to sums.
 }
 
-// Redeliver appends a copy of a recoverable message to the feed of Copy.Sub, and marks the original as redelivered. The copy is
-// meant only for Copy.Sub, so the command must also drop the copy from the feed's other cursors. The fields from Address on are
-// as in StreamPublish.
+// Redeliver gives a subscription a message that was dropped but is still stored (recoverable). It appends a copy of the message
+// to the feed of Copy.Sub, and marks the original as redelivered. The copy is meant only for Copy.Sub, so the command must also
+// drop the copy from the feed's other cursors. The fields from Address on are as in StreamPublish.
 //
 // A copy has no StreamPublish.ValueKey. With that key, the copy would supersede (replace) the messages before it that have the
 // same last-value key, although these may be newer than the original.
@@ -368,9 +373,9 @@ type Delay struct {
 // Due returns the elapsed time from which a message may be delivered, or 0 if the message has no delay. stored is the elapsed
 // time at which the message was stored. The result is valid until the timeline changes.
 //
-// Messages with equal absolute times are due together, with one exception. If the wall clock has jumped, and the timeline has not
-// put the jump into effect yet, only the messages stored after the jump are timed by the new clock, because only their publishers
-// saw that clock.
+// Messages with the same Until are due together, except just after the wall clock has jumped. Until the timeline puts the jump
+// into effect, a message stored before the jump is timed by the old clock, and a message stored after the jump by the new clock.
+// Each message thus follows the clock that its publisher saw.
 func (d Delay) Due(stored int64, timeline *clustertime.Timeline) int64 {
 	switch {
 	case d.Until != 0:

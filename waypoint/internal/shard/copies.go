@@ -1,15 +1,18 @@
 package shard
 
-// This file keeps redeliveries from affecting replay (G17). Redelivering a dropped message appends a copy of it to the feed, for
-// one subscription only. Nobody published the copy, so a replay should not repeat it. The feed therefore lists the ranges of
-// copies in feed.copies, and seeks skip them. For example, if seq 12 is an acknowledged copy, a seek back to seq 10 puts 11 and
-// 13 back into the backlog, but not 12.
+// This file keeps redelivered messages out of a replay (G17). A replay starts with a seek, which moves a subscription back in its
+// feed (the log of messages that the subscription reads).
+//
+// Redelivering a dropped message appends a copy of it to the feed, for one subscription only. Nobody published the copy, so a
+// replay should not repeat it. The feed therefore lists the ranges of copies in feed.copies, and seeks skip them. For example, if
+// the message with seq (sequence number) 12 is an acknowledged copy, a seek back to seq 10 puts 11 and 13 back into the backlog,
+// but not 12.
 //
 // A seek cannot go back past a message that is missing from the feed, because the replay would be incomplete. A deleted copy is
 // no such obstacle, so copies need not be retained for replay.
 //
-// A range of copies is forgotten once no seek can reach it. Stored messages separate the remaining ranges, which bounds their
-// number.
+// feed.copies cannot grow without bound. A range is forgotten once no seek can reach it, and between any two remaining ranges
+// lies a message that is still stored.
 
 func (ac *applyContext) copiesOf(t *feed) spanWriter {
 	return spanWriter{&t.copies, ac, keyCopies, t.id}
@@ -50,8 +53,9 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 	}
 }
 
-// settledCopies returns the copies that stay out of the backlog when c seeks to the given position. These are the later copies
-// that c has acknowledged, or has dropped and cannot recover. It returns false if the position is inconsistent with the copies.
+// settledCopies returns the copies that stay out of the backlog when c seeks to the given position. These are the copies after
+// that position that c has acknowledged, or has dropped and cannot recover. It returns false if the position is inconsistent with
+// the recorded ranges of copies.
 func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 	t := c.feed
 	var settled []Range

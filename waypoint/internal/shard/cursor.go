@@ -2,10 +2,11 @@ package shard
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// cursor is a subscription's position in a feed. A message is settled once it is acknowledged or dropped. All messages up to a
-// position called the floor are settled, and cursor.ranges lists the settled messages above the floor. The unsettled messages up
-// to cursor.end are the backlog. cursor.end is the feed's head (newest end) or, for a suspended cursor, the position at which the
-// cursor stopped receiving messages.
+// cursor is a subscription's position in a feed, which is the log of messages that subscriptions with the same address and
+// selector share. A message is settled once it is acknowledged or dropped. All messages up to a position called the floor are
+// settled, and cursor.ranges lists the settled messages above the floor. The unsettled messages up to cursor.end are the backlog.
+// cursor.end is the feed's head (newest end) or, for a suspended cursor, the position at which the cursor stopped receiving
+// messages.
 //
 // For example, a feed has the messages 1 to 10, and the subscriber has acknowledged 1, 2, 3, 6 and 7. The floor is 3,
 // cursor.ranges holds 6..7, and the backlog is 4, 5, 8, 9 and 10. Acknowledging 4 and 5 moves the floor to 7.
@@ -16,8 +17,8 @@ type cursor struct {
 	// payer is the user who is charged for the subscription: the owner, or the user who auto-created a queue. It is derived from
 	// definition, and not stored.
 	payer string
-	// For a bound queue, boundQueue is the queue address that the subscription took over. It is derived from definition, and not
-	// stored.
+	// boundQueue is the queue's address if the subscription implements a bound queue (a queue that is bound to exchanges). It is
+	// derived from definition, and not stored.
 	boundQueue string
 	name       string
 	definition string // The meta group's encoded description of the subscription; see CreateCursor.Definition.
@@ -137,8 +138,8 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	return c.ranges.subtract(r, buf)
 }
 
-// count adds a range that subtract returned to the acknowledged (if cause is zero) or dropped messages. index is the index of the
-// Raft entry.
+// count adds r to the cursor's totals: as acknowledged if cause is zero, and otherwise as dropped. r must be a result of
+// subtract. index is the index of the Raft entry.
 func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {

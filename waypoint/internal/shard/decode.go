@@ -29,8 +29,8 @@ type decoder struct {
 	fieldReader
 	size   int // the length of the encoded command
 	header pb.ShardCommand
-	// The header lists the refusals of all refused publishes, in order. This field holds the refusals that are not yet assigned
-	// to their publishes.
+	// A publish that the leader has refused has a pb.Refusal instead of a payload. The header lists these refusals in the order
+	// of the publishes, and this field holds the ones that decoder.publish has not yet taken.
 	refusals []*pb.Refusal
 
 	addresses []string

@@ -8,17 +8,19 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A cursor's drop log records which messages the cursor has dropped, when and why (G17). The log is a set of disjoint extents
-// (DropExtent), each a range of consecutive messages that were dropped for the same cause. Apply adds an extent with each drop,
-// and the leader's commands change the extent's state:
+// A subscription drops a message when, for example, its backlog exceeds a limit. So that users can see what was lost, and can
+// redeliver it, the subscription's cursor (its state in this shard) keeps a drop log: which messages were dropped, when and why
+// (G17). The log is a set of disjoint extents (DropExtent), each a range of consecutive messages that were dropped for the same
+// cause. Apply adds an extent with each drop, and the leader's commands change the extent's state:
 //
 //	drop ──> recoverable ──┬── Redeliver ──> redelivered
 //	  │                    └── EditDrops ──> erased or moved
 //	  └────> erased
 //
-// For example, with a keep-dropped of one hour, max-messages drops the messages 101..150, and 4 s later 151..200. Both drops lie
-// within extentPeriod (10 s), so they merge into the recoverable extent 101..200. Redelivering message 120 splits that extent
-// into 101..119 (recoverable), 120 (redelivered) and 121..200 (recoverable).
+// For example, a subscription keeps dropped messages for an hour (keep-dropped). Its limit max-messages drops the messages
+// 101..150, and 4 s later 151..200. Both drops lie within extentPeriod (10 s), so they merge into the recoverable extent
+// 101..200. Redelivering message 120 splits that extent into 101..119 (recoverable), 120 (redelivered) and 121..200
+// (recoverable).
 //
 // The search for messages to delete (Sweep) skips recoverable extents, so recoverable messages stay on disk without being copied.
 // For every other purpose, such as limits and delivery, these messages have left the backlog.

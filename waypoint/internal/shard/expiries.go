@@ -7,7 +7,10 @@ import (
 )
 
 // ExpiryTracker tells the leader when to check a subscription for messages that exceed max-age or their TTL, so that the leader
-// need not poll every subscription. A cursor has at most one deadline for each of two rules:
+// need not poll every subscription.
+//
+// A feed is a log of stored messages, and a cursor is one subscription's position in a feed. A cursor has at most one deadline
+// for each of two rules:
 //   - max-age. The time at which a cursor's oldest message was stored must be read from disk. That time changes with every
 //     acknowledgement, but only moves forward. So the tracker keeps a lower bound on the time, and reads the real time only when
 //     the bound would violate max-age. For example, with a max-age of one hour and a bound of 12:00, the tracker reads at 13:00.
@@ -17,9 +20,10 @@ import (
 //     change of the front schedules a check, at most once per minCheckInterval. A late check is harmless, because the leader also
 //     checks each message before delivery.
 //
-// If a rule cannot apply to anything in the backlog, the cursor has no deadline for that rule, and is parked: it waits in a list
-// that belongs to its feed. When the feed stores a message that the rule applies to, Apply only marks the list as awake, and so
-// does no work per cursor. The leader's next call to Next or Due then gives the parked cursors their deadlines.
+// If a rule cannot apply to anything in the backlog, for example because the backlog is empty, the cursor has no deadline for
+// that rule, and is parked: it waits in a list that belongs to its feed. When the feed stores a message that the rule applies to,
+// Apply only marks the list as awake, and so does no work per cursor. The leader's next call to Next or Due then gives the parked
+// cursors their deadlines.
 //
 // ExpiryTracker.Due alternates between the rules, and serves each rule's earliest deadline first. With a single queue for both
 // rules, every TTL check would have to wait behind the thousands of subscriptions that may keep exceeding max-age.
@@ -351,9 +355,9 @@ func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
-		// Schedule the first check within minCheckInterval, even if this message expires much later. Once this message is
-		// delivered, a later message with a shorter TTL may come to the front. The leader calls FrontMoved after a delivery only
-		// if it has checked the front before, so without an early check the tracker would miss that change.
+		// Schedule the first check within minCheckInterval, even if this message expires much later. The leader reports
+		// deliveries through FrontMoved only after its first check of the front. Without an early check, a message with a TTL of
+		// 1 h could be delivered unreported, and the next message, with a TTL of 5 s, would go unchecked for an hour.
 		e.wake(&t.parked[ruleTTL], min(expiry.Deadline(e.m.time, e.m.timeline), e.m.time+minCheckInterval))
 	}
 }

@@ -13,7 +13,10 @@ import (
 // feed.trimmed have been deleted. The message records themselves are only on disk.
 //
 // For example, two plain subscriptions to orders.eu share one feed, and a subscription to orders.* has a second feed. A message
-// to orders.eu gets a record in both feeds, with the same seq and one shared payload.
+// to orders.eu gets a record in both feeds, with the same seq (the shard's sequence number) and one shared payload.
+//
+// A cursor is one subscription's state in the feed. A cursor's floor is the position up to which the cursor has acknowledged or
+// dropped every message.
 type feed struct {
 	id      uint64
 	view    View
@@ -24,23 +27,24 @@ type feed struct {
 	// The tails of the stored large messages. A tail is the part of a message that follows the payload, and is stored separately.
 	tails      partsList
 	cursors    []*cursor // sorted by subscription ID
-	dropping   []*cursor // the cursors that have a drop log, in no particular order
+	dropping   []*cursor // the cursors that have a drop log (drops.go), in no particular order
 	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 
 	// Redelivering a dropped message appends a copy of it to the feed. Seeks skip such copies; see copies.go.
 	copies spans // the ranges of redelivered copies, deleted or not
-	// brokenThrough is the highest seq of the holes, ignoring deleted copies, or 0. A seek cannot go back past a hole, because
-	// the replay would be incomplete; see noteDeleted.
+	// brokenThrough is the highest seq in feed.holes, ignoring deleted copies, or 0. A seek (rewinding a cursor to replay
+	// messages) cannot go back past a hole, because the replay would be incomplete; see noteDeleted.
 	brokenThrough uint64
 
-	// prependedAt is the head at the time of the last Prepend. Machine.Restore normally derives the head from the last stored
-	// message, but needs this field if the feed stores only prepended messages.
+	// prependedAt is the head at the time of the last Prepend, which adds older messages to the front of the feed.
+	// Machine.Restore normally derives the head from the last stored message, but needs this field if the feed stores only
+	// prepended messages.
 	prependedAt Position
 
 	fork *fork // The copy of this feed that is being built for a cursor whose view is about to change (see rebind.go), or nil.
-	// earlierEnd is where the messages from before the last Rebind end, including their redelivered copies. It is zero if there
-	// was no Rebind.
+	// earlierEnd is the end of the messages that were stored before the view last changed (the command Rebind), including their
+	// redelivered copies. It is zero if there was no Rebind.
 	earlierEnd Position
 
 	keys *keySet // the message IDs for deduplication; never nil
@@ -109,11 +113,11 @@ func (t *feed) find(sub uint64) (int, bool) {
 }
 
 // updateHeaps repositions c in the feed's heaps after c's progress or limits have changed. The heaps order the cursors by floor
-// (the position up to which a cursor has acknowledged or dropped everything), and by how soon they reach a size limit.
+// and by how soon they reach a size limit.
 func (t *feed) updateHeaps(c *cursor) {
 	if c.needsNothing() {
-		// The cursor is suspended and has no backlog. Its floor does not advance, so leave the cursor out of the heap, where it
-		// would prevent the deletion of all later messages.
+		// The cursor is suspended (it drops all new messages) and has no backlog. Its floor does not advance, so leave the cursor
+		// out of the heap, where it would prevent the deletion of all later messages.
 		t.heaps[byFloor].remove(c)
 	} else {
 		t.heaps[byFloor].set(c, c.floor.Seq)

@@ -7,9 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// gap lists the drops that a cursor must report to its subscriber (see model.Gap), until the subscriber acknowledges the report.
-// Each dropped message gets the next number, which is called its version. Drops with consecutive versions are described together,
-// in a piece.
+// gap records which messages a subscription has dropped, for example at a limit, so that the subscriber can be told what it has
+// missed (see model.Gap). A drop stays in the gap until the subscriber acknowledges the report.
+//
+// The drops are numbered 1, 2, 3 and so on. A drop's number is called its version, and is unrelated to the message's sequence
+// number (seq). To save space, one gapPiece describes a run of drops with consecutive versions.
 //
 // For example, one Raft entry drops 5 messages and a later entry drops 3. The gap then has two pieces, with the versions 1..5 and
 // 6..8. Acknowledging version 6 removes the first piece, and leaves 7..8 in the second.
@@ -99,8 +101,8 @@ func (g *gap) add(entry, feed uint64, r Range, cause model.Cause) {
 	}
 }
 
-// continuesLastPiece reports whether r can extend the last piece: the same Raft entry has dropped both, and neither a version nor
-// a message lies in between.
+// continuesLastPiece reports whether r can extend the last piece. The same Raft entry must have dropped both, the piece must end
+// with the gap's latest version, and r must directly follow the piece in the same feed (log of stored messages).
 func (g *gap) continuesLastPiece(entry, feed uint64, r Range) bool {
 	if len(g.pieces) == 0 {
 		return false

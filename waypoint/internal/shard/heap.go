@@ -1,8 +1,9 @@
 package shard
 
-// heapOrder identifies a heap that a cursor can be in. The heaps find the cursors that have reached a limit or a deadline without
-// visiting the other cursors. Each feed has the first four heaps, and the ExpiryTracker has the last two. The comment on each
-// constant gives the key by which that heap is ordered.
+// heapOrder identifies one of the heaps in which the shard keeps its cursors (the states of its subscriptions). The heaps find
+// the cursors that have reached a limit or a deadline without visiting the other cursors. Each feed (a log of messages that
+// cursors share) has the first four heaps, and the ExpiryTracker has the last two. The comment on each constant gives the key by
+// which that heap is ordered.
 type heapOrder int
 
 const (

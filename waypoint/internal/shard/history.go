@@ -10,18 +10,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A history retains messages for replay. It is implemented as a cursor whose owner is model.RetentionOwner. The cursor has no
-// consumer, so its limits alone decide how long a message stays in its backlog. That backlog serves as the history of every view
-// (an address or pattern, with an optional selector) whose addresses the cursor's pattern covers.
+// A history retains messages for replay. It is implemented as a cursor (the shard's state of a subscription) whose owner is
+// model.RetentionOwner. The cursor has no consumer, so its limits alone decide how long a message stays in its backlog. That
+// backlog serves as the history of every view (an address or pattern, with an optional selector) whose addresses the cursor's
+// pattern covers.
 //
-// To replay, a subscription seeks back. A cursor can only move within its own feed, so the subscription's feed must have a record
-// for each retained message. The leader ensures this in two ways. It does not delete a feed's records while the history retains
-// their messages. And if the feed was created after the history, the leader adds the missing records at the feed's start, newest
-// first, with Prepend operations. The prepended records point to the payloads that the history keeps on disk.
+// To replay, a subscription seeks back. A cursor can only move within its own feed, which is the log of its view. So the
+// subscription's feed must have a record for each retained message. The leader ensures this in two ways. It does not delete a
+// feed's records while the history retains their messages. And if the feed was created after the history, the leader adds the
+// missing records at the feed's start, newest first, with Prepend operations. The prepended records point to the payloads that
+// the history keeps on disk.
 //
-// Prepending lowers the running totals at a feed's start. To leave room for that, a new feed's totals start at the size of all
-// histories. For example, if the histories hold 1,000 messages, a new feed's message total starts at 1,000, and prepending 300
-// messages lowers the total at the feed's start to 700.
+// Each position in a feed has running totals of the messages and bytes up to that position. Prepending lowers the totals at the
+// feed's start, which must not fall below zero. So a new feed's totals start at the size of all histories. For example, if the
+// histories hold 1,000 messages, a new feed's message total starts at 1,000, and prepending 300 messages lowers the total at the
+// feed's start to 700.
 //
 // A new history inherits (takes over) the messages of existing histories whose patterns are wider or narrower than its own. It
 // does so with a single seek to the earliest position. So changing the pattern of a retention rule keeps the messages that the
@@ -203,11 +206,12 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		return
 	}
 	if t.fork != nil && t.fork.begin.Seq < t.trimmed.Seq {
-		// A fork of this feed has already copied past the new records, and would lack them. Discard the fork, so that it is built
-		// again.
+		// A fork (a duplicate of this feed; see rebind.go) has already copied past the new records, and would lack them. Discard
+		// the fork, so that it is built again.
 		ac.discardFork(t)
 	}
-	// The records are newest first. Write them oldest first, so that the list of tails is sorted by seq.
+	// The records are newest first. Write them oldest first, so that tails (the separately stored remainders of large messages)
+	// is sorted by seq.
 	var tails partsList
 	for _, r := range slices.Backward(records) {
 		ac.key = appendKey(ac.key[:0], keyMessage, t.id, r.seq)

@@ -18,7 +18,8 @@ import (
 // The history's oldest message therefore says nothing about what a replay would miss. So the history keeps one Coverage for each
 // inherited pattern, and one for its own pattern.
 
-// Coverage says that a history has every message of Address after the seq Floor, and why earlier messages are missing.
+// Coverage says that a history has every message of Address whose seq is above Floor. The Truncation says why earlier messages
+// are missing.
 type Coverage struct {
 	Address string // an address or a pattern
 	Floor   uint64
@@ -27,7 +28,7 @@ type Coverage struct {
 
 // Truncation describes a history's latest drop, or the history's creation if nothing was dropped.
 type Truncation struct {
-	Time  int64       // when the drop or creation happened, in elapsed milliseconds
+	Time  int64       // when the drop or creation happened, in milliseconds of the Raft group's monotonic (elapsed) time
 	Age   int64       // the dropped message was at least this many milliseconds old
 	Cause model.Cause // 0 if no message was dropped
 }
@@ -47,9 +48,10 @@ func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 	c.dirty |= dirtyCursor
 }
 
-// Coverage describes how far back the longest history of a view reaches. The first result holds for the view as a whole. The
-// second lists every Coverage that overlaps the view's addresses, including the first result. Both are empty if no history covers
-// the view.
+// Coverage describes how far back a replay of view (an address or pattern, and a selector) can reach. Of the histories that cover
+// the view, Coverage uses the one that reaches furthest back. whole holds for all of the view's addresses. parts also includes
+// the Coverages that hold for only some of them. For the view news.# in the example above, whole is the Coverage of news.#, and
+// parts has those of news.eu and news.#. Both results are empty if no history covers the view.
 func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -100,7 +102,8 @@ func (m *Machine) inheritCoverage(newer *cursor) {
 	newer.inherited = overlapping(all, newer.feed.view.Address)
 }
 
-// overlapping returns the longest Coverage of each Address that overlaps pattern, longest first.
+// overlapping returns the Coverages whose Address overlaps pattern, sorted so that those that reach furthest back come first. Of
+// several Coverages with the same Address, only the first is kept.
 func overlapping(all []Coverage, pattern string) (parts []Coverage) {
 	// Comparing every field makes the result independent of the order of the histories, which may differ between
 	// replicas.

@@ -2,10 +2,13 @@ package shard
 
 import "slices"
 
-// interruptions records how often the messages of a cursor may have been in flight to a router that was then lost. Each such loss
-// is an interruption. A new leader does not know which messages were delivered, but only the cursor's high-water mark, the seq up
-// to which messages may have been delivered. So an interruption counts for all messages up to a seq. The list is sorted by that
-// seq.
+// interruptions records how often the messages of a cursor (a subscription's state in the shard) may have been in flight to a
+// router that was then lost. Each such loss is an interruption. A consumer may already have seen those messages, so a redelivery
+// adds the message's interruptions to the delivery-count.
+//
+// The count cannot be kept per message, because a new leader does not know which messages were delivered. It knows only the
+// cursor's high-water mark, the seq up to which messages may have been delivered. So an interruption counts for all messages up
+// to a seq. The list is sorted by that seq.
 //
 // For example, if one router is lost when the mark is 100, and another when the mark is 150, then message 80 counts two
 // interruptions, message 120 one, and message 160 none.
@@ -21,8 +24,9 @@ type interruption struct {
 // gets long only while an old message stays unacknowledged.
 const maxInterruptions = 16
 
-// add returns the list with one more interruption, which covers the messages up to the given seq. Entries that end at or below
-// the cursor's floor are removed. The count of a message in the backlog never decreases.
+// add returns the list with one more interruption, which covers the messages up to the seq through. floor is the seq after which
+// the cursor's backlog begins, so add removes the entries that end at or below floor. The count of a message in the backlog never
+// decreases.
 func (l interruptions) add(through, floor uint64) interruptions {
 	i := 0
 	for i < len(l) && l[i].through < through {

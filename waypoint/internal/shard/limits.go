@@ -8,8 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Overflowing returns the sorted IDs of the subscriptions that would exceed max-messages or max-bytes if their feed grew to the
-// given running totals. The cost depends only on the number of results.
+// The queries in this file tell the leader which subscriptions' limits affect a new message. Most of them take a feed: the
+// ordered log of the messages stored for one address and selector. The subscriptions with that address and selector share the
+// feed, and each has a cursor in it.
+
+// Overflowing returns the sorted IDs of the subscriptions that would exceed max-messages or max-bytes if the feed's running
+// totals of messages and bytes grew to at. The cost depends only on the number of results.
 func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

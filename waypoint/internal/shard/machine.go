@@ -28,7 +28,9 @@ type Entry struct {
 	Data  []byte
 }
 
-// Machine is a shard's replicated state machine.
+// Machine is a shard's replicated state machine. It stores messages in feeds, which are ordered logs: one for each View (an
+// address or pattern, with an optional selector). A cursor holds the state of one subscription, including its position in a feed.
+// doc.go defines the other terms.
 //
 // The Raft group calls Apply, Applied and Restore, never concurrently. All other methods are safe for concurrent use, block for
 // at most one Apply, and return copies. Methods that read memory reflect a command as soon as Apply returns. Methods that read
@@ -42,7 +44,8 @@ type Machine struct {
 	Transactions TransactionTable
 
 	config Config
-	// The estimated memory of the ranges, failed messages and drop logs that the Machine tracks; see AllTrackedBytes.
+	// trackedBytes estimates the memory that records which messages are settled, have failed or were dropped; see
+	// AllTrackedBytes.
 	trackedBytes atomic.Int64
 
 	mu            sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
@@ -52,8 +55,8 @@ type Machine struct {
 	feeds         map[View]*feed
 	feedsByID     map[uint64]*feed
 	filteredFeeds model.PatternMap[[]*feed] // the feeds with a selector or a pattern, by View.Address
-	// The reference counts of the tails (the separately stored remainders of large messages) that several message records share,
-	// by parts ID.
+	// The tail of a large message (all but its start) is stored separately, and several message records can share one tail.
+	// partRefs counts the references to each shared tail, by the ID of the tail's parts.
 	partRefs       map[uint64]int
 	cursors        map[uint64]*cursor
 	historyCursors []*cursor     // The cursors that retain messages for replay, in no particular order.
@@ -117,8 +120,9 @@ func (m *Machine) reset() {
 	m.applyCtx = applyContext{}
 }
 
-// Apply applies one command and writes the changes to b. Apply does not read storage, so several commands can share a batch.
-// Message records hold pointers into e instead of payloads, so e must be in the Raft log of the group that owns Config.State.
+// Apply applies one command and writes the changes to b. Apply does not read storage, so several commands can share a batch. A
+// stored message does not copy its payload, but points to the bytes in the Raft entry, so e must be in the Raft log of the group
+// that owns Config.State.
 func (m *Machine) Apply(b *storage.Batch, e Entry) *Result { return m.apply(b, e) }
 
 // batch is the part of storage.Batch that Apply uses.

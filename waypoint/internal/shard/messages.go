@@ -12,6 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// This file reads stored messages. A message is identified by its feed (the log that one or more subscriptions read) and its seq
+// (sequence number). Its metadata and its payload are stored separately, and ReadPayloads fetches the payloads.
+
 // Message reads a message without its payload, or returns storage.ErrNotFound.
 func (m *Machine) Message(feed, seq uint64) (Message, error) {
 	value, err := m.config.State.Get(appendKey(nil, keyMessage, feed, seq))

@@ -9,9 +9,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// readDefinition derives two fields from c.definition, the meta group's encoded description of the subscription. c.payer is the
-// user who is charged for the subscription: its creator if the definition names one, and otherwise its owner. c.boundQueue is the
-// queue's address if the subscription is a bound queue.
+// readDefinition sets two fields from c.definition, the meta group's encoded description of the subscription:
+//   - c.payer is the user who is charged for the subscription's memory and disk space: the creator if the definition names one,
+//     and otherwise the owner.
+//   - c.boundQueue is the queue's address if the subscription implements a queue that is bound to RabbitMQ-style exchanges.
 func (c *cursor) readDefinition() {
 	var create pb.MetaCreate
 	if err := proto.Unmarshal([]byte(c.definition), &create); err != nil {
@@ -28,8 +29,9 @@ func (m *Machine) CursorsOf(user string) int {
 	return len(m.subsWhere(func(c *cursor) bool { return c.payer == user }))
 }
 
-// LargestUnlimited returns the size in bytes of a user's largest backlog in a feed. It ignores the backlogs that have a disk
-// limit, meaning that they are already limited because of low disk space. It scans the feed's cursors.
+// LargestUnlimited returns the size in bytes of the largest backlog that a user is charged for, among the subscriptions that read
+// one feed (the log of messages for one address and selector). It ignores backlogs that are already limited because of low disk
+// space (DiskLimit). It scans the feed's cursors.
 func (m *Machine) LargestUnlimited(feed uint64, user string) (bytes uint64, found bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

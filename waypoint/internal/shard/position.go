@@ -1,5 +1,9 @@
 package shard
 
+// A feed is the ordered log of the stored messages of one address or pattern. Each message has a sequence number (seq), and the
+// feed keeps running totals of its messages and bytes. Positions and ranges carry these totals, so the size of a range is a
+// subtraction, and needs no reading of messages.
+
 // Size returns what one message adds to a feed's totals: one message, and its length plus a fixed Overhead in bytes. For a large
 // message, the length must include the tail (the part that is stored separately).
 func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: MessageBytes(bytes)} }

@@ -27,9 +27,10 @@ func (p Priority) Level() int { return int(p - MinPriority) }
 
 func isPriority(n int32) bool { return int32(MinPriority) <= n && n <= int32(MaxPriority) }
 
-// PriorityMarks is nil, or has a high-water mark for each Priority.Level. A high-water mark is the seq up to which messages may
-// have been delivered, and tells a new leader which messages to flag as redelivered (G4). A message may have been delivered if
-// its seq is at or below either the cursor's own mark or the mark of the message's priority.
+// PriorityMarks holds a subscription's high-water mark for each Priority.Level, or is nil. A high-water mark is the seq (sequence
+// number) up to which messages may have been delivered, and tells a new leader which messages to flag as redelivered (G4). The
+// subscription's cursor (its state in the shard) also has one mark for all priorities. A message may have been delivered if its
+// seq is at or below either the cursor's mark or the mark of the message's priority.
 //
 // The cursor's mark alone would be too coarse, because urgent messages overtake others. Delivering one urgent message at seq
 // 1,000 would make a new leader flag the whole backlog below 1,000 as redelivered.
@@ -65,8 +66,9 @@ type priorityRecords []priorityRecord
 
 type priorityRecord struct {
 	mark uint64
-	// interruptions counts the lost routers that may have held messages of this priority. Each entry reaches only as far as such
-	// messages could have been delivered when the router was lost; see cursor.interrupt.
+	// interruptions records how often a router was lost while messages of this priority may have been in flight to it. A
+	// redelivery adds that number to the delivery-count. Each loss counts only for the seqs that could have been delivered at
+	// this priority by then; see cursor.interrupt.
 	interruptions interruptions
 }
 

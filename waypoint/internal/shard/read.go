@@ -11,6 +11,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
+// This file has the Machine's queries about feeds, cursors and publish streams. A feed is an ordered log of messages, and a
+// cursor is one subscription's state in a feed. A message is settled for a cursor once it is acknowledged or dropped. Every
+// message up to the cursor's floor is settled, and the settled messages above the floor are kept as ranges. doc.go defines the
+// other terms.
+
 // Index returns the index of the last Raft entry whose changes are committed to storage, as reported through Applied.
 func (m *Machine) Index() uint64 {
 	m.mu.RLock()
@@ -246,14 +251,14 @@ func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok boo
 	return c.backlog(), c.sizeLimits(), true
 }
 
-// AtLimit returns the sorted IDs of the subscriptions that were reported as reaching a limit, and not yet as leaving it
+// AtLimit returns the sorted IDs of the subscriptions whose last reported status is that they are at a limit
 // (SubscriptionStatus.AtLimit).
 func (m *Machine) AtLimit() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.AtLimit })
 }
 
-// AtMaxAge returns the sorted IDs of the subscriptions that were reported as dropping messages for max-age, and not yet as having
-// stopped (SubscriptionStatus.AtMaxAge).
+// AtMaxAge returns the sorted IDs of the subscriptions whose last reported status is that they drop messages for max-age
+// (SubscriptionStatus.AtMaxAge).
 func (m *Machine) AtMaxAge() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.AtMaxAge })
 }
@@ -339,9 +344,9 @@ func (m *Machine) failedMessage(sub, seq uint64) failedMessage {
 	return failedMessage{}
 }
 
-// Attempts returns the number of unsuccessful deliveries of a message. That is the count that routers have reported
-// (FailDelivery.Count) or, if higher, the number of attempts that seeks have added by putting the delivered message back into the
-// backlog.
+// Attempts returns the number of unsuccessful deliveries of a message. The result is the higher of two counts: the count that
+// routers have reported (FailDelivery.Count), and the attempts that seeks have added. A seek adds an attempt when it puts a
+// delivered message back into the backlog.
 func (m *Machine) Attempts(sub, seq uint64) (n uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

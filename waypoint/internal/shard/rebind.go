@@ -13,17 +13,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A Rebind gives a cursor another view (address and selector) for later messages, and keeps the cursor's backlog. Everything that
-// the cursor has recorded about acknowledged and dropped messages refers to the running totals of its feed. So the cursor can
-// only continue in a feed that has the same records, with the same totals:
+// A Rebind lets an operator change a subscription's view (its address and selector) for later messages, and keep the backlog.
+//
+// The shard stores one log of messages, called a feed, for each view. Subscriptions with the same view share the feed, and each
+// has a cursor in it. A cursor records its acknowledged and dropped messages in terms of the feed's running totals (messages and
+// bytes so far). So the cursor can only continue in a feed that has the same records, with the same totals:
 //   - If the cursor is alone in its feed, the feed takes the new view.
 //   - Otherwise the leader first builds a fork, which is a private copy of the feed. Each Fork operation copies some records,
 //     unchanged, to a new feed ID. The copied records point to the same payloads. Nothing reads a fork, so the subscription works
 //     as usual meanwhile. Once the fork has reached the feed's head, the Rebind turns the fork into a feed and moves the cursor
 //     there.
 //
-// For example, a cursor has acknowledged everything up to seq 400, has no recoverable drops, and shares a feed whose head is
-// 1,000. The fork gets the records 401..1,000, and any that are published while the fork is built.
+// For example, a cursor has acknowledged everything up to seq 400, has no recoverable drops (dropped messages that are kept for
+// redelivery), and shares a feed whose head (newest message) is 1,000. The fork gets the records 401..1,000, and any that are
+// published while the fork is built.
 //
 // Either way, the cursor's feed then has messages of two views, so no other subscription may use it. View.Sub marks the feed as
 // private.
@@ -228,8 +231,8 @@ func (c *cursor) storedAddresses() string {
 		return ""
 	}
 	// Check whether c is done with all messages up to earlierEnd, where the messages from before the last Rebind end. Compare
-	// totals instead of seqs. The seqs just before earlierEnd may belong to other feeds, so c's position can have a lower seq
-	// although no message lies in between.
+	// totals instead of seqs. All feeds of the shard take their seqs from one counter, so the seqs just before earlierEnd may
+	// belong to other feeds, and c's position can have a lower seq although no message lies in between.
 	if c.firstNeeded().Totals.Covers(t.earlierEnd.Totals) {
 		return ""
 	}

@@ -13,6 +13,10 @@ import (
 
 // This file holds the hand-written encodings of the records that a shard keeps in storage. Each encoding starts with a version
 // byte, and is written by an append method and read by a decode method. The protobuf records are in records_proto.go.
+//
+// A feed is the log of messages for one view (an address or pattern, with an optional selector), and a cursor is one
+// subscription's state in a feed. Elapsed time is the Raft group's monotonic clock, in milliseconds. doc.go defines the other
+// terms.
 
 // openRecord checks a record's version and returns a reader for its fields.
 func openRecord(b []byte) fieldReader {
@@ -130,7 +134,8 @@ func (m *messageRecord) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// progress is the part of a cursor that an in-order acknowledgement changes. It is stored as a separate, small record.
+// progress is the part of a cursor that changes when the oldest message is acknowledged. It is stored as a separate, small
+// record, so that an acknowledgement need not rewrite the whole cursor.
 type progress struct {
 	floor         Position // every message up to here is settled
 	highWaterMark uint64   // no later message has been delivered
@@ -258,7 +263,8 @@ func (g *gap) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes a drop extent. DropExtent.From is omitted, because it is stored in the key.
+// append encodes a drop extent: consecutive messages that a cursor has dropped for the same cause. DropExtent.From is omitted,
+// because it is stored in the key.
 func (r *DropExtent) append(b []byte) []byte {
 	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.State))
 	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)

@@ -8,17 +8,19 @@ import (
 )
 
 // A recovery or restore returns the shard to an earlier state. The commands that followed that state are the lost history. The
-// lost commands may have stored messages for any cursor and delivered any message, and routers may still remember the seqs,
-// stream IDs and generations that those commands assigned.
+// lost commands may have stored messages for any cursor (subscription), and delivered any message. Routers may also still
+// remember the numbers that those commands assigned: seqs of messages, generations of links, and IDs of publish streams. A
+// publish stream is the ordered sequence of one router's publishes to the shard.
 //
 // The Recover operation assumes the worst case, because the shard cannot know what was lost. It raises the last seq, the last
-// stream ID and each cursor's link generation to the recovery's ID, deletes all publish streams, gives each subscription a gap of
-// unknown size, and marks every backlog as possibly delivered. For example, suppose that a backup ends at seq 900 and the lost
-// history reached seq 1,000. The ID is a time in microseconds, far above 1,000, so seqs 901 to 1,000 are never reused.
+// stream ID and each cursor's link generation to the recovery's ID, deletes all publish streams, tells each subscriber that it
+// may have missed an unknown number of messages (a gap), and marks every backlog as possibly delivered. For example, suppose that
+// a backup ends at seq 900 and the lost history reached seq 1,000. The ID is a time in microseconds, far above 1,000, so seqs 901
+// to 1,000 are never reused.
 
-// unknownGap records that a cursor may have lost an unknown number of messages. Like the counted drops in the cursor's gap
-// (gapPiece), an unknownGap is reported until the subscriber acknowledges its version. A seek can remove counted drops from the
-// gap, but never removes an unknownGap.
+// unknownGap records that a cursor may have lost an unknown number of messages. Like a known number of drops (gapPiece), the loss
+// is reported to the subscriber until the subscriber acknowledges a report with this version. A seek can remove known drops from
+// the report, but never removes an unknownGap.
 type unknownGap struct {
 	version uint64 // the loss's number in the cursor's numbering of drops; see model.Gap
 	cause   model.Cause

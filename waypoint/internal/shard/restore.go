@@ -10,7 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Restore rebuilds the in-memory state from storage. It reads no message records except the last message of each feed.
+// Restore rebuilds the in-memory state from storage: mainly the feeds (the logs of stored messages), the cursors (each
+// subscription's position in its feed), and the routers' publish streams. It reads no message records except the last message of
+// each feed.
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -86,8 +88,8 @@ func (r *restorer) run() error {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
 		if t.prependedAt.Seq > t.head.Seq {
-			// A Prepend has added older messages to the front of the feed, and the feed stores no others. The last stored message
-			// is then older than the head, so use the head that the Prepend recorded.
+			// The feed stores only messages that a Prepend command has added to its front. These messages are older than the
+			// head, so use the head that the Prepend recorded.
 			t.head = t.prependedAt
 		}
 		// Which messages have an expiry time is unknown without reading them, so assume that any stored message may expire.

@@ -12,8 +12,8 @@ type Result struct {
 	Publish  []PublishResult // one for each publish
 	Trimmed  Totals          // the messages that the command's Trim operations deleted
 
-	// UpstreamGaps lists the subscriptions whose gaps grew because another cluster dropped messages that it should have forwarded
-	// here. The list may contain duplicates.
+	// UpstreamGaps lists the subscriptions whose gaps (the drops to report to the subscriber) grew because another cluster
+	// dropped messages that it should have forwarded here. The list may contain duplicates.
 	UpstreamGaps []uint64
 
 	// Faults lists the operations that were skipped as invalid, for example because their message and byte totals are
@@ -30,8 +30,8 @@ type CreateResult struct {
 	Refused bool // Refused means that the request was invalid, or that the cursor already exists with another address or selector.
 }
 
-// PublishStatus is the outcome of a publish. Each publish has a number in its router's publish stream, and Apply accepts only the
-// stream's next number.
+// PublishStatus is the outcome of a publish. Each router numbers its publishes to the shard consecutively, which forms the
+// router's publish stream. Apply accepts only the stream's next number.
 type PublishStatus uint8
 
 const (
@@ -53,7 +53,7 @@ type PublishResult struct {
 	FilteredFeeds []Location // in each feed with a selector or pattern, as in StreamPublish.FilteredFeeds
 }
 
-// Location is the feed and position of a stored message. The zero value means that the message was not stored.
+// Location is the feed (message log) and position of a stored message. The zero value means that the message was not stored.
 type Location struct {
 	Feed uint64
 	At   Position

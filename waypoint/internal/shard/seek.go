@@ -6,14 +6,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A seek moves a cursor to a target position and starts a new generation of the cursor, in which the counters of acknowledged and
-// dropped messages restart from zero. Every message after the target enters the backlog, regardless of earlier outcomes. The
-// unsettled messages before the target are the first drops of the new generation. The copies that Redeliver has appended to the
-// feed follow their own rules; see copies.go.
+// A seek lets a subscriber replay or skip messages. It moves the subscription's cursor to a target position in the feed, which is
+// the message log that the cursor reads. Every message after the target enters the backlog, even if it was acknowledged or
+// dropped before. The cursor's counters of acknowledged and dropped messages restart from zero, and any backlog before the target
+// then counts as dropped. The copies of dropped messages that Redeliver has appended to the feed follow their own rules; see
+// copies.go.
 //
-// A delivery is identified by seq and by the number of earlier attempts. A seek adds an attempt to every message that may have
-// been delivered. As a result, every leader ignores outcomes from before the seek, and no router mistakes the new delivery for a
-// duplicate.
+// A delivery is identified by the message's seq (sequence number) and by the number of earlier delivery attempts. A seek adds an
+// attempt to every message that may have been delivered. As a result, every leader ignores outcomes from before the seek, and no
+// router mistakes the new delivery for a duplicate.
 //
 // For example, a feed stores seqs 1 to 100, and a cursor has acknowledged up to 40 and delivered up to 50. A seek to 70 drops the
 // 30 messages from 41 to 70. A seek to 20 instead leaves a backlog of 80 messages, and adds an attempt to 21 through 50.
@@ -27,7 +28,7 @@ type Seek struct {
 
 	// Adjusted means that the seek cannot go back as far as the client asked, because the history (the messages retained for
 	// replay) lacks some messages since the requested position. If the history dropped any of those messages, GapCause is the
-	// cause of the drops, and the cursor gets a gap of unknown size.
+	// cause of the drops, and the subscriber is told of a gap (missing messages) of unknown size.
 	Adjusted bool
 	GapCause model.Cause
 }
@@ -58,8 +59,9 @@ func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
 	case !found:
 		return t.Head, err
 	case seq < t.LastHole:
-		// A hole may lie between seq and the next stored message. next.Before would then include the deleted messages, and be too
-		// high for seq. So return the position directly before the next message, where next.Before is correct.
+		// A hole may lie between seq and the next stored message. next.Before, the feed's running count of messages and bytes
+		// before that message, would then include the deleted messages, and be too high for seq. So return the position directly
+		// before the next message, where next.Before is correct.
 		return Position{Seq: next.Seq - 1, Totals: next.Before}, err
 	default:
 		return Position{Seq: seq, Totals: next.Before}, err
@@ -83,8 +85,8 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 func (c *cursor) skipped(to Position) ([]Range, bool) {
 	t := c.feed
 	if c.isHistory() && to.Totals.Messages > c.floor.Totals.Messages {
-		// The cursor of a history may not seek forward. It seeks only to take over older messages, and has no gap in which to
-		// report skipped messages.
+		// A history (a cursor that only retains messages for replay) may not seek forward. It seeks only to take over older
+		// messages, and cannot report skipped messages as a gap.
 		return nil, false
 	}
 	// Every message after the target enters the backlog, so the feed must still store all of these messages.
@@ -96,8 +98,8 @@ func (c *cursor) skipped(to Position) ([]Range, bool) {
 	if to.Totals == t.head.Totals && to.Seq != t.head.Seq {
 		return nil, false
 	}
-	// A suspended cursor has received no messages after c.end. A seek beyond c.end drops the range from there to the target, so
-	// the seqs and totals of that range must be consistent.
+	// A suspended cursor drops all new messages, so its backlog stops at c.end. A seek beyond c.end drops the range from there to
+	// the target, so the seqs and totals of that range must be consistent.
 	if end := c.end(); to.Totals.Messages > end.Totals.Messages && !to.follows(end) {
 		return nil, false
 	}
@@ -175,8 +177,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}
 	if x.Delivered != 0 {
-		// Add an attempt to every message up to x.Delivered. The 0 keeps the entries below the floor, because a later seek may
-		// return there.
+		// Add an attempt to every message up to x.Delivered. Pass 0 as the floor, so that add also keeps the attempts of messages
+		// below the cursor's floor: a later seek may return to those messages.
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}
 	ac.restartFailed(c)

@@ -9,14 +9,18 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each View (an address or pattern, with an optional selector) has its own feed, which is the log of the matching messages (see
-// View for an example). A feed's totals count only these messages, so limits, gaps and trimming need no knowledge of selectors or
-// patterns. A subscription that rarely matches also pins only the matching messages on disk. The leader evaluates the selectors
-// and lists the matching feeds in the command, so Apply never parses a message.
+// This file stores a published message for every subscription whose address, pattern or selector matches the message.
+//
+// A View is what a subscription asks for: an address or pattern, with an optional selector. Each View has its own feed, which is
+// the log of the matching messages (see View for an example). A feed counts only these messages and their bytes, so the code that
+// enforces limits, reports gaps or trims a feed needs no knowledge of selectors or patterns. A subscription that rarely matches
+// also pins only the matching messages on disk. The leader evaluates the selectors and lists the matching feeds in the command,
+// so Apply never parses a message.
 //
 // A feed is only an index. A message has a record in every matching feed, because feeds are trimmed independently. All of these
-// records have the same seq and point to the same payload. The records of a large message also share its tail (the bytes after
-// the payload, which are stored separately). The tail is reference counted, and is deleted with the last record.
+// records have the same seq (sequence number) and point to the same payload. For a large message, the payload is only the
+// beginning. The rest, called the tail or the parts, is stored separately. The records share the tail, which is reference counted
+// and is deleted with the last record.
 
 // filtered reports whether the view is anything other than all messages of a single address, for example because it has a
 // selector or a pattern.
@@ -91,8 +95,8 @@ func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	return found
 }
 
-// target is a feed that stores the current publish. If the publish starts a new dedupPage in that feed, target.page is the page's
-// deduplication window.
+// target is a feed that stores the current publish. A feed remembers message IDs for deduplication in batches (dedupPage). If the
+// publish starts a new batch, target.page is that batch's deduplication window.
 type target struct {
 	feed *feed
 	page DedupWindow

@@ -12,8 +12,9 @@ import (
 // SourceTable deduplicates forwarded messages. A source is a subscription in another cluster whose messages a forwarding rule
 // sends here. After a lost connection, the source resends the messages that were in flight.
 //
-// Each message carries a model.Stamp with its number, its checksum and the source's floor. All messages up to the floor have left
-// the source's backlog. The table keeps only the latest checksums (sources_checksums.go), and classifies a message as:
+// Each message carries a model.Stamp with its number, its checksum and the source's floor. The floor is the number up to which
+// all messages have left the source's backlog. The table keeps only the latest checksums (sources_checksums.go), and classifies a
+// message as:
 //   - A duplicate, if the table has its checksum.
 //   - Stale, if it is no duplicate, but is at or below the floor, or was sent before the rule last reattached to the source.
 //   - New otherwise.
@@ -23,6 +24,9 @@ import (
 //
 // A seek or recovery at the source starts a new generation. The table then forgets the source's checksums and floor, and all
 // messages of earlier generations are stale.
+//
+// The stamp also counts the messages that the source has dropped. The shard adds these drops to the gaps of its own
+// subscriptions. A gap tells a subscriber how many messages it has missed.
 //
 // The DedupIndex for ordinary publishes would not do: it evicts entries, but a source may resend after an outage of any length.
 type SourceTable struct {
@@ -47,13 +51,13 @@ type source struct {
 	// id is the seq that the shard assigned to the source's first message or notice. A notice is a stamp without a message.
 	id     uint64
 	digest model.Digest
-	// backlog stays the same when the subscription is replaced, so it reveals replacements; see recordNotice. It is zero until
-	// the first notice.
+	// backlog identifies the source's subscription by name, and so stays the same when the subscription is replaced. A new source
+	// with a known backlog is therefore a replacement; see recordNotice. The field is zero until the first notice.
 	backlog          model.Digest
 	user             string
 	generation       uint64
 	floor            uint64
-	link             uint64
+	link             uint64          // the highest Stamp.Link seen, which grows whenever the rule reattaches
 	pages            []*checksumPage // the checksums of the latest messages, in batches, oldest first
 	pageBytes        int64           // the memory charged to the user for the pages
 	drops            model.Drops     // the source's drops that have already been added to this shard's gaps
@@ -114,8 +118,8 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	s := t.byDigest[o.Source]
-	// A full table must not stall a known source. So the oldest message in the source's backlog needs no reservation: its memory
-	// is charged in advance (see chargePages). The source can then always send one message at a time.
+	// A full table must not stall a known source. So one page of checksums is charged in advance (see chargePages), and the
+	// oldest message in the source's backlog needs no further room. The source can then always send one message at a time.
 	needsRoom := isAheadOfOldest(&o.Stamp)
 	found := SourceLookup{
 		HasPredecessor: o.After == 0, Cursors: len(t.m.cursors),

@@ -8,13 +8,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A source (a subscription in another cluster, whose messages are forwarded here) numbers its messages. But a source whose disk
-// is rolled back or cloned reuses old numbers for new messages. A message therefore counts as a duplicate only if the shard also
-// has the message's checksum. This file keeps these checksums, in pages of checksumsPerPage.
+// This file detects duplicates among the messages that are forwarded from another cluster. The sender is called the source: a
+// subscription in that cluster, which gives each message a model.Stamp with a consecutive number and a checksum. The number
+// cannot identify a duplicate, because a source whose disk is rolled back or cloned reuses old numbers for new messages. The
+// shard therefore keeps the checksums of each source's recent messages, in pages of checksumsPerPage.
 //
-// A checksum is freed when its message is at or below the source's floor, up to which all messages have left the source's
-// backlog. But a message with a delivery delay can hold the floor back while millions of later messages are forwarded, so the
-// number of checksums is also bounded. Evicting a checksum too early can cause a duplicate, but never a loss.
+// Each stamp also reports the source's floor: the number up to which all messages have left the source's backlog. Checksums at or
+// below the floor are freed. But a message with a delivery delay can hold the floor back while millions of later messages are
+// forwarded, so the number of checksums is also bounded. Evicting a checksum too early can cause a duplicate, but never a loss.
+//
+// The pages are charged to the source's user, and a message that may need a new page must first reserve memory in the
+// SourceTable. The oldest message in the source's backlog (number floor+1) is exempt, so that a source can still send one message
+// at a time when the table is full. One page is charged in advance for that message.
 //
 // For example, a source with 1,000 unsettled messages may keep 4,096 + 2 × 1,000 = 6,096 checksums. That rounds up to 96 pages,
 // or 54 KiB.
@@ -28,9 +33,10 @@ const (
 	spareChecksums = 4 << 10
 	maxChecksums   = 128 << 10
 
-	// notStored flags the checksum of a message that no subscription selected. Such a message counts as published, so the next
-	// message does not wait for it. But a resend is not a duplicate: the router may have released the first attempt, so the
-	// resend needs another chance to be stored. The flag lies above the bits of a checksum.
+	// notStored flags the checksum of a message that was not stored because no subscription selected it. hasPredecessor ignores
+	// the flag, so that the next message does not wait for this one. hasChecksum does not match a flagged checksum, so a resend
+	// gets another chance to be stored: the router may have answered the first attempt with the outcome released. The flag lies
+	// above the bits of a checksum.
 	notStored = model.MaxStampValue << 1
 )
 
@@ -74,17 +80,17 @@ func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 // hasAllPages reports whether the source has reached its limit of pages, so that a new page must replace the oldest page.
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	allowed := uint64(spareChecksums)
-	// Only a message that reserves memory gets the higher limit. The oldest message in the source's backlog reserves none (see
-	// SourceTable.Find). With the higher limit, it could add an unreserved page that later messages would keep in use.
+	// The oldest message in the source's backlog does not get the higher limit, because it reserves no memory (see
+	// SourceTable.Find). Otherwise it could add a page without a reservation, and later messages would keep that page in use.
 	if isAheadOfOldest(stamp) {
 		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 	}
 	return uint64(len(s.pages))*checksumsPerPage >= allowed
 }
 
-// chargePages updates the memory that is charged to the source's user for the pages. The oldest message in the source's backlog
-// is accepted even if the table is full, and so must never raise the charge. One page is therefore always charged in advance for
-// that message, in addition to the pages that hold later messages.
+// chargePages updates the memory that is charged to the source's user: one page in advance for the oldest message in the source's
+// backlog, plus the pages that hold later messages. The oldest message is accepted even if the table is full, so it must never
+// raise the charge.
 func (t *SourceTable) chargePages(s *source) {
 	bytes := int64(checksumPageBytes)
 	for _, p := range s.pages {

@@ -2,10 +2,12 @@ package shard
 
 import "math"
 
-// spans is a set of disjoint, non-empty ranges of messages in one feed, such as the ranges that a cursor has settled out of
-// order, or the feed's holes (deleted ranges). A span is a range in this set. Adjacent ranges are merged, so each range is
-// preceded by a message that is in no range. A cursor therefore has no more ranges than unsettled messages, and a feed has no
-// more holes than stored messages.
+// spans is a set of disjoint, non-empty ranges of messages in one feed (a log of messages). A span is a range in this set. A
+// cursor uses spans for the messages that it has settled (acknowledged or dropped) out of order, and a feed uses spans for its
+// holes (deleted ranges).
+//
+// Adjacent ranges are merged, so each range is preceded by a message that is in no range. That bounds the size of the set: a
+// cursor has no more ranges than unsettled messages, and a feed has no more holes than stored messages.
 //
 // For example, a cursor that has settled everything up to 10, and also 12, 13 and 15, has the ranges 12-13 and 15. Settling 14
 // merges both into 12-15.
@@ -29,8 +31,8 @@ func (s *spans) contains(seq uint64) bool {
 	return ok && r.Through >= seq
 }
 
-// subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s, subtract
-// returns buf unchanged and false.
+// subtract appends to buf, in order, the non-empty parts of r that are not in s. Every Range carries the feed's running totals of
+// messages and bytes at its two ends. If r's totals contradict those of a span, subtract returns buf unchanged and false.
 //
 // Consistency is checked with p.follows(q). That holds if position p is at or after position q, and the difference between their
 // totals is possible: for example, 5 seqs cannot hold 6 messages.

@@ -5,14 +5,17 @@ import (
 	"slices"
 )
 
-// spanPageSeqs is the number of seqs that one page covers. A page is a stored record that holds several ranges of a set of spans:
-// either ranges that a cursor has settled, or holes (deleted ranges) of a feed. A range is stored in the page that contains
-// Range.From: the range 65-200 is in the page for seqs 60 to 89. The value is part of the storage format.
+// This file stores sets of message ranges (type spans) on disk. A cursor has such a set for the messages that it has acknowledged
+// or dropped out of order. A feed (a log of messages) has one for its holes, the ranges deleted from the middle of the log.
 //
-// Pages exist because ranges can be numerous. If unsettled messages lie between the messages that a consumer acknowledges, each
-// acknowledgement adds a range, and deleting the message later adds a hole. A separate key for each range would cost more than
-// the delivery itself, in the memtable and in every compaction. A page takes about 100 bytes, so rewriting the page for a single
-// acknowledgement is still cheap.
+// Ranges can be numerous. If a consumer acknowledges every second message, each acknowledgement adds a range, and deleting the
+// message later adds a hole. A separate key for each range would cost more than the delivery itself, in the memtable and in every
+// compaction. So neighboring ranges share one record, called a page. A page takes about 100 bytes, so rewriting the page for a
+// single acknowledgement is still cheap.
+
+// spanPageSeqs is the number of seqs (message sequence numbers) that one page covers. The value is part of the storage format.
+//
+// A range belongs to the page that contains Range.From: the range 65-200 is in the page for seqs 60 to 89.
 const spanPageSeqs = 30
 
 // spanPage identifies a page of a set of spans.
@@ -76,7 +79,8 @@ func (w spanWriter) add(r Range) Range {
 }
 
 // absorb advances pos, such as a cursor's floor, over the set's first range if no message lies between pos and that range. It
-// removes the range and returns the range's end. If there is no such range, absorb returns pos.
+// removes the range and returns the range's end: a floor at 11 absorbs the range 12-15, and becomes 15. If there is no such
+// range, absorb returns pos.
 func (w spanWriter) absorb(pos Position) Position {
 	first, ok := w.atOrAfter(0)
 	if !ok || first.Before.Messages != pos.Totals.Messages {

@@ -19,6 +19,7 @@ func (ac *applyContext) flagSuperseded(x *FlagSuperseded) {
 	}
 	for _, seq := range x.Seqs {
 		if seq <= c.feed.head.Seq && !c.settled(seq) {
+			// The flag is kept in the message's failedMessage record, even if no delivery has failed.
 			f := ac.m.ensureFailed(c, seq)
 			f.superseded = true
 			ac.writeDeliveries(c, f)

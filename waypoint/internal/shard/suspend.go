@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// suspension is the state of a suspended cursor, which keeps its backlog but receives no messages after a given position. Later
-// messages count as dropped with the suspension's cause. A suspended cursor adds no cost to a publish, because these drops are
-// settled as a single range when the cursor resumes.
+// suspension is the state of a suspended cursor. A cursor is a subscription's state in a feed, a log of messages that several
+// subscriptions may share. The leader can suspend the cursor when the subscription reaches a limit, for example with the overflow
+// mode suspend. The cursor then keeps its backlog, and all later messages count as dropped with the suspension's cause. A
+// suspended cursor adds no cost to a publish, because these drops are recorded as a single range when the cursor resumes.
 //
 // For example, if a cursor is suspended at seq 100 and resumes when the feed's head (its newest message) is 5,000, resumeCursor
 // drops 101 to 5,000 in one step.
@@ -37,11 +38,12 @@ func (c *cursor) droppedWhileSuspended() Totals {
 	return c.feed.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
-// droppedWhileSuspendedBefore returns the range of c's drops between the suspension and pos. Its totals leave out the messages
-// for other subscriptions.
+// droppedWhileSuspendedBefore returns the range of c's drops between the suspension and pos, the target of a seek. The range's
+// totals leave out the messages for other subscriptions (suspension.elsewhere).
 //
-// The caller passes the drops after pos, according to the drop log, and these are subtracted from all drops while suspended. The
-// log cannot split folded sums at pos, so it may report too few. The result may then include messages for other subscriptions.
+// later is the total of the drops after pos, according to the drop log. With 100 drops while suspended, of which 30 are later,
+// the result has 70. later may be too low, because the log merges old entries into sums (FoldedDrops), which cannot be split at
+// pos. The result may then include messages for other subscriptions.
 func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	at := c.suspension.at
 	if pos.Totals.Messages <= at.Totals.Messages {
@@ -70,8 +72,8 @@ func (c *cursor) clip(r *Range) bool {
 		return false
 	}
 	// Cut r off at the suspension. If r ends before the suspension, but no message lies in between, extend r to the suspension
-	// instead. Settling r may empty the backlog, and the floor (the end of the settled messages) must then be exactly at the
-	// suspension.
+	// instead. Settling (acknowledging or dropping) r may empty the backlog, and the floor (the end of the settled messages) must
+	// then be exactly at the suspension.
 	if r.Through > end.Seq || r.After == end.Totals {
 		r.Through = end.Seq
 		r.After = end.Totals
@@ -158,8 +160,9 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
 	if sinceSuspension := between(s.at, c.feed.head); sinceSuspension.After != sinceSuspension.Before {
-		// The range mixes dropped messages with messages for other subscriptions. The counters and the gap need only the amount
-		// of each kind, not where each message lies, so treat the messages for other subscriptions as if they all came first.
+		// The range mixes dropped messages with messages for other subscriptions. The counters and the gap (the drops to report
+		// to the subscriber) need only the amount of each kind, not where each message lies, so treat the messages for other
+		// subscriptions as if they all came first.
 		dropped := sinceSuspension
 		dropped.Before = dropped.Before.Add(s.elsewhere)
 		if dropped.After != dropped.Before {

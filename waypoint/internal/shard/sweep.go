@@ -1,8 +1,11 @@
 package shard
 
-// Sweep is an incremental search for the messages of a feed that can be deleted, because no cursor needs them or keeps them
-// recoverable. The search runs from the front of the feed to a given seq. Commands may be applied between the calls to
-// Machine.Unneeded that advance the sweep.
+// Sweep is an incremental search for the messages of a feed (the log of one address and selector) that can be deleted. A message
+// can be deleted once every cursor (subscription) of the feed has settled it, which means acknowledged or dropped it. The
+// exception is a dropped message that is still recoverable, that is, kept for redelivery.
+//
+// The search runs from the front of the feed to a given seq. Commands may be applied between the calls to Machine.Unneeded that
+// advance the sweep.
 //
 // For example, if one cursor has settled 1-10 and 15-20, and the only other cursor has settled 1-17, the sweep finds 1-10 and
 // 15-17.
@@ -20,8 +23,9 @@ type Sweep struct {
 // Unneeded advances a sweep by about maxSteps steps, or until the sweep is done. It appends the deletable ranges to found, in
 // order, and also returns the number of steps taken.
 //
-// A step is one lookup in the feed's holes or in a cursor. A range takes at least one step, plus one for each cursor if the range
-// is above the feed's floor. Trimming such a range also visits each cursor, so maxSteps bounds the cost of the deletion too.
+// A step is one lookup in a cursor, or in the feed's holes (the ranges that are already deleted). A range takes at least one
+// step. A range above the feed's floor, the position up to which all cursors have settled everything, takes another step for each
+// cursor. Deleting such a range also visits each cursor, so maxSteps bounds the cost of the deletion too.
 func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

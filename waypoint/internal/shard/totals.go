@@ -9,8 +9,9 @@ const Overhead = 64
 // MessageBytes returns the bytes that a message of the given length counts toward totals and limits.
 func MessageBytes(payload int) uint64 { return uint64(payload) + Overhead }
 
-// Totals counts messages and their MessageBytes. A feed's totals only grow, so the size of the range between two positions is the
-// difference between the totals at these positions.
+// Totals counts messages and their MessageBytes. Each Position in a feed (a log of messages) has the totals of everything
+// appended up to that point. These totals only grow, so the size of a range of messages is the difference between the totals at
+// its ends.
 type Totals struct {
 	Messages uint64
 	Bytes    uint64

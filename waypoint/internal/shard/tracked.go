@@ -1,11 +1,13 @@
 package shard
 
-// Besides its fixed state, a shard tracks entries whose number depends on the consumers' behavior. This file estimates their
-// memory. The constants are the approximate heap bytes of one entry, including the entry's share of B-tree nodes that are half
-// full:
-//   - spanBytes: a range that a cursor has settled out of order, or a hole (a deleted range in a feed).
+// This file estimates the memory of the shard's state that grows with the consumers' behavior, which is called the tracked bytes.
+// For example, if a consumer settles messages 2 and 4 but not 1 and 3, the cursor (the subscription's position) must remember two
+// ranges.
+//
+// The constants are the approximate heap bytes of one entry, including the entry's share of B-tree nodes that are half full:
+//   - spanBytes: a range that a cursor has settled out of order, or a hole (a deleted range in a feed, a log of stored messages).
 //   - failedBytes: the state of a message whose delivery has failed.
-//   - dropExtentBytes: a drop extent, which is a range of dropped messages in a drop log.
+//   - dropExtentBytes: a drop extent, which is a range of messages in a subscription's record of its drops (the drop log).
 const (
 	spanBytes       = 128
 	failedBytes     = 112

@@ -13,17 +13,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A part is the share of a transaction that belongs to one shard. In a command, a part is a publish with DecisionTransaction. The
-// part takes one number of the router's publish stream, which orders the part and ensures that it is applied only once. The
-// part's own publishes follow in the command, with Stream 0, and are stored only if the part commits. For example, a part with
-// three messages that follows publish 41 takes number 42, and the router's next publish is 43.
+// This file applies clients' transactions to the shard's state. A "part" is the share of a transaction that belongs to one shard:
+// messages to publish, and outcomes of deliveries.
+//
+// Each router numbers its publishes to a shard in a publish stream, so that they are applied in order and only once. A part gets
+// the same guarantee by traveling as one publish of the stream, marked DecisionTransaction. The part's messages follow in the
+// same Raft command as unnumbered publishes (Stream 0), and are stored only if the part commits. For example, a part with three
+// messages that follows publish 41 takes number 42, and the router's next publish is 43.
 //
 // If a transaction involves several shards, it uses two-phase commit. The participants (all shards but one) first prepare their
-// parts. The remaining shard, the decider, then records the decision to commit. ../leader/DESIGN.md describes this protocol.
+// parts. The remaining shard, the decider, then records the decision to commit. If a participant asks for the decision before
+// there is one, the decider "fences" the transaction: it promises never to commit it, so that the answer is final.
+// ../leader/DESIGN.md describes this protocol.
 //
-// A prepared part keeps its publishes in a payload. When the part commits, the leader reads that payload and proposes the
-// publishes again. The message records could not simply point into the older log entry that prepared the part, because storage
-// requires the payload pointers of a feed to be in log order.
+// A prepared part keeps its messages encoded in a single payload. When the part commits, the leader reads that payload and
+// proposes the messages again. A stored message points to its bytes in the Raft log, but cannot point into the older entry that
+// prepared the part: storage requires the pointers of a feed (a sequence of stored messages) to be in log order.
 //
 // The tail of a large message (the bytes after its start) arrives ahead of the part, as an upload that belongs to the stream. The
 // part takes over these uploads when the part commits or is prepared, so that a prepared part can commit even after the router
@@ -58,7 +63,8 @@ func SettlementRange(s *Settlement) Range {
 // PreparedPart is a part that waits for the decider's decision. The record is shared and must not be modified.
 type PreparedPart struct {
 	*pb.ShardPreparedRecord
-	// parts is the seq allocated at the prepare. It is both the record's key and the ID of the payload's chunks (partsRef.id).
+	// parts is a unique ID, taken from the shard's sequence numbers at the prepare. It is both the record's key and the ID of the
+	// payload's chunks (partsRef.id). The name refers to these chunks, not to the parts of a transaction.
 	parts uint64
 }
 
@@ -120,8 +126,9 @@ func (t *TransactionTable) Committed(id TransactionID) bool {
 	return t.decisions[id] != nil
 }
 
-// MayRecord reports whether the stream may still prepare x, or record the decision to commit x. Neither may happen twice. A
-// decision must also be numbered above the stream's fence, because the decider has promised to commit nothing more up to there.
+// MayRecord reports whether the stream may still prepare x, or record the decision to commit x. Neither may happen twice. To
+// commit, x must also have a number above publishStream.fence, because the decider has promised not to commit the stream's
+// transactions up to that number.
 func (t *TransactionTable) MayRecord(stream uint64, x *Transaction) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -293,9 +300,9 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	ac.setProto(record, keyPrepared, parts.id)
 }
 
-// copyReservations keeps room for prepared transactions when an edit of a subscription forks a feed. Each prepared part reserves
-// what its messages will add to a feed. The commit will store the messages in both feeds, so the fork needs the same reservations
-// as the original.
+// copyReservations keeps room for prepared transactions when an edit of a subscription forks a feed (creates a second feed from
+// the original). Each prepared part reserves what its messages will add to a feed. The commit will store the messages in both
+// feeds, so the fork needs the same reservations as the original.
 func (ac *applyContext) copyReservations(original, fork *feed) {
 	prepared := ac.m.Transactions.prepared
 	// Visit the parts in sorted order, because map order would make the writes differ between replicas.

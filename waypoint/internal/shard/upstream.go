@@ -11,12 +11,15 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A source is a subscription in another cluster whose messages a forwarding rule sends here (see SourceTable). When a source
-// drops messages, the subscribers in this cluster must get a gap report. The stamp (the metadata) of every forwarded message
-// carries the running totals of the source's drops, and the Raft entry that stores the message adds the increase in these totals
-// to the gaps. Each drop is therefore added exactly once, even if messages are refused, resent or lost in transit. For example,
-// if successive messages carry the totals 5, 5 and 12, the gaps grow by 5, 0 and 7. A notice is a stamp without a message. It
-// carries the same totals, so a subscription on an idle address also gets the report.
+// This file tells the subscribers in this cluster about messages that another cluster dropped before it could forward them here.
+// The subscription in the other cluster, whose messages a forwarding rule sends here, is called a source (see SourceTable). A
+// source's drops are added to the gap of each affected subscription: the record of lost messages that is reported to the
+// subscriber.
+//
+// Every forwarded message has a stamp (metadata) with the running totals of the source's drops. The Raft entry that stores the
+// message adds only the increase in these totals to the gaps. For example, if successive messages carry the totals 5, 5 and 12,
+// the gaps grow by 5, 0 and 7. Each drop is therefore added exactly once, even if messages are refused, resent or lost in
+// transit. The source also sends notices, which are stamps without a message, so that drops are reported on an idle address too.
 //
 // The source does not know the addresses of the dropped messages. Every subscription that could have selected any of these
 // messages gets the full count, as an upper bound.
@@ -50,9 +53,10 @@ func overlapsAny(patterns []string, address string) bool {
 	return slices.ContainsFunc(patterns, func(pattern string) bool { return model.Overlap(pattern, address) })
 }
 
-// forwarder records which installation of a site (a cluster with forwarding rules) consumes a subscription's messages. The shard
-// cannot distinguish a reinstalled site from a second site with the same name. So the shard lets any installation attach, and
-// reports each change of installation, called a takeover, in the stamps.
+// forwarder serves the sending side of forwarding. It records which site (a cluster with forwarding rules) consumes a
+// subscription's messages. A site that is reinstalled keeps its name but has a new installation ID, and the shard cannot
+// distinguish it from a second site with the same name. So the shard lets any installation attach, and reports each change of
+// installation, called a takeover, in the stamps.
 type forwarder struct {
 	id       uint64 // identifies the installation (Attach.Forwarder); 0 until a rule has attached
 	takeover uint64 // the link generation at the last takeover, or 0
@@ -77,8 +81,9 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	if c == nil {
 		return model.Stamp{Subscription: sub}
 	}
-	// Generation must increase with every seek and every recovery. A recovery may reset the number of seeks to an earlier value.
-	// But the recovery's ID is a time in microseconds, so the sum still exceeds every Generation from before the recovery.
+	// Generation must increase with every seek and every disaster recovery. A recovery may reset the number of seeks to an
+	// earlier value. But m.last.recovery, the recovery's ID, is a time in microseconds, so the sum still exceeds every earlier
+	// Generation.
 	s := model.Stamp{Subscription: sub, Generation: m.last.recovery + c.seeks.count, Floor: c.floor.Totals.Messages}
 	// A gap omits the messages that the subscriber itself rejected. Count these as drops too, because the subscribers in the
 	// other cluster do not know about the rejections.
@@ -137,8 +142,9 @@ func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }
 
-// recordNotice detects that a source's subscription was replaced, and gives the affected cursors a gap of unknown size. A
-// replacement arrives as a new source with the same Origin.Backlog as an existing source. Only notices carry that field.
+// recordNotice detects that the subscription in the other cluster was replaced by a new one, and gives the affected cursors a gap
+// of unknown size. The new subscription arrives as a new source, but with the same Origin.Backlog as the source that it replaces.
+// Only notices carry that field.
 func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	if s.backlog != (model.Digest{}) {
 		return
@@ -188,15 +194,16 @@ func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
 // maxUpstreamDrops is the largest number of drops that one message can add to a gap.
 const maxUpstreamDrops = 1 << 30
 
-// addToGap adds n lost messages that have no seqs in this shard to the gap of c. The messages were either dropped in another
-// cluster, or were the backlog of a subscription that c replaces (ReportReplaced). A gap needs a range of seqs, so the shard's
-// last seq stands in. For a forwarded message, that is the seq of the message that reports the drops.
+// addToGap adds n lost messages to the gap of c. The messages were either dropped in another cluster, or were the backlog of a
+// subscription that c replaces (ReportReplaced). They have no seqs (sequence numbers) in this shard, but a gap needs a range of
+// seqs, so addToGap uses the shard's last seq. For a forwarded message, that is the seq of the message that reports the drops.
 func (ac *applyContext) addToGap(c *cursor, n uint64, cause model.Cause) {
 	switch {
 	case n == 0:
 	case n > maxUpstreamDrops || c.gap.version+n > model.MaxStampValue:
-		// Only a faulty or hostile source reports so many drops. Each drop uses up one of the gap's version numbers, which are
-		// finite and which other sources need too. So record a loss of unknown size, which uses only one number.
+		// Only a faulty or hostile source reports so many drops. A gap numbers its drops (gap.version), and the numbers end at
+		// model.MaxStampValue, so this source could leave none for other sources. Record a loss of unknown size instead, which
+		// uses only one number.
 		ac.addUnknownToGap(c)
 	default:
 		c.gap.add(ac.result.Index, upstreamFeed, Range{From: ac.m.last.seq, Through: ac.m.last.seq, After: Totals{Messages: n}}, cause)

@@ -8,20 +8,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// View is the set of messages that a subscription receives: the messages of an address or a pattern that match a selector. Each
-// view has its own feed, which indexes only these messages, so that the size of a backlog is a subtraction of two Totals.
-// Subscriptions with equal views share a feed.
+// View is the set of messages that a subscription receives: the messages of an address or a pattern that match a selector. The
+// shard keeps a feed for each view: an ordered log of only these messages, with running totals of their count and bytes. The size
+// of a backlog is then the difference between two totals. Subscriptions with equal views share a feed.
 //
-// For example, three messages of 36 bytes are published, each of which counts 36 + Overhead = 100 bytes. Seq 1 goes to orders.eu
-// with amount 50, seq 2 to orders.us with amount 500, and seq 3 to orders.eu with amount 200. The feeds of three views then hold:
+// For example, three messages of 36 bytes are published, each of which counts 36 + Overhead = 100 bytes. Seq (sequence number) 1
+// goes to orders.eu with amount 50, seq 2 to orders.us with amount 500, and seq 3 to orders.eu with amount 200. The feeds of
+// three views then hold:
 //
-//	Address    Selector      seqs     totals at the head
+//	Address    Selector      seqs     totals at the newest message
 //	orders.eu  (none)        1, 3     2 messages, 200 bytes
 //	orders.eu  amount > 100  3        1 message,  100 bytes
 //	orders.*   (none)        1, 2, 3  3 messages, 300 bytes
 //
-// The shard stores six records, but only three payloads. If a cursor on orders.* has acknowledged only seq 1, the cursor's
-// backlog is 300 - 100 = 200 bytes.
+// The shard stores six records, but only three payloads. If a subscription to orders.* has acknowledged only seq 1, its backlog
+// is 300 - 100 = 200 bytes.
 type View struct {
 	Address  string // an address, a pattern, or a list of these; see model.Subscribes
 	Selector string // empty to match every message
@@ -74,7 +75,8 @@ type Feed struct {
 	LargestMessage uint64
 }
 
-// Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.
+// Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds, on the Raft group's monotonic clock. A message
+// is settled once the subscription has acknowledged or dropped it. doc.go defines the other terms.
 type Cursor struct {
 	Sub  uint64
 	Feed uint64
@@ -82,7 +84,7 @@ type Cursor struct {
 	Owner      string
 	Payer      string // the user who is charged for the subscription
 	Name       string
-	BoundQueue string // for a bound queue, the queue address that it took over; otherwise empty
+	BoundQueue string // the queue's own address, if this is a queue that is bound to an exchange; otherwise empty
 	Definition string // stored for meta, to rebuild a lost subscription after a recovery
 	Limits     model.Limits
 	Gen        uint64
@@ -133,8 +135,8 @@ type Cursor struct {
 	Forwarded bool // a forwarding rule has attached to the subscription
 }
 
-// RuleKey returns the owner and the address by which the policy chooses the dead-letter queue, for a message that was published
-// to the given address. A bound queue has the same key as an ordinary queue of that name.
+// RuleKey returns the owner and the address to look up in the policy, in order to find the dead-letter queue for a message.
+// address is where the message was published. A bound queue has the same key as an ordinary queue of that name.
 func (c *Cursor) RuleKey(address string) (string, string) {
 	if c.BoundQueue != "" {
 		return model.QueueOwner, c.BoundQueue

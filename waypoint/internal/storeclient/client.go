@@ -16,7 +16,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Client is a node's store.Store. All methods are safe for concurrent use, and only Drain and Close block.
+// Client is the store.Store through which a node's router uses the replicated store. It talks to the leaders of the shards, which
+// store the messages, and to the leader of meta, the Raft group that keeps the subscriptions and the policy. All methods are safe
+// for concurrent use, and only Drain and Close block.
 type Client struct {
 	cfg           Config
 	log           *slog.Logger
@@ -28,7 +30,8 @@ type Client struct {
 	detachReports detachReports
 	queues        queueOpener
 	linkWorkers   *userWorkers
-	// queueLinks numbers the links to queues. A link's number serves as its generation.
+	// queueLinks numbers this router's links to queues. The number serves as the link's generation, which distinguishes the links
+	// of one subscription.
 	queueLinks   atomic.Uint64
 	uploadBudget uploadBudget
 	notices      noticeSlots
@@ -156,8 +159,14 @@ func (c *Client) Drain(ctx context.Context) error {
 // OnAdmissionChange implements store.Store.
 func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
 
-// Admit implements store.Store. It uses the address table to decide whether a publish is direct, is stored, must wait or is
-// rejected. Admit takes no lock, except a read lock while the shard's leader refuses publishes to some addresses.
+// Admit implements store.Store. It decides whether a publish is direct (delivered without being stored), is stored, must wait or
+// is rejected.
+//
+// Admit decides locally from the address table, the router's copy of the policy and of the durable addresses. An address's
+// interest says why the table lists the address, for example because it has a queue. Meta sends the table, and grants a lease: a
+// promise, for a limited time, that the table lacks no durable address.
+//
+// Admit takes no lock, except a read lock while the shard's leader refuses publishes to some addresses.
 func (c *Client) Admit(address string) store.Admission {
 	l := c.lease
 	t := l.table.Load()
@@ -186,13 +195,14 @@ func (c *Client) Admit(address string) store.Admission {
 	if in == tombstoneInterest && !needsQueue {
 		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}
 	}
-	// An address that the table lists needs no lease (meta's promise that the table is complete). Even if the table is outdated,
-	// the publish goes to the shard, which knows the current subscriptions.
+	// An address that the table lists needs no lease. Even if the table is outdated, the publish goes to the shard, which knows
+	// the current subscriptions.
 	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}
 	// The table does not list the address, or does not list the queue that the policy declares there. Act on that absence only
-	// under a valid lease, because an outdated table could lack a new subscription or queue (G2).
+	// under a valid lease. An outdated table could lack a new subscription or queue, which must get every message that is
+	// published after its creation (guarantee G2).
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if l.table.Load() != t {
 			// The table was replaced after t was loaded. The lease may vouch only for the newer table, so start over.

@@ -19,9 +19,11 @@ const (
 	publishTimeout = 30 * time.Second
 	// detachTimeout bounds how long a detach waits for earlier outcomes to be committed.
 	detachTimeout = 5 * time.Second
-	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace is how
-	// long they wait for a new lease after the process was suspended, for example by system sleep. resumeGrace is shorter,
-	// because a resumed router has a more recent list of durable addresses than a router that has just started.
+	// startupGrace is how long publishes wait for the router's first lease before the router counts as partitioned. The lease
+	// comes from meta (the metadata Raft group), and tells the router which addresses are durable, that is, have their messages
+	// stored. resumeGrace is how long publishes wait for a new lease after the process was suspended, for example by system
+	// sleep. resumeGrace is shorter, because a resumed router has a more recent list of durable addresses than a router that has
+	// just started.
 	startupGrace = 10 * time.Second
 	resumeGrace  = time.Second
 )
@@ -66,9 +68,9 @@ type Config struct {
 
 	// DeliveryWindow bounds the delivery bytes in transit from one shard. The default is 8 MiB.
 	DeliveryWindow int64
-	// PayloadCacheBytes bounds the cache of the packets that were recently received from one shard. The leader can refer to a
-	// cached payload, and so sends a message only once for all subscriptions on this router. The default is
-	// rpc.MaxPayloadCacheBytes.
+	// PayloadCacheBytes bounds the cache of the packets that were recently received from one shard. If several subscriptions on
+	// this router get the same message, the shard's leader sends the payload once, and then refers to the cached copy. The
+	// default is rpc.MaxPayloadCacheBytes.
 	PayloadCacheBytes int64
 	// LinkDeliveryBytes bounds the memory for the payloads that one link has received from the leader and that its consumer has
 	// not freed yet. DeliveryBytes bounds the same memory over all links; see deliveryMemory. DeliveryBytes defaults to 64 MiB.

@@ -45,15 +45,16 @@ func (s *subscription) refill() {
 }
 
 // capacity returns how many more deliveries fit in the link's memory. A link that holds no payloads and no unsettled deliveries
-// has a capacity of at least 1, with two exceptions: the link's user has run out of delivery memory, or the ack-timeout has
-// paused the link.
+// has a capacity of at least 1, with two exceptions: the link's user has run out of delivery memory, or the link is paused
+// because its consumer keeps missing the ack-timeout.
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
 	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isThrottled():
 		return 0
 	case s.creditThrottle.shortOfRecords, s.ackTimeout.probation:
-		// In both states, the link may have one delivery at a time. It has none now, or isThrottled would have been true above.
+		// In both states, the link may have only one delivery at a time (see isThrottled). It has none now, or isThrottled would
+		// have been true above.
 		return 1
 	case !s.memory.scarce():
 		// Credit counts messages rather than bytes, so estimate from the average size how many messages fit. Allow at least one,
@@ -67,15 +68,17 @@ func (s *subscription) capacity() uint64 {
 }
 
 // isThrottled reports whether the link must receive no deliveries for now. That is so in these cases:
-//   - The link is on probation after an ack-timeout (see ack_timeout.go), and already has its one delivery.
+//   - The consumer has missed an ack-timeout and so gets one delivery at a time ("probation"; see ack_timeout.go), and the link
+//     already has that delivery.
 //   - The ack-timeout has paused the link.
 //   - Credit is withheld from the link's user, who has run out of delivery memory.
 //   - There are too many records (the state kept for each delivery until its outcome is committed), and the link already has a
 //     record.
 func (s *subscription) isThrottled() bool {
 	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies) {
-		// The consumer never gets the held copies, so they do not count. A settled delivery counts until its outcome is
-		// committed. This lets the deliveries in transit arrive before the leader gets new credit.
+		// The link already has its one delivery. heldCopies are deliveries that the link keeps from the consumer, so they do not
+		// count. A settled delivery counts until its outcome is committed, which gives deliveries in transit time to arrive
+		// before the leader gets new credit.
 		return true
 	}
 	return s.ackTimeout.isPaused() || s.creditThrottle.withheld || (s.creditThrottle.shortOfRecords && s.usage.records > 0)

@@ -15,8 +15,8 @@ import (
 // number when first sent. Only the leader knows how much work an entry causes. When a publisher has used up its share of the
 // leader's work, the leader refuses the publisher's entries with model.ReasonDeferred (leader/work/work.go). The client then
 // moves all of that publisher's entries to a deferralBuffer, from which the entries reenter the stream a few at a time, under new
-// numbers. The publisher sees only a delay. The leader also defers a broker rule, to make the rule wait for room in a full
-// backlog (leader/ingest/broker.go).
+// numbers. The publisher sees only a delay. The leader uses the same mechanism to make a broker rule, which publishes messages
+// from an external broker, wait for room in a full backlog (leader/ingest/broker.go).
 //
 // For example, of 500 deferred entries, at first only 32 may be in the stream at a time. This window grows by 1 for every 8
 // results, and is halved if the publisher is deferred again. With the default bounds, Admit blocks the publisher while more than
@@ -27,7 +27,8 @@ import (
 //   - A moved entry is never also stored under its old number, which would duplicate the message. Once a leader has deferred an
 //     entry, it also defers the publisher's later entries in that session, until an entry has the flag rpc.PublishItem.Resumes.
 //     In a later session, the client learns of the deferral before sending anything, and sends the old numbers as canceled.
-//   - While a publisher has a deferral buffer, all of the publisher's entries pass through the buffer, in order (G3).
+//   - While a publisher has a deferral buffer, all of the publisher's entries pass through the buffer, in order. That
+//     preserves the publisher's message order (G3).
 //   - A deferral buffer does not count toward the bounds of the stream. A full buffer blocks only its own publisher.
 
 // deferralBuffer holds the entries of a publisher that the leader has deferred.

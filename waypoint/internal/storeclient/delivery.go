@@ -9,11 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// delivery is a message that the leader has sent and whose outcome is not committed yet.
+// delivery is a message that a shard's leader has sent to this router for a consumer. The router keeps the delivery until the
+// shard has committed the consumer's outcome, such as accepted.
 type delivery struct {
 	sub *subscription
 	seq uint64
-	gap *carriedGap  // the gap report that the delivery carries; may be nil
+	gap *carriedGap  // a report of dropped messages that goes to the consumer with this delivery; may be nil
 	msg *rpc.Deliver // nil once the message is delivered, or will never be delivered
 	// arrivedAt is when the delivery reached this router. It becomes store.Delivery.ArrivedAt.
 	arrivedAt time.Time
@@ -25,7 +26,7 @@ type delivery struct {
 	bucket    uint16 // hash of the message's group-id on a shared subscription or queue; otherwise 0
 	delivered bool   // the consumer has received the message
 	ordinal   uint64 // number of earlier deliveries to the consumer
-	overdue   bool   // the ack-timeout is taking the delivery back
+	overdue   bool   // the consumer has missed the ack-timeout, so the delivery is being revoked
 	// If overdue is set, probation means that the timeout has put or kept the consumer on probation (one delivery at a time; see
 	// ack_timeout.go).
 	probation   bool
@@ -35,8 +36,8 @@ type delivery struct {
 	outcomeBuf  rpc.OutcomeItem // what outcome points to, which saves an allocation
 }
 
-// linkDeliveries holds a link's deliveries, and the state of earlier deliveries that a new leader needs. It is guarded by
-// subscription.mu.
+// linkDeliveries holds a link's deliveries. It also remembers what the link must tell a new leader about earlier deliveries after
+// a failover. It is guarded by subscription.mu.
 type linkDeliveries struct {
 	unacked map[uint64]*delivery // the deliveries whose outcome is not committed, by seq
 	waiting []*delivery          // received, and not yet given to the consumer

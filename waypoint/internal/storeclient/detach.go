@@ -10,6 +10,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// This file ends a consumer's link to a stored subscription or queue, without losing the outcomes that the consumer has given.
+// The type subscription stands for one such link. Meta is the Raft group that creates and deletes subscriptions, whereas a shard
+// stores their messages and commits the outcomes.
+//
 // A link is ended in one of three ways: by the consumer (Detach), by the router or meta (terminate), or by the shard's leader
 // (handleEnded). The consumer's detach may also delete the subscription. The completion function that the consumer passes to
 // Detach is called when the outcomes are committed, or when meta has answered the deletion.
@@ -58,8 +62,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	deletes := s.deletesOnDetach()
 	switch {
 	case s.attach.withdrawOpen != nil && s.attach.withdrawOpen():
-		// The request for meta to open the subscription was still queued, and has just been withdrawn. Otherwise a client could
-		// pile up requests without holding any links.
+		// The request for meta to open the subscription was still queued, and withdrawOpen has removed it from the queue. If such
+		// requests stayed queued, a client could pile them up by attaching and detaching repeatedly.
 		s.phase = finished
 		s.mu.Unlock()
 		var err *amqp.Error

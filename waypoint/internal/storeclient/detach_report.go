@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// detachReports queues the detaches to be reported to meta. A report is retried indefinitely, because meta would otherwise
-// consider the subscription attached forever, and the subscription would never expire. At most maxDetachWorkers goroutines send
-// the reports. With one goroutine for each report, the goroutines would pile up if all clients of a node disconnected while meta
-// has no leader.
+// detachReports queues the reports that a subscription's link has ended. They go to meta, the Raft group that records the
+// subscriptions and expires unused ones. A report is retried indefinitely, because meta would otherwise consider the subscription
+// attached forever, and the subscription would never expire. At most maxDetachWorkers goroutines send the reports. With one
+// goroutine for each report, the goroutines would pile up if all clients of a node disconnected while meta has no leader.
 type detachReports struct {
 	mu sync.Mutex
 	// One report for each subscription ID is enough, because meta considers only a subscription's latest link.

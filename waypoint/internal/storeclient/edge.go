@@ -11,8 +11,11 @@ import (
 )
 
 // EdgeState is the persistent state that an edge router needs while disconnected, even after a restart: the cluster's policies
-// and users, the durable addresses that the edge's clients have used, and the count of publishes that were not stored. Meta waits
-// for a router with a lease to persist each change. An edge has no lease, so its state is written in the background and may lag.
+// and users, the durable addresses that the edge's clients have used, and the count of publishes that were not stored.
+//
+// The state is written in the background, and may lag behind the cluster. Meta (the Raft group that holds the cluster's metadata)
+// waits for a change to be persisted only by routers that hold a lease from meta, and an edge holds none.
+//
 // All methods are safe for concurrent use, and only Close blocks.
 type EdgeState struct {
 	guard    *auth.Guard
@@ -116,9 +119,11 @@ func (e *EdgeState) save() {
 	})
 }
 
-// CountPartitioned counts a publish that the edge cannot pass on because it is disconnected, so that only the edge's own clients
-// receive the message. The counts later become gap reports. The result is false if the address has yet to be recorded on disk, in
-// which case the publish is not counted and must wait.
+// CountPartitioned counts a publish that reaches only the edge's own clients, because the edge is disconnected. The counts later
+// become gap reports, which tell durable subscribers that they have missed messages.
+//
+// The address is written to disk before its first publish is counted, so that the loss is reported even after a crash. While that
+// write is pending, the result is false: the publish is not counted, and must wait for the function passed to OnChange.
 func (e *EdgeState) CountPartitioned(address string) bool {
 	e.loss.begin(0, 0, time.Now())
 	return e.loss.pass(address)

@@ -10,10 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A link reports each drop to the subscriber once. The leader repeats a gap report if the delivery that carried the report was
-// not accepted, and a new leader may repeat any unacknowledged report. The link therefore remembers which drops it has reported,
-// and removes these drops from later reports. From the leader's point of view, the delivery still carries the full report, and
-// accepting the delivery acknowledges all of the drops.
+// This file builds gap reports, which tell a subscriber how many messages it has missed, for example because a full backlog
+// dropped them. The shard's leader attaches a report to a delivery, and the subscriber acknowledges the report by accepting that
+// delivery.
+//
+// The subscriber should hear of each drop once. But the leader repeats a report whose delivery was not accepted, and a new leader
+// may repeat any unacknowledged report. The link therefore remembers which drops it has reported, and removes these drops from
+// later reports. From the leader's point of view, the delivery still carries the full report.
 //
 // For example, a delivery reports 10 drops and is released. After 5 more drops, the leader reports 15 with the next delivery. The
 // subscriber sees only the 5 new drops, but accepting that delivery acknowledges all 15.

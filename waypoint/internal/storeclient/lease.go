@@ -14,8 +14,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// mode is the state of the lease. The lease is meta's promise, for a limited time, that the router's address table (its list of
-// durable addresses) is complete. The mode therefore determines how far the router can trust the table.
+// mode is the state of the lease. A router must know which addresses are durable, so that it stores their publishes. It gets this
+// address table from meta, the Raft group that records the subscriptions. The lease is meta's promise, for a limited time, that
+// the table is complete. The mode therefore determines how far the router can trust the table.
 type mode int32
 
 const (
@@ -63,7 +64,7 @@ type lease struct {
 
 	progress progress // tracks whether meta answers renewals
 
-	// Admit reads these without a lock.
+	// Admit, which decides whether a publish is stored, skips the store or must wait, reads these without a lock.
 	table    atomic.Pointer[addressTable]
 	expiry   atomic.Int64 // 0 before the first lease
 	mode     atomic.Int32
@@ -307,8 +308,8 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 		return false, nil
 	}
 	old := l.table.Load()
-	// Acknowledge only the messages that meta sent unasked. An acknowledgment is itself a renewal, so acknowledging responses
-	// would loop for as long as the leader cannot grant leases.
+	// Acknowledge only the messages that meta sent unasked (ID 0). An acknowledgment is itself a renewal, to which meta responds.
+	// Acknowledging that response too would loop for as long as the leader cannot grant leases.
 	ack := m.Id == 0
 	carriesUpdate := m.Full || m.Epoch != old.epoch || l.updating
 	if carriesUpdate {

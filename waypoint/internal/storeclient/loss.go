@@ -15,15 +15,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lossTracker counts the publishes that a partitioned router delivers to connected subscribers without storing them. Such a
-// publish may have bypassed a durable subscription that the router did not know of. After the partition, the tracker reports the
-// counts to meta, which turns them into gaps of the subscriptions on those addresses.
+// lossTracker counts the publishes that a partitioned router delivers to connected subscribers without storing them. A durable
+// subscription that was created during the partition is unknown to the router, and misses these messages. After the partition,
+// the tracker reports the counts to meta, the Raft group that records the subscriptions. The affected subscribers then get a gap,
+// which is a notice of lost messages.
 //
-// The loss must be reported even after a crash, so the tracker keeps a file. But a write for each message would make direct
-// messages wait for the disk. The tracker therefore writes the file only once for each address, before the first message to that
-// address is delivered: 10,000 messages to 3 addresses cause at most 3 writes during the partition. After a crash, the next
-// process finds the file and reports the counts as incomplete, which subscribers see as a gap of unknown size. The file is
-// removed when meta has committed every report.
+// The loss must be reported even after a crash, so the tracker keeps a file. But a write for each message would make these
+// unstored (direct) messages wait for the disk. The tracker therefore writes the file only once for each address, before the
+// first message to that address is delivered: 10,000 messages to 3 addresses cause at most 3 writes during the partition. After a
+// crash, the next process finds the file and reports the counts as incomplete, which subscribers see as a gap of unknown size.
+// The file is removed when meta has committed every report.
 type lossTracker struct {
 	cfg    *Config
 	file   *stateFile
@@ -79,8 +80,9 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range found {
-		// Meta accepts a numbered period only from a router incarnation that it knows, and it may not know the process that wrote
-		// the file. A report with period 0 is exempt from that check.
+		// Each run (incarnation) of a router numbers its partitions in Period, so that meta can ignore a repeated report. Meta
+		// accepts such a number only from a run that it knows, and may not know the run that wrote the file. Period 0 skips that
+		// check.
 		r.Period = 0
 		t.enqueueLocked(r)
 	}

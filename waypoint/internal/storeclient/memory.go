@@ -12,18 +12,19 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// deliveryMemory bounds the memory of deliveries, so that consumers that stop reading cannot exhaust it. It counts unreleased
-// payloads, and the errors and annotations of uncommitted outcomes.
+// deliveryMemory bounds the memory of deliveries, so that consumers that stop reading cannot exhaust it. A payload counts from
+// its arrival until the router releases it, which the router does when the payload has left its memory. The errors and
+// annotations in consumers' outcomes count until the outcomes are committed.
 //
 // The total is Config.DeliveryBytes, and each user has an allowance of an eighth of the total. For example, a total of 64 MiB
 // gives an allowance of 8 MiB. A user who holds 20 MiB must then borrow 12 MiB from the router's message memory, and only the
 // other 8 MiB count against the total. Deliveries are throttled in four levels:
 //   - Normally each link gets credit for as many messages as fit in Config.LinkDeliveryBytes.
-//   - When memory is scarce for a user, each of the user's links gets its next message only after releasing the previous payload.
-//     Consumers that keep reading are thus still served.
+//   - When memory is scarce for a user (deliveryAccount.scarce), each of the user's links gets its next message only after
+//     releasing the previous payload. Consumers that keep reading are thus still served.
 //   - A logged-in user who exceeds the allowance and cannot borrow is withheld, which means that all the user's links lose their
-//     credit. Each shard's leader learns of that before its deliveryWindow is extended. So at most one more window per shard can
-//     arrive for the user, and the total has room for those windows.
+//     credit. A shard's leader may send only as many bytes as its deliveryWindow allows, and learns of the lost credit before
+//     that window is extended. So at most one more window per shard can arrive for the user, and the total has room for that.
 //   - When the total is reached, no delivery window is extended.
 //
 // recordAccount separately bounds the bookkeeping for each delivery. endStuckLinks ends a link that reads nothing while other

@@ -14,8 +14,8 @@ import (
 // counters holds the client's cumulative metrics.
 type counters struct {
 	rejected [maxReasons]atomic.Uint64 // indexed by model.Reason
-	// stalled counts how often a publish stream became full. The index is the model.Reason for which pressure had shrunk the
-	// stream, or 0 if the stream had its normal size.
+	// stalled counts how often a publish stream (this router's pending publishes to one shard) became full. A shard that is short
+	// of disk space or memory gets a smaller stream. The index is then model.ReasonDisk or model.ReasonMemory, and otherwise 0.
 	stalled [maxReasons]atomic.Uint64
 }
 

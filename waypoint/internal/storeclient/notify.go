@@ -47,7 +47,9 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		return false
 	case len(s.deliveries.waiting) > 0 && s.credit.mayDeliver() && !o.rebound:
-		// Credit is checked again here, because the consumer may have lowered its credit after the leader sent the delivery.
+		// Credit is checked again here, because the consumer may have lowered its credit after the leader sent the delivery. If
+		// the subscription's address has changed (rebound), deliveries wait for the State callback, because the consumer must
+		// authorize the new address first.
 		d := s.deliveries.takeWaiting()
 		d.ordinal = s.credit.delivered
 		s.credit.delivered++
@@ -112,8 +114,8 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	}
 	if st.Stamp = m.Stamp; st.Stamp != nil {
 		s.addPartitionLoss(st.Stamp)
-		// Only deliveries to a forwarding rule have a stamp. No application has seen the earlier attempts on such a link, so
-		// those attempts do not count.
+		// Only a delivery to a forwarding rule, which passes the message to another cluster, has a stamp (the metadata for that
+		// cluster). The earlier attempts went to the rule and not to an application, so they do not count.
 		st.DeliveryCount = 0
 	}
 	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)

@@ -21,7 +21,7 @@ import (
 //
 // A link attaches in these stages:
 //  1. Subscribe queues a job that runs subscription.open on another goroutine.
-//  2. The job asks meta to find or create the subscription, and learns the subscription's shard.
+//  2. The job asks meta (the Raft group that holds the subscriptions) to find or create the subscription, and learns its shard.
 //  3. subscription.join registers the link with that shard, whose goroutine sends the attach to the shard's leader.
 //  4. The leader responds, and the consumer gets Consumer.Attached.
 type attachState struct {
@@ -47,7 +47,7 @@ func (a *attachState) checkRecovery(id uint64) bool {
 
 // Subscribe implements store.Store.
 func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
-	// Copy the source. A lookup has no source, and gets an empty one.
+	// Copy the source. A lookup (an attach that only asks for an existing subscription) has no source, and gets an empty one.
 	var source amqp.Source
 	if req.Source != nil {
 		source = *req.Source

@@ -9,9 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// maxNoticesPerUser bounds a user's notices that await a result. A notice is a publish without a message, with which a forwarding
-// rule reports the state of its subscription. Each rule sends one notice at a time, and retries a refused notice, so the bound
-// only delays notices.
+// This file supports forwarding rules, which read messages from a subscription at one cluster and publish them at another. Each
+// forwarded message carries a stamp (model.Stamp) with the state of that subscription, such as its drop counts. A notice is a
+// publish that has only a stamp, and no message.
+
+// maxNoticesPerUser bounds a user's notices that await a result. Each rule sends one notice at a time, and retries a refused
+// notice, so the bound only delays notices.
 const maxNoticesPerUser = 64
 
 // noticeSlots counts the notices that await a result. A notice has no address, so Admit cannot throttle it. Without this bound,
@@ -48,8 +51,8 @@ func (n *noticeSlots) release(user string) {
 func (c *Client) publishNotice(p store.Publish) {
 	t := c.lease.table.Load()
 	if t.origin != fromMeta {
-		// The client cannot tell which shards need the notice, because the shard map is only a guess until meta has sent an
-		// address table.
+		// The client cannot tell which shards need the notice. Until meta (the Raft group that holds the subscriptions) has sent
+		// an address table, the mapping of addresses to shards is only a guess.
 		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: errNoQuorum})
 		return
 	}
@@ -100,8 +103,9 @@ func (j *jointReceipt) Done(result store.Result) {
 	}
 }
 
-// addPartitionLoss adds the subscription's partition loss to the drop counts that a forwarding rule gets in a stamp. The shard
-// writes the stamp, but only meta knows that loss.
+// addPartitionLoss adds the subscription's partition loss to the drop counts in a stamp. The partition loss is the publishes that
+// bypassed the subscription at routers without a quorum. The shard, which writes the stamp, cannot include that loss, because
+// only meta knows it.
 func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Own += s.gaps.loss.UpperBound
 	stamp.Drops.Unknown += s.gaps.loss.PendingNodes
@@ -125,8 +129,8 @@ func (c *Client) WatchPattern(pattern string, except []string) func() bool {
 	}
 }
 
-// findOverlap returns an address or pattern of the table that overlaps pattern, or "" if there is none. It skips the addresses
-// with an ignored interest.
+// findOverlap returns an address or pattern of the table that overlaps pattern, or "" if there is none. It skips an address if
+// its interest (the reason why the table lists the address) is in ignored.
 func (t *addressTable) findOverlap(pattern string, ignored []interest) string {
 	for _, addresses := range [...]map[string]interest{t.changes, t.base} {
 		for address := range addresses {

@@ -9,6 +9,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// This file translates a consumer's outcomes (accepted, released, rejected or modified), and queues them for the shard's leader,
+// which commits them. If an outcome may have had no effect, it is reported as unconfirmed (store.Consumer.Unconfirmed).
+
 // Outcome implements store.Subscription. It ignores non-terminal states and unknown deliveries.
 func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if modified, ok := state.(amqp.Modified); ok {
@@ -24,7 +27,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	d := s.deliveries.unsettled(h)
 	if d == nil {
 		// The delivery may be superseded, which means that the leader has already resent the message. The leader then no longer
-		// needs the outcome, but the consumer still waits for an answer, and gets Unconfirmed.
+		// needs the outcome, but the consumer still waits for an answer, so report the outcome as unconfirmed.
 		if _, ok := s.deliveries.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.deliveries.superseded, h)
 			s.ackTimeout.noteLateOutcome()
@@ -65,7 +68,8 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
-		// The link may be holding d back after an ack-timeout, so first return all held copies to the leader.
+		// After an ack-timeout, the link holds messages back from the consumer. d may be one of these, so first return all held
+		// messages to the leader.
 		s.returnHeldCopies()
 		// The consumer never sees d, so the credit that d used is available for the new delivery.
 		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
@@ -122,13 +126,13 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	o.Flags |= timeoutFlags(d, &o)
 	if s.options.forwarder != 0 && o.Flags&rpc.FlagFailed != 0 {
-		// The link belongs to a forwarding rule. A failing uplink is not the message's fault, so it must not count toward
-		// max-deliveries.
+		// The link belongs to a rule that forwards messages to another cluster. A failure of that connection is not the message's
+		// fault, so it must not count toward max-deliveries.
 		o.Flags |= rpc.FlagUncounted
 	}
 	if o.State != rpc.Accepted {
-		// The delivery may have carried a gap report about messages lost in a partition. Only an accepted delivery acknowledges
-		// that loss, so a later delivery must report the loss again.
+		// The delivery may have carried a gap report, which tells the consumer of messages that were lost in a network partition.
+		// The consumer acknowledges that report only by accepting the delivery, so a later delivery must repeat the report.
 		s.gaps.returned(d)
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
@@ -211,8 +215,8 @@ func encodeOutcome(state amqp.DeliveryState, limit int) []byte {
 	return amqp.AppendState(nil, amqp.ShortenState(state, limit))
 }
 
-// maybeSeen is the outcome for a delivery that the consumer may have seen, but gave no outcome for. It raises the delivery-count
-// (G4).
+// maybeSeen is the outcome for a delivery that the consumer may have seen, but gave no outcome for. It raises the delivery-count,
+// so that the next consumer can recognize a possible duplicate (G4).
 var maybeSeen = amqp.Modified{DeliveryFailed: true}
 
 // defaultOutcome returns the source's default outcome, or maybeSeen if the source has none.

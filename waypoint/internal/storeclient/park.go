@@ -10,14 +10,15 @@ import (
 const (
 	// maxParked bounds the number of positions (sequence numbers of messages) in a parkedSet.
 	maxParked = 128 << 10
-	// parkedPerRecord is how many parked positions are charged to the user as one record (recordAccount). They take about as much
-	// memory as a record.
+	// parkedPerRecord converts positions into records, the unit in which recordAccount charges a user for memory. A record is the
+	// state of one unsettled delivery, and takes about as much memory as this many positions.
 	parkedPerRecord = 16
 )
 
-// parkedSet holds the positions of the messages that the consumer declared undeliverable-here. The link sends the set to each new
-// leader, which then does not offer those messages to the link. The set may include messages that have since been settled or
-// dropped.
+// parkedSet remembers, across a change of the shard's leader, which messages a link's consumer does not want again. A message is
+// parked when the consumer gives it the outcome modified with undeliverable-here. The link sends the positions of the parked
+// messages to each new leader, which then does not offer those messages to the link. The set may include messages that have since
+// been settled or dropped.
 //
 // When the set is full, the older half is evicted, and a new leader offers the evicted messages to the link once more.
 type parkedSet struct {

@@ -12,10 +12,13 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A router persists its address table (the addresses whose messages must be stored, and the policy) before it acknowledges the
-// table's version, the epoch, to meta. Meta activates a subscription once every router with a lease has acknowledged the epoch
-// that added the subscription. So a router that restarts without a quorum still knows every address that meta relies on it to
-// know.
+// A router must know which addresses have durable subscriptions, even if it restarts while the cluster has no quorum. Otherwise
+// it could accept a message for such an address without storing the message. So the router keeps a file with its address table:
+// the addresses whose messages must be stored, and the policy.
+//
+// The table comes from meta, the Raft group that manages subscriptions, and its version is called the epoch. The router writes
+// the file first, and then acknowledges the epoch to meta. Meta activates a new subscription only when every router with a lease
+// has acknowledged the epoch that added the subscription, so all these routers have the address on disk by then.
 //
 // The file is a cache of meta's state. A missing or corrupt file is safe, because a router without a table rejects every topic
 // publish. An outdated file is unsafe, because it may lack a durable address. So if the router cannot write the file, the router

@@ -13,8 +13,9 @@ import (
 )
 
 // A shard's leader reports two reasons to hold publishers back, and this file applies both at the router:
-//   - Pressure is a shortage of disk space or memory in the whole shard. At rpc.LevelWarn publishers are warned, at rpc.LevelLow
-//     the publish stream shrinks, and at rpc.LevelFull every publish is refused.
+//   - Pressure is a shortage of disk space or memory in the whole shard. At rpc.LevelWarn publishers are warned. At rpc.LevelLow
+//     the router allows fewer publishes in the publish stream, which holds its unanswered publishes to the shard. At
+//     rpc.LevelFull every publish is refused.
 //   - A subscription that is at its limit can refuse the messages that match its address and selector.
 //
 // pressureDivisor divides the bounds of the publish stream while the pressure is rpc.LevelLow or worse. For example, bounds of

@@ -8,16 +8,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Waiting returns the Raft groups whose leader has made no progress on this client's work since the previous call. A leader has
-// made no progress in either of these cases:
+// Waiting returns the Raft groups whose leader has made no progress on this client's work since the previous call. The node's
+// monitor calls Waiting periodically to detect stalled leaders. A leader has made no progress in either of these cases:
 //   - The client has no session with the leader.
 //   - Requests of one kind (publishes, uploads, outcomes or lease renewals) are outstanding, and none of them was answered. A
 //     refusal counts as an answer. Work that is unsent because of backpressure is not outstanding.
 //
 // Only one goroutine may call Waiting.
 func (c *Client) Waiting() (groups []uint32) {
-	// Treat a lease renewal as always outstanding. Renewals are so frequent that a healthy meta leader answers one long before
-	// the caller would consider the group stalled.
+	// The client renews its lease with the leader of meta (the metadata group). Treat a renewal as always outstanding: renewals
+	// are so frequent that a healthy leader answers one long before the caller would consider the group stalled.
 	if c.lease.progress.sample(true) {
 		groups = append(groups, rpc.MetaGroup)
 	}

@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Link properties of an attach request. In addition, each limit in model.LimitFields has a property; see limitProperty.
+// Link properties with which a subscriber configures its subscription in an attach request. In addition, each limit in
+// model.LimitFields has a property; see limitProperty.
 const (
 	propertyPrefix       = "posthouse:"
 	PropertySubscription = amqp.Symbol("posthouse:subscription") // names the subscription, for clients with random container-ids
@@ -28,8 +29,8 @@ const (
 	// PropertyStartAdjusted explains in the attach response why PropertyStart differs from the requested start.
 	PropertyStartAdjusted = amqp.Symbol("posthouse:start-adjusted")
 
-	// These properties answer PropertyForward in the attach response, with the subscription's ID and whether the link has created
-	// the subscription.
+	// A forwarding rule reads a subscription in order to send its messages to another cluster. The attach response tells the rule
+	// the subscription's ID (propertyForwardBacklog), and whether this attach has created the subscription.
 	propertyForwardBacklog = amqp.Symbol("posthouse:forward-backlog")
 	propertyForwardCreated = amqp.Symbol("posthouse:forward-created")
 	// propertyForwardNotice reports the subscription's state to a forwarding rule, as an encoded model.Stamp.
@@ -39,15 +40,17 @@ const (
 // limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
 func limitProperty(f *model.LimitField) amqp.Symbol { return amqp.Symbol(propertyPrefix + f.Name) }
 
-// Properties that report a subscription's state, in flows and in the attach response.
+// Properties that report a subscription's state, in flow frames and in the attach response. A gap is a report that tells the
+// subscriber how many messages it has missed; subscriptionState describes the counts.
 const (
 	PropertyBacklogMessages = amqp.Symbol("posthouse:backlog-messages")
 	PropertyBacklogBytes    = amqp.Symbol("posthouse:backlog-bytes")
 	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // of the oldest message, in milliseconds
 	PropertyGapMessages     = amqp.Symbol("posthouse:gap-messages")
 	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
-	// PropertyGapPartitioned is the part of gap-total that bypassed the subscription during network partitions, as an upper
-	// bound. PropertyGapPartitionedUnknown is the number of nodes that have not yet reported their count.
+	// PropertyGapPartitioned is the part of gap-total that was lost in network partitions, because a partitioned router did not
+	// know of the subscription. The count is an upper bound. PropertyGapPartitionedUnknown is the number of nodes that have not
+	// yet reported their count.
 	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
 	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
 	// The cause of an unacknowledged gap of unknown size. The property is absent if there is no such gap.
@@ -185,7 +188,8 @@ func startOf(v any) (string, error) {
 	return start.String(), err
 }
 
-// openProperties returns the properties of the attach response that come from meta. The result may be nil.
+// openProperties returns the properties of the attach response that come from r, the answer of meta (the Raft group that finds or
+// creates the subscription). The result may be nil.
 func openProperties(options *linkOptions, r *pb.OpenResponse) map[amqp.Symbol]any {
 	start := startProperties(options.start, r)
 	if options.forwarder == 0 {
@@ -309,7 +313,7 @@ type subscriptionState struct {
 	StartAdjusted   bool
 	Shared          bool
 	Address         string       // the subscription's current address if an operator has edited it; otherwise empty
-	StoredAddresses string       // covers the addresses of messages from before an edit, while those may still be delivered
+	StoredAddresses string       // covers the addresses from before an edit, as long as their messages may still be delivered
 	Notice          *model.Stamp // the state to report to a forwarding rule; nil for any other link
 }
 

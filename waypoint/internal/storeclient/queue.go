@@ -19,10 +19,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// queueOpener asks meta to open a queue, which creates the queue on first use, and caches the responses. Publishers and receivers
-// use a successful response differently:
-//   - A publisher ignores the response, and waits until the router's address table lists the queue. The publish then has the same
-//     guarantee as a publish to any other durable address.
+// queueOpener asks meta (the Raft group that holds the subscriptions and the policy) to open queues, and caches the responses.
+// Meta creates a queue on first use. Publishers and receivers use a successful response differently:
+//   - A publisher ignores the response, and waits until the queue appears in the address table, which is the router's copy of
+//     the durable addresses. The publish then has the same guarantee as a publish to any other durable address.
 //   - A receiver takes the ID of the queue's subscription from the response.
 type queueOpener struct {
 	mu      sync.Mutex
@@ -81,7 +81,8 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
-	// Bound the pending calls. A user who has more than half of maxQueueCalls may not take the last tenth.
+	// Bound the pending calls. To leave room for other users, a user who has more than half of maxQueueCalls may not take the
+	// last tenth.
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
@@ -133,8 +134,8 @@ func (c *Client) runQueueCall(call *queueCall) {
 	c.onAdmission.call()
 }
 
-// requestQueue asks meta to open the queue, and retries until meta responds or the router is partitioned. Publishers wait
-// meanwhile.
+// requestQueue asks meta to open the queue, and retries until meta responds or the router is partitioned (has no lease from
+// meta). Publishers wait meanwhile.
 func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 	for {
 		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
@@ -252,7 +253,7 @@ func (c *Client) notifyQueues(added []string) {
 }
 
 // openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such links, so
-// the router assigns the link's generation.
+// the router assigns the link's generation, the number that distinguishes the links of one subscription.
 func (s *subscription) openQueueLink(ctx context.Context) error {
 	if s.options.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
@@ -295,8 +296,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	return nil
 }
 
-// mayReuse reports whether a new link may use a cached response. The queue must be neither bound nor exclusive, and must still be
-// in the same shard. If the queue has since been removed, the shard will say so.
+// mayReuse reports whether a new link may use a cached response. The queue must be neither bound (see openBoundLink) nor
+// exclusive, and must still be in the same shard. If the queue has since been removed, the shard will say so.
 func (s *subscription) mayReuse(cached *pb.OpenQueueResponse) bool {
 	t := s.client.lease.table.Load()
 	address := s.req.Source.Address
@@ -324,8 +325,9 @@ func (s *subscription) checkSameShard(shard uint32) error {
 	return amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed and has moved to another shard; attach again", s.req.Source.Address)
 }
 
-// openBoundLink attaches a receiver to a bound queue, which is opened by name like a shared subscription. The user must also be
-// allowed to receive from the addresses of the bindings (G13).
+// openBoundLink attaches a receiver to a bound queue, which is a queue that a client has bound to exchanges, as in RabbitMQ. Such
+// a queue is opened by name, like a shared subscription. The user must also be allowed to receive from the addresses of the
+// bindings (G13).
 func (s *subscription) openBoundLink(ctx context.Context, name string) error {
 	if s.shard != nil {
 		// The link has started over, and already belongs to a shard. The bound queue may be in another shard, to which the link

@@ -15,8 +15,9 @@ const (
 	recordsPerCharge = 64
 )
 
-// recordAccount charges a user for the records of unsettled deliveries (G7, G15). Records need a bound of their own, because a
-// record remains after the payload has been written to the client, and max-in-flight bounds the records of only one link.
+// recordAccount charges a user for the records of unsettled deliveries, so that consumers that never settle can neither exhaust
+// the node's memory (G7) nor starve other users (G15). Records need a bound of their own, because a record remains after the
+// payload has been written to the client, and max-in-flight bounds the records of only one link.
 //
 // The user is short of memory when the records exceed the user's allowance and the router has no memory to spare. For example, an
 // allowance of 8 MiB holds 16,384 records. During a shortage, each of the user's links gets a message only while the link has no
@@ -40,8 +41,8 @@ type recordAccount struct {
 func (a *recordAccount) add(n int64) {
 	after := a.count.Add(n)
 	if before := after - n; before/recordsPerCharge != after/recordsPerCharge {
-		// Leave the recheck of a shortage to Client.watchMemory. A recheck here could end and restart the shortage every few
-		// outcomes, and each change updates the credit of all the user's links.
+		// Do not ask here whether the router has memory to spare again; Client.watchMemory does that. Asking here could end and
+		// restart the shortage every few outcomes, and each change updates the credit of all the user's links.
 		a.balance(false)
 	}
 }

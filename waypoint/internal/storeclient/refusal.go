@@ -79,8 +79,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnwanted && r.Subscription != "":
-		// This description and the next are worded for a broker rule. A forwarding rule can get the same refusal, but supplies
-		// its own text.
+		// This description and the next are worded for a broker rule, which moves messages here from an external broker. A
+		// forwarding rule (between two Posthouse clusters) can get the same refusal, but supplies its own text.
 		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
 			"or add a subscription or a receiver that takes it", r.Subscription)
 	case reason == model.ReasonUnwanted:
@@ -133,7 +133,8 @@ func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *
 }
 
 var (
-	// errNoQuorum rejects a publish to a possibly durable address while the router has not reached meta.
+	// errNoQuorum rejects a publish or a transaction that needs the store while the store cannot be reached. That includes a
+	// publish to an address that may be durable, before meta (the Raft group for metadata) has sent the address table.
 	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
 	// errQueueRemoved rejects a publish to an address whose queue was removed recently; see tombstoneInterest.
 	errQueueRemoved = &amqp.Error{

@@ -13,13 +13,15 @@ import (
 // maxOutcomeItems bounds the items in one Outcome message.
 const maxOutcomeItems = 1000
 
-// leaderSession is the state that a link has exchanged with the leader in one session. It is guarded by subscription.mu.
+// leaderSession records what a consumer's link has exchanged with the shard's leader in one rpc.Session (a session between nodes,
+// not an AMQP session). In each new session, for example after a leader change, the link must attach again. It is guarded by
+// subscription.mu.
 type leaderSession struct {
 	session *rpc.Session // the session with the shard's leader in which the link has attached, or nil
 
 	used       uint64 // the credit that the leader has used
 	allowed    uint64 // the last credit limit sent to the leader
-	announced  uint64 // the last consumerCredit.deferred sent to the leader
+	announced  uint64 // the credit withheld for lack of memory (consumerCredit.deferred), as last reported to the leader
 	draining   bool   // the last drain flag sent to the leader
 	detachSent bool
 
@@ -47,13 +49,14 @@ func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasCha
 	return hasChanged
 }
 
-// send sends the link's pending messages to the leader: attach, outcomes, detach, tail fetches and credit. It ends the link
-// instead if the shard has been recovered since the link first attached. Only the shard's goroutine calls send.
+// send sends the link's pending messages to the leader: attach, outcomes, detach, requests for the rest (tail) of large messages,
+// and credit. recovery is the ID of the shard's last disaster recovery. If that ID has changed since the link first attached,
+// send ends the link instead, because the shard may reuse sequence numbers. Only the shard's goroutine calls send.
 func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
 	if s.phase == opening || s.phase == finished {
-		// Since this call was scheduled, the link has ended or has gone back to asking meta (reopenLocked), so there is nothing
-		// to send.
+		// Since this call was scheduled, the link has ended or is asking the meta leader to open the subscription again
+		// (reopenLocked), so there is nothing to send.
 		s.mu.Unlock()
 		return
 	}

@@ -16,8 +16,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// shard is the client's connection to one shard. It owns the publish stream, the uploads of large messages, and the subscriber
-// links whose subscriptions are in that shard.
+// shard is the client's connection to the leader of one shard. It owns the publish stream (the numbered publishes that await the
+// leader's answer), the uploads of large messages, and the subscriber links whose subscriptions are in that shard. Each link is a
+// value of the type subscription.
 //
 // Callers do not queue messages or callbacks. They change state and mark the link (markDirty, markReady). The shard's goroutine
 // works in rounds, called steps, and each step turns all marked state into messages and callbacks. Work is therefore batched
@@ -58,8 +59,9 @@ type shard struct {
 	pressure         rpc.Pressure               // the shard's shortage of disk space or memory, as reported by the leader
 	window           deliveryWindow
 	uploads          []*upload
-	// uploadHeadBytes is the total size of the heads that wait for their tails to be uploaded. These heads have their own bound,
-	// so that slow publishers of large messages do not fill the stream.
+	// A large message is split into a head, which is published, and a tail, which is uploaded first. uploadHeadBytes is the total
+	// size of the heads that wait for their tails. These heads have their own bound, so that slow publishers of large messages do
+	// not fill the stream.
 	uploadHeadBytes int64
 	endedUploads    []*upload                  // ended uploads, whose buffers the shard's goroutine must still free
 	uploaded        []*upload                  // complete uploads that wait for their transactions to end
@@ -221,8 +223,8 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
-		// End any drain locally, because no leader will answer the drain soon, and the consumer may be blocked waiting for the
-		// answer.
+		// Complete any AMQP drain (a consumer's request to use up its credit now) locally, because no leader will answer the
+		// drain soon, and the consumer may be blocked waiting for the answer.
 		for _, sub := range dirty {
 			sub.abandonDrain()
 		}

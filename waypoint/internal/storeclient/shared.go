@@ -22,7 +22,8 @@ func (s *subscription) identity() *pb.Identity {
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
 	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
-		// Use the link name as it is. Its "|" syntax applies only to a shared or global subscription that no link property names.
+		// Use the link name as it is, because PropertySubscription supplies the name, or the subscription is neither shared nor
+		// global.
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -43,8 +44,9 @@ func (s *subscription) isShared() bool { return s.req.Shared || s.state.Shared }
 // removesShared reports whether the detach e should remove the link's shared subscription, provided that no other link is left.
 func (s *subscription) removesShared(e store.DetachInfo) bool {
 	if s.req.Volatile {
-		// A volatile subscription is removed, except after an abnormal detach of the link. The link may then belong to an edge
-		// router, whose client is about to attach again through another router.
+		// A volatile subscription is removed, unless the link was detached abnormally, for example with an error. Such a link may
+		// belong to an edge router, whose client is about to attach again through another router, and still needs the
+		// subscription.
 		return !e.Abnormal || e.Event != store.LinkDetach
 	}
 	return s.unsubscribes(e)

@@ -10,7 +10,8 @@ import (
 
 // Status is a snapshot of a client's state, for health checks and metrics.
 type Status struct {
-	// Mode is the state of the router's lease: "starting", "leased", "waking" (after the process was suspended) or "partitioned".
+	// Mode is the state of the router's lease from meta (the metadata group), which tells the router which addresses are durable:
+	// "starting", "leased", "waking" (after the process was suspended) or "partitioned" (no lease).
 	Mode        string
 	Partitioned bool
 	Lease       time.Duration // remaining time; 0 without a lease
@@ -21,7 +22,8 @@ type Status struct {
 	Shards               []ShardStatus
 }
 
-// ShardStatus is the state of the client's connection to one shard.
+// ShardStatus is the state of the client's connection to one shard. Stream, Bytes and Full describe the publishStream, which
+// queues this router's publishes to the shard: its ID, its size, and whether it has reached its bound.
 type ShardStatus struct {
 	Shard      uint32
 	Leader     string // the connected leader's node, or ""
@@ -93,7 +95,8 @@ func (s *subscription) isDetaching() bool {
 	return s.phase == deleting || s.phase == detaching
 }
 
-// linksOf returns a subscription's links up to and including generation gen.
+// linksOf returns the links of subscription id whose generation (the number that distinguishes a subscription's links) is at most
+// gen.
 func (s *shard) linksOf(id, gen uint64) []*subscription {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -9,7 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether the shard is stopped.
+// A shard that is stored on only some members can lose its quorum while the rest of the cluster keeps working. After 5 s without
+// a leader, such a shard counts as stopped (rpc.ShardWatch). This file makes work for a stopped shard fail at once, instead of
+// waiting for a leader.
+
+// stopCheckInterval is how often the client asks rpc.ShardWatch whether a shard is stopped, while there is no session with the
+// shard's leader.
 const stopCheckInterval = 250 * time.Millisecond
 
 // stop fails all pending publishes to a stopped shard, and makes admit reject new publishes until a session opens. If the

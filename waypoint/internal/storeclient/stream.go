@@ -16,8 +16,8 @@ import (
 )
 
 // publishStream is the ordered sequence of durable publishes from this router to one shard. The publishes are numbered so that a
-// leader change neither loses nor duplicates a message. The stream only keeps state. Its shard does the locking, sends the
-// publishes, and passes the results to the receipts.
+// leader change neither loses nor duplicates a message. The stream only keeps state. The type shard, which owns the stream, does
+// the locking, sends the publishes, and passes each result to the publish's callback (store.Receipt).
 //
 // Each publish is an entry of a queue, and gets its number when first sent. From the front, the queue holds:
 //  1. Canceled entries, which have timed out and keep only their numbers.
@@ -44,8 +44,8 @@ type publishStream struct {
 	lastUpload     uint64 // the highest ID assigned to an upload
 	uploadsChanged bool   // the leader must be sent the list of active uploads, so that it discards the others
 
-	// The shard keeps each refusal until the client acknowledges it. ackRefusals is the entry number up to which the client must
-	// do that next, or 0.
+	// The shard remembers each publish that it has refused, so that a new leader can repeat the refusal in its Welcome.
+	// ackRefusals is the entry number up to which the client must next tell the shard to forget the refusals, or 0.
 	ackRefusals uint64
 
 	results []completion // receipts to call after unlocking
@@ -214,8 +214,9 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	for ps.numbered > 0 && ps.first() <= w.LastSeq {
 		refusal := refused[ps.first()]
 		if refusal == nil && ps.at(0).hasReceiver {
-			// An external broker must not delete a message that no subscription has stored. The client cannot tell whether one
-			// has, so report Unmatched. The broker then keeps the message unless a non-durable receiver accepts it.
+			// The message comes from an external broker, which would delete its own copy after the result Committed. The Welcome
+			// does not say whether any subscription has stored the message, so report Unmatched. The broker then keeps the
+			// message unless a non-durable receiver accepts it.
 			ps.pop(store.Result{Kind: store.Unmatched}, 0)
 			continue
 		}

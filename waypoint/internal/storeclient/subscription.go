@@ -22,7 +22,9 @@ import (
 //  3. The consumer gives an outcome, which is sent to the leader.
 //  4. The leader reports the outcome as committed, and the delivery leaves unacked.
 //
-// The link reports all of unacked to each new leader, which makes a leader change invisible to the consumer.
+// "The leader" is the leader of the shard that stores the subscription, and "the consumer" is the router's code that serves the
+// AMQP client (store.Consumer). A session is the exchange with one leader (rpc.Session), not an AMQP session. The link reports
+// all of unacked to each new leader, which makes a leader change invisible to the consumer.
 type subscription struct {
 	// This group of fields never changes.
 	client   *Client
@@ -114,8 +116,9 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.deliveries.add(d)
 	s.countRecords()
 	s.deliveries.parked.remove(m.Seq)
-	// A link on probation may hold only one delivery, apart from the held copies described below. A second delivery can still
-	// arrive if the leader sent it before losing its credit.
+	// After the consumer has exceeded the ack-timeout, the link is on probation (see ack_timeout.go): it may hold only one
+	// delivery, not counting heldCopies, which the consumer never sees. A second delivery can still arrive if the leader sent it
+	// before the link withdrew the leader's credit.
 	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
@@ -124,8 +127,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	}
 	if s.ackTimeout.isProbing() && slices.Contains(s.ackTimeout.ignoredSeqs, d.seq) {
-		// The link is probing: after an ack-timeout, it tests whether the consumer settles a different message. The consumer has
-		// already let this message time out, so hold the copy here without delivering it. If the link released the copy, the
+		// The consumer has already let this message time out, and the link is now testing (probing) whether the consumer settles
+		// a different message. So keep this new copy in heldCopies without delivering it. If the link released the copy, the
 		// leader would resend the same message instead of the next.
 		d.msg = nil
 		s.ackTimeout.heldCopies = append(s.ackTimeout.heldCopies, d)
@@ -245,7 +248,8 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 			// must also learn not to send the message to this link.
 			s.deliveries.parked.add(d.seq)
 		}
-		// If the consumer accepted a report of partition loss with d, tell meta.
+		// d may have carried a report of partition loss: messages that a router without a lease did not store for this
+		// subscription. If the consumer accepted that report, tell meta.
 		s.ackLoss(d)
 		if s.phase == attached && d.delivered {
 			*report = append(*report, s.handle(d))

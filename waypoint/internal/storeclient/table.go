@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// addressTable is an immutable snapshot of the durable addresses, the policy and the shard map. Meta numbers the versions of this
-// state, and each version is called an epoch.
+// addressTable tells a router whether a publish must be stored, and in which shard. The table is an immutable snapshot of the
+// durable addresses (those with a queue or a durable subscription), the policy and the shard map. Meta, the Raft group that holds
+// the cluster's metadata, numbers the versions of this state, and each version is called an epoch.
 //
 // Every update creates a new table. To avoid copying all addresses each time, the addresses are split into a base map, which
 // successive tables share, and a small map of changes, which is copied. When the changes grow too large, they are merged into a
@@ -35,8 +36,9 @@ type addressTable struct {
 // interest is the reason why the table lists an address, for example because the address has a queue. The values are persisted,
 // and so must not change.
 //
-// A value above boundInterest is a more precise form of subscriptionInterest. It is an rpc.Subscribers value, which either
-// identifies the address's only durable subscription, or says that it has none. Histories, for example, do not count.
+// A value above boundInterest is an rpc.Subscribers value. Like subscriptionInterest, it means that the address's messages are
+// stored. In addition, it either identifies the address's only durable subscription, or says that there is none, as when the
+// messages are stored only for replay.
 type interest uint32
 
 const (
@@ -44,7 +46,7 @@ const (
 	subscriptionInterest          // the address or pattern has a durable subscription
 	queueInterest                 // the address has a queue
 	tombstoneInterest             // the address's queue was removed recently, so publishes are rejected
-	boundInterest                 // the address names a bound queue, which has consumers but rejects publishes
+	boundInterest                 // the address names a queue that is fed by exchanges, so publishes to it are rejected
 )
 
 func (t *addressTable) interest(address string) interest {

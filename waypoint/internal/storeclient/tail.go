@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// deliveryTail is the store.DeliveryTail of a large delivery: the part of the message that the leader did not send with the
-// delivery. The tail is fetched in chunks as the consumer reads and as memory allows. A chunk counts against the delivery memory
-// from the moment it is requested. subscription.mu guards all fields.
+// deliveryTail is the store.DeliveryTail of a large delivery: the part of the message that the shard's leader did not send with
+// the delivery. The tail is fetched in chunks as the consumer reads, so that the router need not hold the whole message. A chunk
+// counts against the node's memory limit for deliveries (deliveryMemory) from the moment it is requested. subscription.mu guards
+// all fields.
 type deliveryTail struct {
 	delivery      *delivery
 	size          uint64
@@ -155,7 +156,7 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 	s.deliveries.tails = left
 }
 
-// cancelFetches forgets the outstanding fetches, so that a new session repeats them.
+// cancelFetches forgets the outstanding fetches, so that the next session with the leader repeats them.
 func (l *linkDeliveries) cancelFetches() {
 	for _, f := range l.tails {
 		f.cancelFetch()

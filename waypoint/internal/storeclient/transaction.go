@@ -20,9 +20,9 @@ import (
 )
 
 // A transaction has one part for each shard that it involves. The part holds the transaction's publishes and outcomes for that
-// shard. A part is an entry of the shard's publish stream, so the part follows the router's earlier publishes, survives leader
-// changes, and takes effect at most once. The tail of a large message (all but its start) is uploaded first, and the part refers
-// to the upload.
+// shard. The client sends a part on the shard's publish stream, the ordered sequence of all of this router's publishes to that
+// shard. Like any publish, the part therefore follows the router's earlier publishes, survives leader changes, and takes effect
+// at most once. The tail of a large message (all but its start) is uploaded first, and the part refers to the upload.
 //
 // A single part commits by itself. Several parts need a two-phase commit, in which one shard, the decider, records whether the
 // transaction commits (see ../leader/DESIGN.md). For example, with 10 KiB for shard 1 and 2 KiB each for shards 2 and 3:
@@ -36,8 +36,9 @@ const (
 	// maxRejectionBytes bounds the total size of the errors in a transaction's rejected outcomes. Each error is shortened to an
 	// equal share.
 	maxRejectionBytes = 256 << 10
-	// minRejectionShare is the smallest share, which still holds an error condition and a line of text. A transaction with very
-	// many rejections uses up maxRejectionBytes even with this share, after about 1,400 long errors. Further errors are omitted.
+	// minRejectionShare is the smallest share, which still holds an error condition and a line of text. With very many
+	// rejections, these shares add up to more than maxRejectionBytes. The errors that no longer fit, after about 1,400 long ones,
+	// are omitted.
 	minRejectionShare = 256
 )
 
@@ -154,8 +155,8 @@ func (t *transaction) uploadTails() *amqp.Error {
 // sendParts commits the parts, and completes the transaction.
 func (t *transaction) sendParts() {
 	c := t.client
-	// Sort the largest part first, to make its shard the decider. The decider writes its payloads once, whereas every other shard
-	// writes them twice.
+	// Sort the largest part first, to make its shard the decider. That saves the most I/O: the decider writes its payloads once,
+	// whereas every other shard writes them twice, to prepare and to commit.
 	parts := slices.SortedFunc(maps.Values(t.parts), func(a, b *transactionPart) int {
 		return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.shard.id, b.shard.id))
 	})

@@ -18,8 +18,8 @@ import (
 // whole message. For example, a tail of 10 MiB takes at least 40 parts of 256 KiB, of which at most 8 (2 MiB) are in memory at a
 // time.
 //
-// Once all parts are committed, the head enters the publish stream like any other publish. Until then the publish has no sequence
-// number, so a failure always means that the message is not stored.
+// Once all parts are committed, the head enters the publish stream (this router's numbered publishes to the shard) like any other
+// publish. Until then the publish has no sequence number, so a failure always means that the message is not stored.
 //
 // For a message in a transaction, the head travels with the transaction instead. The finished upload waits in shard.uploaded
 // until the transaction ends.
@@ -84,7 +84,8 @@ func (s *shard) addUpload(u *upload) {
 // expireUploads rejects the uploads that have waited too long for a leader, and returns when the next upload would time out. If
 // an upload was abandoned, expireUploads also sends the list of active uploads, so that the leader discards all others.
 //
-// shard.step must call expireUploads before sending anything else. The caller holds s.mu.
+// session is nil while there is no leader to send to. shard.step must call expireUploads before sending anything else. The caller
+// holds s.mu.
 func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
 	for _, u := range slices.Clone(s.uploads) {
 		since := u.lastProgress
@@ -338,8 +339,9 @@ func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	return nil
 }
 
-// resumeUploads continues each upload in a new session, from the first uncommitted part. If the stream has expired, an upload
-// restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
+// resumeUploads continues each upload in a new session, from the first uncommitted part. If the publish stream has expired
+// meanwhile, the committed parts are gone. An upload then restarts if all its bytes are still in memory, and is rejected
+// otherwise. The caller holds s.mu.
 func (s *shard) resumeUploads() {
 	for _, u := range slices.Clone(s.uploads) {
 		u.sent = 0

@@ -14,8 +14,9 @@ var errTailClosed = errors.New("the delivery has ended")
 // partBuffers recycles the buffers of upload parts.
 var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte) }}
 
-// uploadBudget bounds the memory of all uploads, counted in parts. A node sets Config.UploadBytes to 2 MiB, which is 8 parts. If
-// an upload cannot get a part, its tail is not read, which blocks the publisher.
+// uploadBudget bounds the memory that this router uses to upload large messages to the shards. The tail of a large message (all
+// but its first bytes) is uploaded in parts of up to 256 KiB, and the budget counts these parts. A node sets Config.UploadBytes
+// to 2 MiB, which is 8 parts. An upload that cannot get a part stops reading its message, which blocks the publisher.
 type uploadBudget struct {
 	used        atomic.Int64
 	total       int64
@@ -23,7 +24,7 @@ type uploadBudget struct {
 	onAvailable func()      // must not block
 }
 
-// scarce reports whether half of the budget is used, which limits each upload to one part.
+// scarce reports whether at least half of the budget is used. Each upload may then hold only one part.
 func (b *uploadBudget) scarce() bool { return b.used.Load() >= b.total/2 }
 
 func (b *uploadBudget) acquire() bool {
@@ -31,8 +32,8 @@ func (b *uploadBudget) acquire() bool {
 		return true
 	}
 	b.wanted.Store(true)
-	// Undo the Add through release. If other parts were freed just before wanted was set, this call makes up for the missed
-	// onAvailable.
+	// Undo the Add by calling release, which also closes a race. If other uploads freed parts between the Add and the Store
+	// above, they saw wanted unset and did not call onAvailable. This release then calls it.
 	b.release()
 	return false
 }

@@ -5,8 +5,9 @@ import (
 	"sync"
 )
 
-// userWorkers runs the jobs that call meta, on a bounded number of goroutines for each user. Further jobs wait in order. The
-// requests of a user who floods meta therefore queue at the router, which leaves meta's capacity to other users (G15).
+// userWorkers runs the jobs that send requests to meta (the Raft group that manages subscriptions), on a bounded number of
+// goroutines for each user. Further jobs wait in order. The requests of a user who floods meta therefore queue at the router,
+// which leaves meta's capacity to other users (G15).
 type userWorkers struct {
 	limit int               // goroutines per user
 	spawn func(func()) bool // starts a goroutine, or returns false if the client is closed (Client.spawn)

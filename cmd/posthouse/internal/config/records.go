@@ -9,6 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
+// This file parses the settings that are lists, such as listeners and policies. A record is one element of such a list, as a map
+// from field name to text: "cert=b.crt,key=b.key" is a record with two fields. table.list registers the add functions.
+
 func (c *Config) addCertificate(r map[string]string) error {
 	if r["cert"] == "" || r["key"] == "" {
 		return fmt.Errorf("a certificate needs its key, for example cert=b.crt,key=b.key")

@@ -58,8 +58,9 @@ func (a *Auth) AdminVerifier() (v *auth.Verifier, err error) {
 }
 
 // TrustedRouters returns the names of the routers that this node trusts as cluster members (auth.Config.Members). Without
-// cluster.tls the result is nil, which means that all routers are trusted. On a member, the result has only the node's own name,
-// because the other names come from the cluster's member list.
+// cluster.tls the result is nil, which means that all routers are trusted. On a member (a node that runs the store, c.Waypoint),
+// the result has only the node's own name, because the other names come from the cluster's member list. A node that runs only a
+// router trusts the names in cluster.members.
 func (c *Config) TrustedRouters() []string {
 	switch {
 	case !c.Cluster.TLS.Enabled():

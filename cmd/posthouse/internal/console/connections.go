@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// maxStalled bounds the stalled connections or links that are moved to the top of a list's first page.
+// maxStalled bounds the stalled connections or links that are moved to the top of a list's first page. A link is stalled if it
+// has work but makes no progress, and a connection is stalled if one of its links is.
 const maxStalled = 100
 
 // filter returns the filters and the page that the URL selects.

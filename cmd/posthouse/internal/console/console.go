@@ -84,7 +84,8 @@ var templates = sync.OnceValue(func() *template.Template {
 type console struct {
 	Config
 	sessions *sessions
-	// exchanges limits the concurrent calls that redeem a sign-on code at an issuer. Browsers take turns by IP address.
+	// exchanges limits the concurrent calls to an identity provider (an issuer) that exchange a single sign-on code for a token.
+	// Waiting browsers take turns by IP address.
 	exchanges *account.Slots
 }
 

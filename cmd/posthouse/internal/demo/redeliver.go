@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// redeliver recovers the messages that the subscription with the small limit has dropped. The messages do not fit within the
-// limit all at once, so a subscriber drains the backlog while the redelivery runs.
+// redeliver is the demo's step that gets dropped messages back. The subscription named by the constant limited holds at most
+// limitedMaxMessages, and has dropped the excess. The dropped messages do not fit within that limit all at once, so a subscriber
+// drains the backlog while the redelivery refills it.
 func (d *demo) redeliver(ctx context.Context) error {
 	d.printf("Getting the dropped messages back, as `posthouse subscription redeliver %s --follow` does", limited)
 	n := d.otherNode()

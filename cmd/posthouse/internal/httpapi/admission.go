@@ -29,7 +29,7 @@ const (
 // costly requests. A request that gets no slot within requestTimeout (15 s) fails with admin.ErrLimitExceeded.
 //
 // Waiting requests need no limit here, because the node limits its connections. To make room for a new connection, the node may
-// evict (close) the connection of a waiting request, but not of a running request.
+// evict (close) the connection of a waiting request. admission.protect exempts the connection of a running request.
 type admission struct {
 	slots       account.Slots
 	costlySlots account.Slots // a costly request needs a slot here first, and then one in slots

@@ -89,7 +89,8 @@ func (s *server) logIn(login *auth.Login, r *http.Request) (err error) {
 	return err
 }
 
-// logInWithJWT checks an issuer's token. user chooses among the users that the token matches, and may be empty.
+// logInWithJWT checks a token from an identity provider (an issuer). user chooses among the users that the token matches, and may
+// be empty.
 func logInWithJWT(login *auth.Login, r *http.Request, user, token string) error {
 	if r.TLS == nil {
 		return login.Finish(auth.ErrJWTNeedsTLS)
@@ -136,10 +137,11 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 		s.guard.Denied(c.actor, err, attrs...)
 	case level <= auth.Monitor:
 	case c.permissions.Level < level && !c.permissions.MayBackUp():
-		// The caller is an owner (see ownerRoute), or a monitor making a dry run. Do not record an owner's reads: the owner could
-		// consume those messages anyway, and any user could fill the log. redeliverOwn records an owner's only write.
+		// The caller lacks the level but was not denied, so it is a user acting on its own subscriptions or queues (ownerRoute),
+		// or a monitor making a dry run. Record nothing: such a user could consume the messages that it reads anyway, and any
+		// user could otherwise fill the log. The only write that such a user can make is recorded by redeliverOwn.
 		//
-		// Backup users also lack the level, but must be recorded.
+		// Backup users also lack the level, but their requests must be recorded, so this case excludes them.
 	case err != nil:
 		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
 	default:

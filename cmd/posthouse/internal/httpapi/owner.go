@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ownerRoute is like route, but also lets users below the required level act on their own subscriptions and queues. The first
-// handler serves callers that have the level. The second serves everyone else, through a view of only what the caller owns.
+// ownerRoute is like route, but also lets users below the required level act on their own subscriptions and queues. The handler
+// all serves callers that have the level. The handler own serves everyone else, through a view of only what the caller owns.
 func ownerRoute[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	all func(context.Context, Request) (Response, error), own func(waypoint.OwnerView, context.Context, Request) (Response, error)) {
 	op.openToOwners = true
@@ -33,8 +33,9 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 // redeliverOwn redelivers one page of an owner's dropped messages, and writes an audit record. Such records are rate-limited,
 // because any user can cause them.
 //
-// Polling a full backlog for room is not recorded, because that would use up the rate limit. Any other empty result is recorded,
-// because it may come from an internal retry whose first attempt did redeliver messages.
+// A call that redelivered nothing because the backlog is full is not recorded, because a caller that polls for room would use up
+// the rate limit. Any other call that reports 0 messages is recorded: the result may come from an internal retry whose first
+// attempt did redeliver messages.
 func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req admin.RedeliverRequest) (admin.RedeliverPage, error) {
 	page, err := view.Redeliver(ctx, req)
 	foundNoRoom := page.Full != "" && page.Messages == 0

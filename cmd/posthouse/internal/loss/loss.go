@@ -25,7 +25,8 @@ import (
 // than the preview showed.
 func ExceedsConfirmed(drops, confirmed uint64) bool { return drops > 2*confirmed }
 
-// PolicyDrops returns the number of messages that a new policy drops from backlogs and histories.
+// PolicyDrops returns the number of messages that a new policy drops from backlogs, and from histories (the messages that are
+// retained for replay).
 func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	for _, s := range p.Subscriptions {
 		drops += s.Drops
@@ -36,7 +37,8 @@ func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	return drops
 }
 
-// ofPurging describes the restorable deleted subscriptions that a new policy may purge, because they exceed their owners' caps.
+// ofPurging warns of deleted subscriptions that can still be restored, but that a new policy may erase for good, because the
+// policy's per-user caps leave their owners no room for them.
 func ofPurging(names []string) (losses []string) {
 	for _, name := range names {
 		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))
@@ -256,7 +258,8 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 	return m, nil
 }
 
-// checkOrigins records the original addresses to which the caller may not send. req must be a dry run.
+// checkOrigins checks the caller's permission to return dead letters to their origins, which requires the send permission on each
+// address that they were originally published to. It records a failure for each forbidden address. req must be a dry run.
 func (p *Requeue) checkOrigins(ctx context.Context, api *admin.Client, req admin.RequeueRequest, addresses map[string]bool) {
 	if caller, err := api.WhoAmI(ctx); err == nil && maySendAnywhere(caller) {
 		return
@@ -318,7 +321,8 @@ func sum(a, b admin.Amount) admin.Amount {
 	return admin.Amount{Messages: a.Messages + b.Messages, Bytes: a.Bytes + b.Bytes}
 }
 
-// OfBrokerRule describes the backlogs that a broker rule can cause to drop messages.
+// OfBrokerRule warns of the backlogs that a broker rule can overfill. Such a rule takes messages from an external broker, and
+// keeps doing so while any backlog of its address has room. Another backlog of the address may be full, and then drops messages.
 func OfBrokerRule(change admin.BrokerRuleChange) (losses []string) {
 	for _, b := range change.MayDrop {
 		losses = append(losses, fmt.Sprintf("lets the rule %s drop messages of %s (overflow %s), if that is full while another backlog "+
@@ -348,7 +352,8 @@ func OfResuming(s *admin.Subscription) string {
 	return "the backlog is still at its limit, so new messages will suspend it again and be dropped; consume it, or raise its limits"
 }
 
-// OfRedelivery returns an error that says what a redelivery has left out and what to do, or nil if the redelivery is complete.
+// OfRedelivery checks the result of a redelivery, which returns dropped messages to a subscription. The error says which messages
+// were left out and what to do, and is nil if the redelivery is complete.
 func OfRedelivery(r admin.Redelivery) error {
 	left := human.Plural(r.Remaining, "message")
 	switch {
@@ -372,7 +377,7 @@ func OfRedelivery(r admin.Redelivery) error {
 }
 
 // AndRecoverable returns a phrase such as " and 3 recoverable drops", to append to the description of a backlog that is lost
-// together with n recoverable messages. The result is "" if n is 0.
+// together with n dropped messages that could still have been redelivered. The result is "" if n is 0.
 func AndRecoverable(n uint64) string {
 	if n == 0 {
 		return ""

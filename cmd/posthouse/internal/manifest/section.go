@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// section describes one top-level key.
+// section describes one top-level key of a manifest file, such as "roles": the JSON Schema of its value, and how to read and
+// write that value as YAML.
 type section struct {
 	name   string
 	schema object
@@ -62,11 +63,12 @@ func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manif
 	return listOf(name, kind, doc, fields, add, func(m *admin.Manifest) []T { return *at(m) })
 }
 
-// listOf describes a section that is a list of entries. Its callbacks store one parsed entry in the manifest, and return all
-// entries for writing.
+// listOf describes a section that is a list of entries. add stores one parsed entry in the manifest, and all returns the entries
+// to write.
 //
-// File.entries must stay parallel to the section's slice in the manifest, because the cluster identifies a faulty entry by its
-// index (admin.Problem.Index). So add must return false if it does not append to that slice, as for a user with only caps.
+// add must report whether it has appended to the section's slice in the manifest. For example, a user entry without roles goes
+// only into the policy, not into Manifest.Users, so add returns false. The result keeps File.entries parallel to that slice,
+// which is necessary because the cluster identifies a faulty entry by its index (admin.Problem.Index).
 func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, T, *entry) bool, all func(*admin.Manifest) []T) section {
 	read := func(r *reader, whole *entry, value ast.Node) {
 		if value.Type() == ast.NullType {

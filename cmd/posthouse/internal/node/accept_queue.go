@@ -17,8 +17,8 @@ import (
 // slow or silent client does not hold up others.
 //
 // With 32 busy sockets (maxBusy), the listener is overloaded. It then begins only one handshake for every 4 sockets that stop
-// being busy (stepsPerHandshake). It never stops altogether, because an attacker could then lock out new clients by opening
-// thousands of silent sockets, and sending passwords on all of them at once.
+// being busy (stepsPerHandshake). If it stopped altogether, an attacker could lock out new clients by opening thousands of silent
+// sockets, and then making them all busy at once by sending passwords.
 //
 // The queue is fair among sources (the clients' IP addresses). All clients behind a proxy count as one source here, because the
 // PROXY header of a queued socket has not been read yet.
@@ -165,8 +165,8 @@ func (q *acceptQueue) full() bool {
 }
 
 func (q *acceptQueue) fullLocked() bool {
-	// The queue always has room for one socket. Beyond that, it may use only descriptors that the handshake pool (q.pool) can
-	// never need: those in excess of the pool's ceiling.
+	// The queue always has room for one socket. Further sockets borrow file descriptors from the same supply as q.pool, which
+	// holds the sockets that are in their handshake. The queue must leave enough for q.pool to reach its maximum size (ceiling).
 	return q.waiting.count > 0 && q.pool.descriptors() <= q.pool.ceiling
 }
 

@@ -19,9 +19,9 @@ import (
 // learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart, the node
 // therefore trusts added members and distrusts removed members, even if the setting cluster.members is out of date.
 //
-// A removed member may form a cluster of its own, which this node may follow by mistake. When the real cluster's list arrives,
-// the node must discard its cached users and addresses, because they would look newer than the real ones. So the node records
-// MustDiscardCache in the file, and reopens (ErrReopen).
+// A removed member may form a cluster of its own, which this node may follow by mistake. The node then caches that cluster's
+// users and addresses, which would look newer than the real cluster's. So when the real cluster's member list arrives, the node
+// records MustDiscardCache in the file, and reopens (ErrReopen) to discard the cache.
 type learnedMembers struct {
 	path             string
 	guard            *auth.Guard

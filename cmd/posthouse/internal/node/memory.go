@@ -77,9 +77,10 @@ func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
 	}
 }
 
-// expectedConnections returns how many client connections the open file limit must allow to avoid a warning. This is
-// amqp.max-connections. If that setting has its default, which grows with memory, the result is capped at the default for
-// memory.Standard. A large machine would otherwise warn about connections that the operator never asked for.
+// expectedConnections returns the number of client connections for which the open file limit must have room; a lower limit causes
+// a warning. The number is normally amqp.max-connections. But the default of that setting grows with memory, so unless the
+// operator has set it, the number is capped at the default for a node of the standard size (memory.Standard). A large machine
+// would otherwise warn about connections that the operator never asked for.
 func expectedConnections(cfg *config.Config) int {
 	if cfg.MaxConnectionsSet {
 		return cfg.AMQP.MaxConnections

@@ -225,9 +225,9 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	// Dead-letter queues must not chain. Test that only on a node without data, because the configured policy applies only to a
-	// new cluster. A node with data must still start, since earlier versions allowed chains. The function Check cannot tell
-	// whether the node has data, so it omits this test.
+	// Refuse a configured policy in which one dead-letter queue leads to another. Only a node without data checks this, because
+	// the configured policy applies only to a new cluster, and a node with data must still start: earlier versions allowed such
+	// chains. The function Check cannot tell whether the node has data, so it omits this test.
 	if isNew := len(n.store.Groups()) == 0; isNew {
 		if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 			return fmt.Errorf("policies: %w", err)
@@ -352,7 +352,8 @@ func (n *Node) Run(ctx context.Context) error {
 	return errors.Join(excluded, err, adminErr, metricsErr, webErr)
 }
 
-// drain closes the waypoint, which waits for pending outcomes to commit. The router calls it during shutdown.
+// drain closes the waypoint (the durable store), which waits for the consumers' pending outcomes to commit. The router calls it
+// during shutdown.
 func (n *Node) drain() {
 	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout/2)
 	defer cancel()

@@ -15,8 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// Recovery recovers a cluster from the data directory of a node that is not running. Call Preview, then Run. To include the data
-// of other surviving members, first call Export on each of them, and pass the files in Imports.
+// Recovery rebuilds a cluster that has lost its quorum for good. It makes the data directory of a surviving node, which must not
+// be running, the only member of a new cluster. Call Preview, then Run. To include the data of other surviving members, first
+// call Export on each of them, and pass the files in Imports.
 type Recovery struct {
 	Config  *config.Config
 	Log     *slog.Logger
@@ -119,7 +120,7 @@ func (p RecoveryPreview) missing() (groups []uint32) {
 // Run performs the recovery that p describes. The data of the groups that p shows as absent or damaged is lost, so the caller
 // must first get the operator's consent.
 func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.RecoveryReport, err error) {
-	if p.Damaged { // Discard the log, which would repeat the damage that the preview has reported.
+	if p.Damaged { // Silence the logger, which would only report the damage that the preview has already shown.
 		r.Log = slog.New(slog.DiscardHandler)
 	}
 	store, err := OpenStore(ctx, r.Config, r.Log, r.Fatal)
@@ -130,7 +131,8 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 	if id := store.Identity(); id.Replica != p.identity.Replica || id.Epoch != p.identity.Epoch {
 		return report, fmt.Errorf("%s has been used since it was checked; run the command again", r.Config.Data)
 	}
-	if p.Damaged { // Repeat the preview's scan to mark the damaged logs again. Opening the store does not find all damage.
+	// The preview marked the damaged Raft logs only in memory, and opening the store does not find all damage, so scan again.
+	if p.Damaged {
 		if err := r.verify(ctx, store); err != nil {
 			return report, err
 		}
@@ -162,7 +164,7 @@ func (r Recovery) config(store *storage.Store) waypoint.RecoveryConfig {
 
 // openReadOnly opens the directory so that all changes stay in memory.
 func (r Recovery) openReadOnly(ctx context.Context) (*storage.Store, error) {
-	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // no log, because the command reports any damage
+	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // no logging, because the command reports any damage
 	sc.DryRun = true
 	// Disable the timeout that closes an unused storage.Export. Recovery.Export may be blocked on a slow pipe, and in a dry run
 	// an open export pins no disk space.

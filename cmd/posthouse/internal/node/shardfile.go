@@ -16,8 +16,8 @@ import (
 // Export verifies the data directory, and writes the undamaged Raft groups to a shard export: a file that a Recovery on another
 // member can import. It changes nothing in the directory. version is recorded in the export's header.
 //
-// The callback must open the output file, and call the function that it is given to fill the file. The callback runs after a root
-// process has switched to the owner of the data directory (see OpenStore).
+// create must open the output file, and pass the file to write. If the process was started as root, it has already switched to
+// the user who owns the data directory when create runs (see OpenStore).
 func (r Recovery) Export(ctx context.Context, version string, create func(write func(io.Writer) error) error) (h backup.Header, err error) {
 	store, err := r.openReadOnly(ctx)
 	if err != nil {

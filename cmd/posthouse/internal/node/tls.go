@@ -81,8 +81,9 @@ func (n *Node) loadNodeCerts() (err error) {
 	return nil
 }
 
-// anyNode returns a wildcard that accepts every node's certificate. That is safe on the router ports, because the router checks
-// the peer's claimed name and grant after the TLS handshake.
+// anyNode returns a wildcard that accepts every node's certificate. That is safe on the router ports, because after the TLS
+// handshake the router checks the name that the peer claims, and that the peer is a member or has a grant. A grant (auth.Grant)
+// holds the permissions of a router that is not a cluster member.
 func anyNode() []string { return []string{"*"} }
 
 // secureTunnel implements router.Config.SecureTunnel.
@@ -201,8 +202,8 @@ func (c dialedRaftConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// verifyRaftPeer implements raft.Config.VerifyName. With TLS, it checks that the caller's certificate is valid for the node name
-// that the caller claims, and that this name may connect (membership.raftNames).
+// verifyRaftPeer implements raft.Config.VerifyName. With TLS, it checks that the certificate of the connecting node is valid for
+// the name that the node claims, and that this name may connect (membership.raftNames).
 func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
 	c, secure := nc.(abruptConn)
 	if !secure {

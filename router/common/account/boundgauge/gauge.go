@@ -1,5 +1,6 @@
-// Package boundgauge exports the usage of all shared bounds as one metric, so that a single alert covers every bound. The package
-// is separate from package account so that the Go clients do not depend on Prometheus.
+// Package boundgauge exports the usage of all shared bounds as one metric, so that a single alert covers every bound. A shared
+// bound limits how much of a resource, such as connections, all users together may hold. The package is separate from package
+// account so that the Go clients do not depend on Prometheus.
 package boundgauge
 
 import (

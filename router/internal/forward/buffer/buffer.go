@@ -1,10 +1,16 @@
-// Package buffer provides bounded lists for the copies of direct messages that wait for a receiver. It also divides the router's
-// message memory among the users (memory.go).
+// Package buffer holds direct messages (those that bypass the store) in memory while their receiver is not ready for them. Each
+// receiver has a bounded Buffer, with one entry, called a copy, for each message. The package also divides the router's message
+// memory among the users (memory.go).
 //
-// A copy is either paced or counted. A paced copy holds one unit of its publisher's credit, so credit bounds the paced copies.
-// Pacing ends, for example, when any subscriber takes the message (see package delivery), and the copy then becomes counted. A
-// counted copy counts against the buffer's Window, and is dropped if it does not fit. For example, if a faster subscriber takes
-// 30 messages that are paced in this buffer, and the Window has room for only 20 more copies, the next Sweep drops the last 10.
+// Publishers should slow down to the speed of the fastest subscriber, but one slow subscriber must not hold up the others. A copy
+// is therefore in one of two states:
+//
+//   - A paced copy holds one unit of its publisher's link credit. That slows the publisher down, and bounds the number of paced
+//     copies. Pacing ends, for example, when any subscriber takes the message (see package delivery).
+//   - A counted copy is a copy that is not paced. It counts against the buffer's Window, and is dropped if it does not fit.
+//
+// For example, if a faster subscriber takes 30 messages that are paced in this buffer, and the Window has room for only 20 more
+// copies, the next Sweep drops the last 10.
 //
 // A Buffer has no lock and no goroutine. The buffer's owner decides which copies are paced, and when copies are sent.
 //
@@ -122,8 +128,8 @@ func (q *Buffer) IsMoving(now time.Time) bool {
 }
 
 // minCopies is how many large messages fit into a client's window, whatever their size. With room for only one or two, a
-// subscriber would lose messages whenever another subscriber is slightly ahead. NewCopy therefore understates their size, unless
-// memory is under pressure or the user holds a third of it.
+// subscriber would lose messages whenever another subscriber is slightly ahead. NewCopy therefore understates the size of a large
+// message, unless memory is under pressure or the user already holds a third of the router's message memory.
 const minCopies = 8
 
 // NewCopy returns a copy of d with the next Seq. The caller sends the copy at once or passes it to Add.
@@ -147,7 +153,7 @@ func (q *Buffer) Fits(c *Copy, divisor int) bool {
 }
 
 // Add appends c, or drops c if there is no room. c.Paced requests pacing, but c becomes a counted copy if the delivery's pacing
-// has already ended. An idle receiver, one that is not active, may use fewer slots; see UserMemory.SlotsExhausted.
+// has already ended. idle says that the receiver is not active, which lowers its limit on slots; see UserMemory.SlotsExhausted.
 func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	// Credit bounds the paced copies of each publisher, but not their total over many publishers. So when memory is low, a
 	// client's paced copies are limited to Window.Bytes as well.

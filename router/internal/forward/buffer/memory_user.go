@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// UserMemory is one user's view of the message memory. Without logins, all clients share one UserMemory.
+// UserMemory tracks how much of the router's message memory one user holds, so that a shortage slows down the user who holds most
+// of the memory. Without logins, all clients share one UserMemory.
 type UserMemory struct {
 	*endpoint.Budget
 	monitor      *MemoryMonitor
@@ -50,9 +51,11 @@ func (u *UserMemory) ChargeSlots(n int64) {
 	u.Charge(n)
 }
 
-// SlotsExhausted reports whether a subscriber has run out of buffer slots. The subscriber may then buffer only paced copies,
-// which hold their publisher's credit and are bounded by that credit. A subscriber that is not active runs out as soon as its
-// user holds half of the slot quota, which leaves the rest to active subscribers.
+// SlotsExhausted reports whether a subscriber has run out of buffer slots. The subscriber may then buffer only messages that
+// still hold a unit of their publisher's credit (Copy.Paced), because the credit bounds their number.
+//
+// active says that the subscriber has recently taken or settled a message. An idle subscriber runs out as soon as its user holds
+// half of the slot quota, which leaves the rest to active subscribers.
 func (u *UserMemory) SlotsExhausted(active bool) bool {
 	if !active && u.slots.held.Load() >= u.slots.of.limit/2 {
 		return true
@@ -102,8 +105,8 @@ func (s *Share) Add(n int64) {
 // Held returns the bytes that the user holds.
 func (s *Share) Held() int64 { return s.held.Load() }
 
-// Fits reports whether the user may take n more bytes. A user who would hold more than half of the quota may not take the last
-// tenth.
+// Fits reports whether the user may take n more bytes. To leave room for other users, a user who would hold more than half of the
+// quota may not take the last tenth.
 func (s *Share) Fits(n int64) bool {
 	claim := account.Claim{
 		User: s.user, Amount: uint64(n), Held: uint64(s.held.Load()), Total: uint64(s.of.used.Load()), Bound: uint64(s.of.limit),

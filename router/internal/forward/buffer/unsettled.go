@@ -8,8 +8,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// Unsettled is a copy that was sent to a client, which may still give the copy back. The owner must eventually call Return or
-// Forget.
+// Unsettled is a Copy (a message in a subscriber's Buffer) that was sent to the client and has no outcome yet. The client may
+// still give the copy back for redelivery, with the outcome released or modified. Whoever gets an Unsettled from Retain must
+// eventually pass it to Return or Forget.
 type Unsettled struct {
 	Copy
 	retained bool // false if the payload was not kept, so the copy cannot be sent again

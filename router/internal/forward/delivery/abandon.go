@@ -10,7 +10,8 @@ import (
 
 // A sender abandons a delivery by settling it before the delivery has an outcome (AMQP 2.6.12).
 //
-// The router then returns the sender's credit, and notifies consumers by settling their copies. There are two cases:
+// The router then returns the sender's credit, and notifies consumers by settling their copies (the outgoing deliveries of the
+// message). There are two cases:
 //   - Canceled: the sender timed out, so the message is also discarded if it still waits for a consumer, or for admission (the
 //     store's permission to proceed). A message that is already stored is not affected. Nor is a topic message that was accepted
 //     on enqueue, that is, as soon as a copy was queued for a subscriber.
@@ -47,8 +48,8 @@ type sentCopy struct {
 	ref  endpoint.SendRef
 }
 
-// sentCopies lists the copies that this router must settle if a subscriber elsewhere takes the message, or if the sender abandons
-// the delivery.
+// sentCopies lists the copies that this router may have to settle before their receivers do. That happens if the sender abandons
+// the delivery, or if the message is accepted on enqueue and some other subscriber takes (receives) it first; see pacing.go.
 type sentCopies struct {
 	list  []sentCopy
 	first [1]sentCopy // backs list, so that a single copy needs no allocation

@@ -15,9 +15,10 @@ import (
 // the bundle, routers forward the bundle as one copy, and a subscriber's link sends the messages individually. A bundle has at
 // most 64 messages, so a burst of 200 small messages can cross a hop in 4 transfers.
 //
-// A bundle holds the publisher's credit for all its messages while it is "paced", that is, while it waits for a subscriber to
-// take it (pacing.go). The bundle counts as taken when a single subscriber has taken every message. Wherever copies are counted,
-// a bundle of n messages counts as n.
+// Pacing (pacing.go) slows a publisher to the speed of its fastest subscriber: a "paced" message holds one unit of the
+// publisher's credit until it is "taken", which normally means sent to a subscriber. A paced bundle holds the credit of all its
+// messages, and counts as taken when a single subscriber has taken every message. Wherever copies are counted, a bundle of n
+// messages counts as n.
 //
 // Code that treats messages individually is unaware of bundles, and gets the messages from Split. That applies to selectors,
 // patterns, subscribers that settle, edges, older routers, and the checks on copies from an untrusted router.
@@ -28,11 +29,12 @@ func (e *Envelope) Messages() int { return max(int(e.BundleLen), 1) }
 // IsBundle reports whether the content is a bundle rather than a single message.
 func (e *Envelope) IsBundle() bool { return e.BundleLen > 0 }
 
-// Split turns the bundle d into one new delivery per message, and passes each to the callback, in order. The callback must end
-// with Distributed or Refuse. The caller holds a reference to d and a part of d.
+// Split turns the bundle d into one new delivery per message, and passes each to the callback, in order. The callback must finish
+// each delivery by calling Distributed or Refuse. The caller holds a reference to d, and a part of d (a unit of unfinished work
+// that can still affect d's outcome; see AddPart).
 //
-// Split adds a part to the bundle, which ends when all the new deliveries have their results. The messages are paced while the
-// bundle is paced, and the bundle counts as taken if every message is taken.
+// Split adds another part to d, and ends that part when all the new deliveries have their results. The messages are paced while
+// the bundle is paced, and the bundle counts as taken if every message is taken.
 func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
 	s := &split{bundle: d, open: d.Messages(), allTaken: true}
 	d.Pin()
@@ -117,8 +119,8 @@ type pacedMessages struct {
 	next *pacedMessages // the messages of another Split call on the same bundle
 }
 
-// paceWith makes the pacing of the split messages end with that of their bundle d. Paced messages are exempt from buffer limits,
-// so only the bundle's credit bounds them.
+// paceWith arranges that the messages from Split stop being paced when their bundle d does. Paced messages are exempt from buffer
+// limits, so once the bundle has returned the publisher's credit, nothing else would bound them.
 func (d *Delivery) paceWith(messages *pacedMessages, b *endpoint.Batch) {
 	d.mu.Lock()
 	isPaced := d.IsPaced()

@@ -94,7 +94,8 @@ func (c *CallCounter) OwesReplies() bool { return c.incoming.any() }
 // AwaitsReplies reports whether the client has sent requests that are not answered.
 func (c *CallCounter) AwaitsReplies() bool { return c.outgoing.any() }
 
-// SetRefusesJobs stops or resumes giving the client jobs, which are the messages of balanced and closest addresses other than replies.
+// SetRefusesJobs stops or resumes giving the client jobs. A job is a message, other than a reply, to a balanced or closest
+// address. Such an address passes each message to only one of its consumers.
 func (c *CallCounter) SetRefusesJobs(refused bool) { c.refused.Store(refused) }
 
 // Refuses reports whether the client must not get a message of a balanced or closest address.

@@ -18,9 +18,9 @@ import (
 // The distributor is the goroutine that makes the copies. Normally that is the goroutine that read the message, unless the
 // message had to wait for the store to admit it, for a commit, or for a delivery delay.
 //
-// A Delivery keeps two counts. A part is unfinished work that can affect the outcome (see the type outcome), and a reference
-// keeps Content in memory. The counts are separate so that Content can be freed once all copies are sent. A subscriber that never
-// settles then keeps only this struct in memory.
+// A Delivery counts parts and references. A part is unfinished work that can affect the outcome, such as a write to the store or
+// a copy that awaits its receiver's answer (see the type outcome). A reference keeps Content in memory. The counts are separate
+// so that Content can be freed once all copies are sent. A subscriber that never settles then keeps only this struct in memory.
 type Delivery struct {
 	// The distributor writes these fields before making the first copy. Afterward they are read without a lock.
 	Envelope
@@ -28,7 +28,8 @@ type Delivery struct {
 	stream   *stream         // set if the message is forwarded while still arriving
 	balancer Balancer        // set for an anycast message (to a balanced or closest address)
 
-	// One lock guards all these fields, because one event can end pacing, decide the outcome and clear the source.
+	// One lock guards all these fields, because one event can change several: it can return the publisher's credit (pacing),
+	// decide the outcome and clear the source.
 	mu      sync.Mutex
 	source  source
 	refs    references
@@ -120,8 +121,8 @@ type Balancer interface {
 }
 
 // source holds what is needed to answer the sender of a delivery. A receiver that never settles can keep a Delivery alive
-// indefinitely. So the fields that would keep the sender's connection in memory are cleared when the final result is reported
-// (G15).
+// indefinitely, and must not keep the sender's connection in memory too (guarantee G15, isolation between clients). So the fields
+// that refer to that connection are cleared when the final result is reported.
 type source struct {
 	origin Origin               // nil if nothing is left to report
 	ref    endpoint.DeliveryRef // invalid if settled

@@ -20,13 +20,13 @@
 //     answers ([Envelope.OnEnqueue]). That is the default for topics.
 //   - end to end: the opposite of accepted on enqueue. The publisher's outcome comes from the receivers' outcomes.
 //   - anycast message: a message to a balanced or closest address. A [Balancer] chooses the single receiver.
-//   - taken: a message is taken once any subscriber has been sent a copy, or has settled the copy if that subscriber is far
-//     behind with settling ([Delivery.MarkTaken]). Subscribers whose pattern begins with a wildcard do not count. A stored
-//     message counts as taken.
-//   - active: a subscriber is active for about a second after taking or settling a message.
+//   - paced: pacing slows a publisher to the speed of its fastest subscriber (pacing.go). A paced message is accepted on enqueue,
+//     but holds one unit of its publisher's credit until the message is taken, or has no waiter left at any router.
+//   - taken: a message is taken once any subscriber has been sent a copy ([Delivery.MarkTaken]). A subscriber that is far behind
+//     with settling must also settle the copy. Subscribers whose pattern begins with a wildcard do not count. A stored message
+//     counts as taken.
 //   - waiter: a copy that waits for an active subscriber ([Delivery.AddWaiter]).
-//   - paced: a message that is accepted on enqueue is paced while it still holds one unit of its publisher's credit. Pacing
-//     ends when the message is taken, or has no waiter left at any router (pacing.go).
+//   - active: a subscriber is active for about a second after taking or settling a message.
 //   - abandoned: the sender has settled the message before getting an outcome. If the sender gave up on the message, for
 //     example after a timeout, the message is also "canceled" (abandon.go).
 //   - bundle: a single delivery for up to 64 small, presettled messages of one link (bundle.go).

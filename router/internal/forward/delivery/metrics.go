@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Cause says why a copy was dropped. It is the value of a metric label.
+// Cause says why the router dropped a copy, that is, a message on its way to one receiver (a client or another router). It is the
+// value of a metric label.
 type Cause string
 
 // The causes of dropped copies.
@@ -19,10 +20,10 @@ const (
 	DropSize   Cause = "size"    // the message exceeds the receiver's max-message-size
 	DropMemory Cause = "memory"  // the router has no memory for buffering
 	DropNoPath Cause = "no-path" // there is no path to the receiver's router
-	DropGrant  Cause = "grant"   // the next router is not granted the address
+	DropGrant  Cause = "grant"   // the next router is untrusted, and its permissions (auth.Grant) exclude the address
 	DropLate   Cause = "late"    // the path changed, and later copies arrived first
-	// A stuck address (one that produces no outcomes) occupies too much of the credit of an anonymous link, which publishes to
-	// many addresses.
+	// The message came on an anonymous link, whose credit is shared by many addresses. Its address is stuck (produces no
+	// outcomes), and already occupies too much of that credit.
 	DropShare Cause = "share"
 	// The goroutine that makes the copies for one user's subscribers, and runs their selectors, is overloaded.
 	DropWork Cause = "work"

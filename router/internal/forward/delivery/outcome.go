@@ -9,6 +9,12 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
+// A router may send copies of one message to several receivers, and also pass the message to the store. This file combines their
+// answers into the one outcome that the message's sender (the Origin) gets.
+//
+// The outcome normally returns one unit of the sender's credit. The exception is a "paced" topic message, which keeps the credit
+// until a subscriber takes the message, so that a fast publisher slows down (pacing.go).
+
 // Kind summarizes the outcomes of a message's copies. A higher value overrides a lower value.
 type Kind uint8
 
@@ -41,11 +47,11 @@ func KindOf(state amqp.DeliveryState) (Kind, *amqp.Error) {
 type Result struct {
 	Ref   endpoint.DeliveryRef // the zero value if the sender waits for no outcome
 	Err   *amqp.Error          // set if Kind is Rejected
-	exact amqp.DeliveryState   // the outcome of an anycast message's consumer, or nil
+	exact amqp.DeliveryState   // the outcome from the single consumer of an anycast message, or nil
 	Kind  Kind
 
-	// Interim means that the message has made progress, and that another result follows. Only another router, or the origin of a
-	// flush marker (see NewMarker), gets interim results. A client never does.
+	// Interim means that the message has made progress, and that another result follows. A client never gets an interim result.
+	// Only another router does, or the origin of a flush marker (a probe that follows earlier copies; see NewMarker).
 	Interim    bool
 	Decided    bool // this router or the store decided the outcome, not a receiver
 	Unselected bool // the selector of a subscriber or of a stored subscription did not match
@@ -285,8 +291,9 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 		// paced, so there is no reason to wait.
 		return true
 	}
-	// The sender may not need the results of the unfinished parts. Even so, wait until all copies are made, because the outcome
-	// returns the credit, and pacing cannot decide any earlier whether to withhold that credit.
+	// The unfinished parts no longer matter if a copy is accepted or the sender has already settled. Even then, wait until all
+	// copies are made: reporting the outcome returns the sender's credit unless the message is paced, and that is known only once
+	// all copies exist.
 	needsNoMoreResults := o.best == Accepted || d.source.settled || abandoned == SettledEarly
 	return o.routed && needsNoMoreResults
 }

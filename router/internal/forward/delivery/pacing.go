@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Topic outcomes and publisher pacing.
+// This file implements pacing, which slows a topic's publisher to the speed of the topic's fastest subscriber.
 //
 // A topic message is accepted on enqueue, that is, as soon as a copy is in a subscriber's queue at any router. Subscribers'
 // outcomes never reach the publisher, so outcomes cannot slow down a fast publisher. Credit is therefore tracked separately from
@@ -52,7 +52,7 @@ type pacing struct {
 	charged  bool  // the message is included in the totals of pacer
 	withheld bool  // the outcome was sent without returning the credit
 	deferred bool  // the outcome is delayed until pacing ends
-	credit   uint8 // the credit held: 1, or one for each message of a bundle
+	credit   uint8 // the credit held: 1, or one for each message of a bundle (small messages in one delivery; bundle.go)
 
 	waiters   int    // copies that wait for active receivers
 	pacer     *Pacer // the publisher's Pacer; nil for another router's copy, or after pacing
@@ -101,8 +101,9 @@ func (d *Delivery) RemoveWaiter(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// TryTrackUnsettledCopy reports whether an unsettled copy may keep a pointer to d, in order to call MarkTaken when the subscriber
-// settles. Each such copy is charged for the whole Delivery, so only 8 copies of a paced message may do so.
+// TryTrackUnsettledCopy reports whether an unsettled copy may keep a pointer to d. A subscriber that is far behind with settling
+// takes a message only by settling it, and needs the pointer to call MarkTaken then. The pointer keeps the whole Delivery in
+// memory, at the expense of each such subscriber's budget, so only 8 copies of a paced message may keep one.
 func (d *Delivery) TryTrackUnsettledCopy() bool {
 	const maxTrackedUnsettledCopies = 8
 	return d.IsPaced() && d.pacing.trackedUnsettledCopies.Add(1) <= maxTrackedUnsettledCopies

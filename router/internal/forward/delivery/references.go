@@ -15,7 +15,8 @@ const (
 	StoringOverhead = BufferedOverhead + 640
 )
 
-// references counts the references to a delivery's content. The overheads stay charged until the count reaches zero.
+// references counts the references to a delivery's content. BufferedOverhead and StoringOverhead stay charged to their memory
+// budgets until the count reaches zero.
 type references struct {
 	count    int
 	buffered *endpoint.Budget // charged with BufferedOverhead; nil if no copy has been buffered

@@ -5,9 +5,9 @@ import "github.com/posthouse/posthouse/router/endpoint"
 // A message that is too large to hold in memory (by default, over 16 MiB) is forwarded as a stream while it arrives. The Delivery
 // holds the first bytes, which decide the routing, and each copy reads the rest of the stream independently.
 //
-// A client gets the outcome only after the last byte, even if the message was rejected at the start, because go-amqp does not
-// look for an outcome before it has sent everything, and would wait forever. If the publisher aborts the message, there is no
-// outcome, and the copies are aborted too.
+// A publishing client gets the outcome only after it has sent the last byte, even if the message was rejected at the start. The
+// reason is that the go-amqp client library does not look for an outcome until it has sent everything, so it would miss an early
+// outcome and wait forever. If the publisher aborts the message, there is no outcome, and the copies are aborted too.
 
 // MaxInline is the size in bytes of the largest message that the store gets in one piece.
 const MaxInline = 1 << 20
@@ -24,7 +24,7 @@ type stream struct {
 	arriving bool
 }
 
-// startStream makes d a streamed delivery. The stream counts as a part (unfinished work that delays the outcome) until it ends.
+// startStream makes d a streamed delivery. It increments outcome.pending, so that the outcome waits for the end of the stream.
 func (d *Delivery) startStream(in *endpoint.Stream) {
 	in.SetData(d)
 	d.Pin()
@@ -72,7 +72,7 @@ func StreamEnded(st *endpoint.Stream, complete bool, b *endpoint.Batch) {
 	}
 	d.mu.Lock()
 	if !d.endStreamLocked() {
-		// Refuse has already ended the stream's part.
+		// Refuse has already stopped the outcome from waiting for the stream.
 		d.mu.Unlock()
 		return
 	}

@@ -9,9 +9,11 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Writer sends copies on one link. It tracks the copies of streams (messages that are forwarded while still arriving) until they
-// are completely written, so that they can be aborted if the receiver stops reading. A Writer has no lock, so its owner must
-// serialize the calls.
+// Writer sends copies of messages on one link.
+//
+// A stream is a large message that is forwarded while it is still arriving, so a receiver that stops reading also blocks the
+// stream's publisher. The Writer therefore tracks each copy of a stream until it is completely written, and can abort the copy. A
+// Writer has no lock, so its owner must serialize the calls.
 type Writer struct {
 	Link    *endpoint.Sender
 	Metrics *Metrics
@@ -52,10 +54,11 @@ var ErrTooLarge = &amqp.Error{
 }
 
 // Send sends a copy of d. The caller holds a reference to d, and fills in all fields of the transfer except Message, Messages and
-// Tap. If out.Cookie is d, Send pins d, and the caller must unpin d after the copy's final outcome.
+// Tap. If out.Cookie is d, Send pins d, which keeps the struct from being reused, and the caller must unpin d after the copy's
+// final outcome.
 func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (endpoint.SendRef, SendStatus) {
-	// Do not send a message that the publisher has canceled. A message that is accepted on enqueue (Envelope.OnEnqueue) cannot be
-	// withdrawn, and is sent anyway.
+	// Do not send a message that the publisher has canceled. The exception is a message that counts as accepted as soon as a copy
+	// is queued (Envelope.OnEnqueue), which cannot be withdrawn.
 	if !d.OnEnqueue && d.outcome.abandoned.Load() == Canceled {
 		return endpoint.SendRef{}, Withdrawn
 	}

@@ -30,10 +30,10 @@ type Peer struct {
 
 // Arrival is a message that a peer has received.
 type Arrival struct {
-	Name          string // the name given to Encode, or "marker" for a flush marker
+	Name          string // the name given to Encode, or "marker" for a flush marker, whose wire.Label has no address
 	DeliveryCount uint32
 	Annotations   string     // the message annotations, as fmt prints an amqp.Map; empty if there are none
-	Label         wire.Label // the routing prefix; set only if the peer is a Neighbor
+	Label         wire.Label // the routing prefix; set only if the peer simulates another router (Neighbor)
 	Link          *endpoint.Receiver
 
 	ref endpoint.DeliveryRef

@@ -7,6 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
+// The origin (the publisher's router) computes the tree of routers along which a message travels. Each copy between routers
+// carries the remaining subtree as text, so that the next router knows where to forward the copy. This file has that text format.
+
 // appendPath appends the text form of a subtree of routers. Each router is written as space-separated words: its name, its
 // children in the same form, and a closing slash. The name is prefixed with a slash if the router only forwards the copy, and is
 // not a recipient. Names contain neither slashes nor spaces.
@@ -42,8 +45,8 @@ func parsePath(words []string, hops int) (next []mesh.Branch, rest []string) {
 	return next, words[min(1, len(words)):]
 }
 
-// pathEpoch identifies the version of the topology with which the origin router routed a copy. The text form is
-// "origin/incarnation/number".
+// pathEpoch identifies the version of the topology with which the origin router routed a copy. A router uses it to detect a copy
+// that arrives on an old path after copies on a newer path (Transit.InOrder). The text form is "origin/incarnation/number".
 type pathEpoch struct {
 	origin, incarnation string
 	number              uint64

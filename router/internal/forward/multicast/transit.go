@@ -11,9 +11,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Transit says what this router does with a copy from another router: whether to deliver the copy locally, and where to forward
-// it. Both follow from the path in the copy's label, which the origin (the publisher's router) has computed. A Transit is
-// immutable, and shared by all copies with the same path.
+// Transit says what this router does with a copy of a message from another router: whether to deliver the copy locally, and where
+// to forward it. The origin (the publisher's router) computes the tree of routers that a copy must visit, and sends that path
+// along with the copy (wire.Label.Path). A Transit is the parsed path. It is immutable, and shared by all copies with the same
+// path.
 type Transit struct {
 	// Local reports whether this router is a recipient.
 	Local bool
@@ -31,7 +32,9 @@ func (p *Paths) Transit(path string) *Transit {
 	if path == wire.NoPath {
 		return localTransit
 	}
-	c := p.cache.Load() // Load the cache before computing, so that a result that a path change makes stale goes into the discarded cache.
+	// A path change replaces p.cache. Load the cache first, so that if the paths change during this call, the stale result goes
+	// into the old cache, which is no longer used.
+	c := p.cache.Load()
 	if t, ok := c.transits.Load(path); ok {
 		return t.(*Transit)
 	}
@@ -39,9 +42,9 @@ func (p *Paths) Transit(path string) *Transit {
 	if words := strings.Fields(path); len(words) > 0 {
 		t.epoch = parseEpoch(words[0])
 		t.guards = p.network.OrderGuards(t.epoch.origin)
-		// The words are the path epoch (the version of the origin's topology), this router's name, and this router's children.
-		// This router is a recipient if there is only the epoch, or if its name has no leading slash. A leading slash means
-		// "forward only", and makes the comparison with Config.Node fail.
+		// The words are the path epoch (the version of the origin's topology), this router's name, and this router's children
+		// (see appendPath). The name is "b" if router b is a recipient, and "/b", which does not equal Config.Node, if b only
+		// forwards. A path with only the epoch also means that this router is a recipient.
 		t.Local = len(words) == 1 || words[1] == p.cfg.Node
 		children, _ := parsePath(words[min(2, len(words)):], 0)
 		p.mu.Lock()
@@ -67,8 +70,9 @@ type OrderGuards [wire.NumClasses]struct {
 	newest pathEpoch
 }
 
-// InOrder calls deliver and returns true, unless a copy from a newer path epoch has already arrived (G3). Calls for the same
-// origin and class are serialized.
+// InOrder keeps messages in order across a path change (guarantee G3; see switch.go). If a copy from a newer path epoch has
+// already arrived, that copy has overtaken this one, and InOrder returns false. Otherwise it calls deliver and returns true.
+// Calls for the same origin and class are serialized.
 func (t *Transit) InOrder(class endpoint.Priority, deliver func()) bool {
 	if t.guards != nil {
 		guard := &t.guards[wire.ClassIndex(class)]

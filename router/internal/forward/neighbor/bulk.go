@@ -13,12 +13,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Bulk lanes.
+// Bulk lanes keep large messages from delaying small messages on the connection to another router.
 //
-// A lane is an AMQP link with a buffer. Most copies use a shared lane, which carries all publishers' messages of one priority.
-// Transfers on one AMQP link cannot interleave, so a large message on a shared lane would delay all publishers. A stream (a
-// message that is forwarded while still arriving), or a message over maxSharedSize, therefore uses a bulk lane. Each bulk lane
-// has a separate session, because the session window provides a stream's backpressure.
+// A copy is a message as it is sent to one receiver, here the other router. A lane is an AMQP link with a buffer of copies. Most
+// copies use a shared lane, which carries all publishers' messages of one priority. Transfers on one AMQP link cannot interleave,
+// so a large message on a shared lane would delay all publishers. A stream (a message that is forwarded while still arriving), or
+// a message over maxSharedSize, therefore uses a bulk lane. Each bulk lane has a separate session, because the session window
+// provides a stream's backpressure.
 //
 // The copies with the same publisher, address and priority form a route, and must stay in order. All lanes use one connection,
 // and the other router handles frames in the order in which they were written. So a route stays in order if it changes lanes only
@@ -129,8 +130,7 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushOrigin{l, d}, d.Priority)
-	// Pace the marker, so that a full buffer does not drop it: a paced copy is exempt from the buffer's limits (see package
-	// delivery).
+	// A full buffer must not drop the marker. Pace exempts the marker from the buffer's limits (see package delivery).
 	marker.OnEnqueue = true
 	marker.Pace(nil)
 	marker.AddPart()

@@ -1,11 +1,12 @@
-// Package neighbor sends copies of direct messages to another router or to an edge.
+// Package neighbor sends copies of direct messages, which bypass the store, to another interior router or to an edge router.
 //
 // A [Link] represents one connection, and consists of lanes. A lane is an AMQP link with a buffer:
 //   - Each priority class has a shared lane in a separate session, so that a class that waits for credit or for the session
 //     window does not delay another class. An edge has a single shared lane for all classes.
 //   - Bulk lanes carry large messages, and are opened on demand (bulk.go).
 //
-// Copies of one route and class arrive in order. Each copy is a part of its delivery until the other router has answered.
+// Copies of one route and class arrive in order. Until the other router has answered, a copy counts as unfinished work (a "part")
+// that can affect the message's outcome.
 //
 // # Terms
 //
@@ -201,6 +202,8 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	case d.IsStream() && x.writer.IsStalled():
 		l.set.drop(d, delivery.DropTime, b)
 	default:
+		// x is a bulk lane. If d is the first copy of its route to use x, earlier copies of the route may still wait on the
+		// shared lane. d must then wait for a flush marker.
 		mayOvertake := isFirst && shared.unwritten() > 0
 		if mayOvertake && !l.flushBeforeLocked(d, shared, b) {
 			l.set.drop(d, delivery.DropMemory, b) // without a marker, d could overtake earlier copies (G3)
@@ -225,8 +228,8 @@ func (l *Link) offerLocked(x *lane, d *delivery.Delivery, path string, b *endpoi
 	}
 	c := x.buffer.NewCopy(d)
 	c.Path = path
-	// Always let the copy hold its publisher's credit while it waits. Only the other router knows whether its subscribers are
-	// keeping up.
+	// While the copy waits here, it holds a unit of its publisher's credit, which slows the publisher down. That is only useful
+	// for subscribers that are still taking messages, but only the other router knows whether they are, so assume it.
 	c.Paced = true
 	c.Expires = true
 	before := x.buffer.Len()

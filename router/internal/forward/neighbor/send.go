@@ -7,15 +7,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// This file sends a copy of a message to the router at the other end of a Link, and turns that router's answer into the outcome
+// for the publisher. Two kinds of message need special handling:
+//
+// A message with Delivery.OnEnqueue (the default for topics) is accepted as soon as a copy is queued for a subscriber. To slow
+// down a fast publisher, the message is "paced": it holds one unit of the publisher's credit until a subscriber takes the
+// message, or no active subscriber waits for it.
+//
+// A message with a Delivery.Balancer goes to a single consumer, because its address has the distribution balanced or closest. If
+// no consumer at the other router takes the copy, the balancer can requeue the message.
+
 // presettles reports whether a copy of d can be sent settled, because the other router's answer is not needed.
 func presettles(d *delivery.Delivery) bool {
 	if d.OnEnqueue {
-		// The message is accepted on enqueue. The other router's answer serves only to end pacing or to answer a waiting sender,
-		// and neither is necessary once a subscriber has taken the message.
+		// The other router's answer serves only to end pacing, or to answer a sender that has not settled d. Neither is necessary
+		// once a subscriber has taken the message.
 		return d.Taken() || (d.IsSettled() && !d.IsPaced())
 	}
-	// A message with a balancer (for a balanced or closest address) always travels unsettled, because the other router must
-	// report whether a consumer took it.
+	// A message with a balancer always travels unsettled, because the other router must report whether a consumer took it.
 	return d.IsSettled() && d.Balancer() == nil
 }
 
@@ -123,8 +132,9 @@ func (l *Link) received(d *delivery.Delivery, b *endpoint.Batch) {
 		// continues until the other router settles it.
 		d.Record(delivery.Accepted, b)
 	case d.Marker:
-		// d is a flush marker, which waits behind earlier copies on a path (see package multicast). Tell the marker's sender that
-		// those copies are still moving, so that it keeps waiting.
+		// d is a flush marker: a copy without an address, which is settled once the earlier copies on its path have arrived or
+		// are lost (see package multicast). Tell the marker's sender that those copies are still moving, so that it keeps
+		// waiting.
 		d.ReportProgress(b)
 	}
 }

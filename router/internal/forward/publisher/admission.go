@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// admissionQueue decides which waiting messages go next when the store has room again. A turn is one chance for a route to send
-// its waiting messages.
+// admissionQueue decides which waiting messages go next when the store has room again. A message that is to be stored needs the
+// store's permission, called admission. While the store has no room, the message waits in its route, which carries one
+// publisher's messages to one address, in order. A turn is one chance for a route to send its waiting messages.
 //
 // Users are served round-robin, and so are the routes of one user. A publisher therefore waits for about one message of each
 // other user, regardless of how many connections and queued messages the other users have. For example, if user A has 100 waiting
@@ -86,8 +87,9 @@ func (q *admissionQueue) retry() (again bool) {
 		}
 		users[i] = append(users[i], r)
 	}
-	// Serve the users in random order, because the first user may get all the room. Putting the most recently served user last
-	// would be unfair: each shard has its own room, so a user's traffic to one shard would keep that user last at another shard.
+	// Serve the users in random order, because the first user may take all the room that the store has. Putting the most recently
+	// served user last would be unfair, because each shard has its own room: a user who is served often at shard 1 would always
+	// be last at shard 2 as well.
 	rand.Shuffle(len(users), func(i, j int) { users[i], users[j] = users[j], users[i] })
 	// In each round, every user sends on one route.
 	for len(users) > 0 {
@@ -130,8 +132,9 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	return nil, false
 }
 
-// uplinkWindow bounds the bytes that one user of an edge has in flight at the interior router. All clients of an edge share the
-// uplink, so the interior router cannot throttle just one of them. The edge therefore makes the excess wait.
+// uplinkWindow bounds the bytes that one user of an edge router has in flight on the uplink, the edge's connection to an interior
+// router. All clients of an edge share the uplink, so the interior router cannot throttle just one of them. The edge therefore
+// holds back the messages of a user who has reached the bound.
 const uplinkWindow = 8 << 20
 
 // usesUplinkWindow reports whether m counts against uplinkWindow. A message whose outcome comes from a consumer does not count,

@@ -23,9 +23,10 @@ func (mgr *Manager) Announce(address string, payload []byte) (sent bool, err err
 	if admission.MissingQueue {
 		admission = mgr.store.AdmitQueue(store.QueueRequest{Address: address})
 	}
-	// An event never waits, so it is not sent if the store answers Wait. Without a quorum (Partitioned), the event would bypass
-	// any durable subscriptions of the address. It is then sent only if CountPartitioned has counted it, so that those
-	// subscriptions can report a gap.
+	// Announce must not block, so the event is not sent if the store answers Wait.
+	//
+	// If the router has no quorum (Partitioned), a Direct event is not stored, so any durable subscriptions of the address miss
+	// it. Such an event is sent only if CountPartitioned records the loss, which those subscriptions later report as a gap.
 	if admission.Kind == store.Wait || (admission.Kind == store.Direct && admission.Partitioned && !mgr.store.CountPartitioned(address)) {
 		return false, nil
 	}

@@ -8,12 +8,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// Messages that wait for the consumers of an anycast (balanced or closest) address.
+// This file accounts for the memory of messages that wait in the router for a consumer of an anycast address, where each message
+// goes to one consumer (the distribution balanced or closest).
 //
-// These messages are never dropped, and credit bounds only their number, not their bytes. So when a user is short of memory, each
-// further waiting message throttles the publisher's link until a consumer takes that message. An address with stalled consumers
-// therefore cannot take the memory that the same user's other traffic needs. A waiting message from an edge is charged to the
-// user who published it, so that the edge's other users are not affected (G15).
+// These messages are never dropped, and link credit bounds only their number, not their bytes. Stalled consumers could therefore
+// make one address take the memory that the same user's other traffic needs. To prevent that, a message that starts to wait while
+// its user is short of memory throttles the publisher's link, until a consumer takes that message.
+//
+// An edge router sends the messages of many users on one link. Each of those messages is charged to the user who published it, so
+// that the edge's other users are not affected (G15).
 
 // payer returns the memory of the user who is charged while the message waits.
 func (m *message) payer() *buffer.UserMemory {

@@ -7,9 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// brokerOutcome adjusts an outcome other than accepted for a message that comes from, or goes to, an external broker. A message
-// from a broker is published by a bridge, for which Sender.needsReceiver is set. A message to a broker has an address with a
-// broker rule.
+// brokerOutcome adjusts the outcome that a publisher gets for a message that was not accepted, if an external broker is involved.
+// There are two cases:
+//   - The message comes from a broker. Its publisher is then a bridge (the router's client of that broker), which has
+//     Sender.needsReceiver set.
+//   - The message goes to a broker, because a broker rule sends the address's messages there directly (store.Store.Brokered).
 func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState) (amqp.DeliveryState, delivery.Kind) {
 	kind := result.Kind
 	if original := wire.UnwrapBrokerOutcome(state); original != nil {
@@ -19,8 +21,8 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 	}
 	switch {
 	case kind == delivery.Rejected && r.p.sender.needsReceiver && !result.Decided:
-		// Tell the bridge that a subscriber rejected the message. A rejection by the store or this router would have set
-		// result.Decided.
+		// result.Decided is not set, so the rejection comes from a subscriber, and not from the store or this router. Mark the
+		// rejection, so that the bridge passes it on to the broker.
 		return markBySubscriber(state), kind
 	case kind == delivery.Rejected:
 		// Any other rejection already carries an error, and stays unchanged.

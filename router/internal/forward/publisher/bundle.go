@@ -8,9 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxBundleBytes is the size at which a bundle is full. A bundle combines several small, presettled messages of one link into a
-// single delivery (see package delivery). The last message may exceed this size, and a routing label is added, but the total
-// still fits into half of a connection's read buffer.
+// A bundle combines several small, presettled messages of one link into a single delivery. Routers then pay the cost of
+// forwarding once per bundle, and not once per message (see package delivery). This file builds bundles at the publisher's
+// router.
+
+// maxBundleBytes is the size at which a bundle is full. The last message may take the bundle beyond this size, and a routing
+// label is added, but the total still fits into half of a connection's read buffer.
 const maxBundleBytes = 28 << 10
 
 // openBundle is the bundle that a link's next message may join. The connection's reader goroutine owns it. Bundling adds no

@@ -17,14 +17,17 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// A message with a delivery delay is admitted and stored at once, and the store delays the deliveries. The copies for non-durable
-// subscribers are made only when the delay has ended. Until then the publisher's router keeps the message in memory, provided
-// that the address had such a subscriber when the message was published.
+// This file implements a message's delivery delay for non-durable subscribers. Queues and durable subscriptions need no help: the
+// message is stored at once, and the store delays the deliveries. But non-durable subscribers get their copies directly from the
+// routers. So the publisher's router keeps the message in memory, and makes the copies when the delay ends. It does so only if
+// the address has such a subscriber when the message is published.
 //
-// A connected edge leaves delays to the interior router, which therefore sends the edge a copy as well.
+// An edge router that is connected to an interior router does not keep the message itself. The interior router keeps it, and when
+// the delay ends sends a copy back for the edge's own subscribers.
 
-// planCopies decides whether the copies of an admitted message with a delay are made now, later or never, and sets m.plan. It
-// returns an error if the delay cannot be honored.
+// planCopies decides whether the copies of a message with a delay are made now, later or never, and sets m.plan. admission is the
+// store's decision to store the message (Durable) or only to deliver it (Direct). planCopies returns an error if the delay cannot
+// be honored.
 func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
 	mgr, name := r.p.manager, r.address.Name
 	early := m.delay.Remaining(time.Now().UnixMilli()) > 0
@@ -59,7 +62,7 @@ func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
 		m.plan = copyLater
 	case admission.Kind == store.Durable:
 		// The message cannot wait in memory. Drop the copies but store the message, because a non-durable subscriber must not
-		// keep a message from being stored (G9).
+		// keep a message from being stored (guarantee G9).
 		m.plan = copyNever
 		mgr.cfg.Copies.Dropped(delivery.DropMemory, 1)
 	case m.IsStream():

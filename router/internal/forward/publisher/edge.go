@@ -19,15 +19,16 @@ import (
 // resends only the messages that were outstanding on its links.
 var edgeDedupWindow = store.DedupWindow{Millis: 120_000, Messages: 20_000}
 
-// edgeLink is the additional state of a publisher that is an edge router's link. Package wire describes the
-// protocol.
+// edgeLink is the additional state of a Publisher whose link comes from an edge router. The edge relays the publishes of many
+// clients over the link. It numbers the messages, so that the store can recognize those that the edge resends. Package wire
+// describes the protocol.
 type edgeLink struct {
 	conn       EdgeConn
-	producer   [16]byte
-	resentUpTo uint64
-	large      bool
-	// reported is the store.AdmissionKind that was last reported to the edge for the link's address. All links of the edge to
-	// that address share the variable. The value store.Wait means that a report is due.
+	producer   [16]byte // the ID under which the store remembers the edge's sequence numbers
+	resentUpTo uint64   // messages up to this sequence number may have been sent before
+	large      bool     // the link carries a single large message
+	// reported is the store.AdmissionKind that ReportAdmission last sent to the edge for the link's address. All links of the
+	// edge to that address share the variable. store.Wait is never sent, and here means that a report is due.
 	reported *atomic.Uint32
 
 	// The user of the last message. Owned by the reader goroutine.
@@ -46,8 +47,8 @@ type EdgeConn interface {
 	// those links share as edgeLink.reported.
 	AddPublisher(address string) *atomic.Uint32
 	RemovePublisher(address string)
-	// ReportAdmission tells the edge whether the store stores, bypasses or rejects the messages of an address, if that has
-	// changed since the last report.
+	// ReportAdmission tells the edge the admission of an address, if that has changed since the last report. The admission says
+	// whether the address's messages are stored, delivered without being stored, or rejected.
 	ReportAdmission(address string, a store.Admission)
 }
 
@@ -65,8 +66,8 @@ func (e *edgeLink) attached(link *endpoint.Receiver, address string) {
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
 	if head, ok := properties[wire.PropEdgeLarge].(uint64); ok {
 		// The link carries one large message, which the edge is still receiving. An edge can open any number of such links, so
-		// their unfinished messages must not pile up here (G15). When memory is short, start streaming as soon as the message's
-		// head has arrived.
+		// buffering each message whole could use up the memory that other users need (G15). When memory is short, start
+		// forwarding as soon as the head (the sections before the body) has arrived.
 		e.large = true
 		link.SetStreamHead(head)
 	}
@@ -173,8 +174,8 @@ func markBySubscriber(state amqp.DeliveryState) amqp.DeliveryState {
 // held.
 func (e *edgeLink) reportAdmission(address string, a store.Admission) {
 	if a.MissingQueue {
-		// The policy declares a queue that its first message will create. Report the address as stored already, because the edge
-		// may send no message before getting a status.
+		// The policy declares a queue here, but the queue does not exist until the first message creates it. The edge may be
+		// waiting for a report before it sends that message, so report the address as stored already.
 		a.Kind = store.Durable
 	}
 	unchanged := uint32(a.Kind) == e.reported.Load() && a.Kind != store.Reject

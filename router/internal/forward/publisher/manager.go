@@ -45,8 +45,8 @@ type Config struct {
 type Uplink interface {
 	// Abandon reports that the publisher has settled a message before the message had an outcome.
 	Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment)
-	// IsAnycast reports whether an address is closest or balanced. The uplink's Distribution method cannot tell, because it
-	// reports such addresses as store.Queue.
+	// IsAnycast reports whether an address sends each message to only one consumer (the distribution closest or balanced). The
+	// uplink's Distribution method cannot tell, because it reports such addresses as store.Queue.
 	IsAnycast(address string) bool
 	// NeedsInterior reports whether the messages of an address must pass through the interior router, because the address is or
 	// may be stored, or because its consumers compete for messages there.
@@ -120,8 +120,9 @@ func (mgr *Manager) PolicyChanged() {
 	if !mgr.cfg.Table.Redistribute() {
 		return
 	}
-	// An address may have become anycast, or ceased to be. At an anycast address, a publisher's credit depends on the consumers.
-	// So make each publisher watch its address's consumers, and recompute the credit.
+	// An address may have become anycast (each message goes to only one consumer), or ceased to be. At an anycast address, a
+	// publisher's credit depends on the consumers. So make each publisher watch its address's consumers, and recompute the
+	// credit.
 	for _, p := range mgr.publishers.List() {
 		p.watch(true)
 		if !mgr.publishers.Contains(p) {
@@ -143,8 +144,8 @@ func (mgr *Manager) Run(ctx context.Context) {
 			return
 		case <-mgr.admissionChanged:
 			if mgr.admission.retry() {
-				// A route has sent something, so run another round. That round includes the routes that have begun to wait
-				// meanwhile.
+				// A waiting route (one publisher's state for one address) has sent a message, so retry again. The next retry
+				// includes the routes that have begun to wait meanwhile.
 				mgr.AdmissionChanged()
 			}
 		}

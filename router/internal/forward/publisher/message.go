@@ -19,8 +19,10 @@ import (
 // calling message.Settle. If the message was passed to Store.Publish, the store reports its result by calling message.Done. The
 // Delivery can outlive the message, because copies may still be in flight after the sender has been answered.
 //
-// The connection's reader goroutine fills in the fields. While the message waits for admission, Publisher.mu guards them. After
-// admission, they belong to the goroutine that makes the copies.
+// The connection's reader goroutine fills in the fields. The message may then have to wait for admission, the store's decision
+// whether to store, only deliver, or reject the message. During that wait, Publisher.mu guards the fields. After admission, they
+// belong to the goroutine that makes the copies for the receivers. doc.go defines the other terms, such as route and anonymous
+// link.
 type message struct {
 	*delivery.Delivery
 	publisher *Publisher
@@ -33,8 +35,8 @@ type message struct {
 
 	// How the sender is answered.
 	ref endpoint.DeliveryRef
-	// posting is the message's transaction, or nil. Posting.add clears posting and sets posted after sending the presumptive
-	// outcome, an "accepted" that applies only if the commit succeeds.
+	// posting is the message's transaction, or nil. Once the transaction has taken the message, Posting.add clears posting and
+	// sets posted. The sender has then been sent a presumptive outcome: an "accepted" that applies only if the commit succeeds.
 	posting      *Posting
 	tag          []byte // the delivery tag; kept only if presettled on an anonymous link
 	arrived      int64  // the value of Manager.ticks on arrival
@@ -90,9 +92,10 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 	return m
 }
 
-// endRead is called when the reader goroutine has finished with m. It indexes the delivery, in case the sender settles before
-// getting an outcome. It lets m and the Delivery return to their pools only if m neither waited nor was stored, because other
-// goroutines may otherwise still use them.
+// endRead is called when the reader goroutine has finished with m. It records the delivery in Publisher.open, so that the
+// delivery can be found if the sender settles before getting an outcome.
+//
+// If m has waited or was stored, other goroutines may still use m and the Delivery, so neither returns to its pool.
 func (m *message) endRead() {
 	d := m.Delivery
 	m.publisher.open.Add(d)
@@ -136,11 +139,12 @@ func (m *message) rejectMalformed(err error, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
 }
 
-// skipPacingIfStored is called just before m goes to the store. It turns off pacing, so that the publisher of a stored message
-// does not wait for non-durable subscribers.
+// skipPacingIfStored is called just before m goes to the store, and turns off pacing for m. Pacing withholds the publisher's
+// credit until a subscriber has taken the message, but the publisher of a stored message should not wait for non-durable
+// subscribers.
 //
-// An edge keeps pacing, because its "store" is the uplink, and the interior router may not store the message. A stream is never
-// paced anyway.
+// An edge router keeps pacing, because its "store" is only the uplink to an interior router, which may not store the message. A
+// stream (a message that is still arriving) is never paced anyway.
 func (m *message) skipPacingIfStored() {
 	if m.publisher.manager.uplink == nil && !m.IsStream() {
 		m.SkipPacing()

@@ -16,8 +16,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// Publishers see an outage as backpressure (G16). An outage is a period in which the store cannot take messages, for lack of a
-// quorum, an uplink, memory or disk space.
+// Publishers see an outage as backpressure (guarantee G16). An outage is a period in which the store cannot take messages, for
+// lack of a quorum, memory or disk space. An edge router has no store of its own, so it also has an outage when it loses its
+// uplink (its connection to an interior router).
 //
 // To a client, rejected means that the message is invalid (AMQP 3.4.3), and many clients discard the message. Many also stop
 // permanently when a link ends with an error. The only failure that all clients recover from is a restart of the server. So:
@@ -106,7 +107,8 @@ func (r *route) policyWait() store.OutageWait {
 	return store.WaitForRecovery
 }
 
-// holdForOutage reports whether m must wait for an outage to end, whatever the store's admission says. r.p.mu is held.
+// holdForOutage reports whether m must wait for an outage to end, even if a (the store's decision about m) says to reject m.
+// r.p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	// A direct message, which no known subscription needs, is not held here. If there is no quorum, route.admitPartitioned
 	// decides what happens to it.
@@ -130,9 +132,10 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	return m.wait != store.NoWait
 }
 
-// awaitsUplink reports whether an apparently direct message waits at a disconnected edge, instead of being rejected for lack of a
-// subscriber. Such a message may in fact need storing, because an edge knows the status only of the addresses that its clients
-// have used. Manager.Tick retries the message, so a subscriber that attaches in the meantime gets it.
+// awaitsUplink reports whether a disconnected edge holds m until the uplink returns, instead of rejecting m for lack of a
+// subscriber. The edge has classed m as direct, but m may in fact need storing, because an edge knows which addresses are stored
+// only among those that its clients have used. Manager.Tick retries the message, so a subscriber that attaches in the meantime
+// gets it.
 func (r *route) awaitsUplink(m *message, a store.Admission) bool {
 	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(m.Delivery) && !r.skipsUnselected(m, a)
 }
@@ -159,8 +162,8 @@ func (r *route) maySkip(m *message) bool {
 }
 
 // skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink accepted but could not send, because the connection
-// was lost. Durable subscriptions must be able to report a gap, so only a message that the uplink has counted may be skipped. The
-// uplink counts messages unless Uplink.NeedsInterior is true for the address.
+// was lost. The message may be skipped only if the uplink has counted it as not stored, so that any durable subscription that has
+// missed it can later report a gap. The uplink keeps that count only for addresses for which Uplink.NeedsInterior is false.
 func (r *route) skipsUnsentAtUplink(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isUnsentAtUplink := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
@@ -183,8 +186,9 @@ func (r *route) prepareForOutage() {
 		// lost, and a disconnected edge lets a message bypass the store unless it knows that the address is stored.
 		mgr.uplink.RequestStatus(r.address.Name)
 	case mgr.store.PartitionedFor() > 0 && r.isStored():
-		// An outage is in progress, so give the link a single credit. With no credit at all, no message would wait here, and only
-		// a client with a waiting message is redirected to another node.
+		// An outage is in progress, so give the link a single credit. That credit lets one message wait here. A router without a
+		// quorum closes a publisher's connection, so that the client can try another node, only if such a message is waiting (see
+		// WaitsForRecovery).
 		r.p.link.PauseCredit()
 	}
 }

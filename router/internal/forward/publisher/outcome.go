@@ -12,7 +12,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Settle implements delivery.Origin.
+// This file answers the sender of a message. It turns the message's result inside the router (delivery.Result) into an AMQP
+// outcome, and returns the message's credit to the link, which is called a refund. doc.go defines sender, route and stream.
+
+// Settle implements delivery.Origin. It receives the result of the message.
 func (m *message) Settle(result delivery.Result, b *endpoint.Batch) {
 	p, r := m.publisher, m.route
 	switch {
@@ -113,7 +116,7 @@ func (p *Publisher) Settled(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 	p, r := m.publisher, m.route
 	// If a client settles a message that is over about a second old, assume that the client has timed out, and cancel the
-	// message. The age says nothing in two cases:
+	// message. There are two exceptions:
 	//   - A streamed message may be settled by its last transfer, long after its first.
 	//   - An edge (mergesOutcomes) has already decided whether its client timed out.
 	if !m.IsStream() && !p.sender.mergesOutcomes && !m.isRecent() {
@@ -165,8 +168,9 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 	}
 }
 
-// awaitSettlement records that a delivery on a link in receiver settle mode second has an outcome. It returns false if the client
-// has yet to settle, in which case clientSettled does the refund.
+// awaitSettlement delays the refund on a link in receiver settle mode second, where the client settles a delivery after getting
+// its outcome. It returns true if there is nothing to wait for. Otherwise it returns false, and leaves the refund to
+// clientSettled.
 func (p *Publisher) awaitSettlement(m *message, refund bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -32,12 +32,14 @@ func (mgr *Manager) MaxPostingBytes() int64 {
 // PostingAccount is the memory that the open transactions (see Posting) of one connection use. The zero value is ready to use.
 type PostingAccount struct{ charged atomic.Int64 }
 
-// Posting holds the messages of one transaction (AMQP 4.4.1) until the transaction ends.
+// Posting holds the messages that a client has published in one transaction, until the transaction ends. AMQP 4.4.1 calls such
+// publishing "posting".
 //
 // An arriving message is checked like any other publish. The publisher then gets a presumptive outcome, which applies only if the
-// commit succeeds, and the credit is returned. The store is asked to admit the messages only at the commit, because a
-// subscription that is created in the meantime must get the messages (G2). Until the commit it is unknown whether a message will
-// be stored at all, so even a large message stays in memory, and is uploaded by the commit.
+// commit succeeds, and the credit is returned. Only at the commit is the store asked to admit each message, that is, to decide
+// whether the message is stored, is only forwarded to the attached subscribers (direct), must wait, or is rejected. The decision
+// comes that late because a subscription that is created in the meantime must get the messages (G2). Until the commit it is
+// unknown whether a message will be stored at all, so even a large message stays in memory, and is uploaded by the commit.
 //
 // The connection's reader goroutine owns a Posting, and then passes ownership to the goroutine that commits. A commit calls
 // Admit, passes the resulting publishes to the store, and then calls Distribute.
@@ -232,8 +234,9 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 		c.ended = true
 		c.err = errStoreBusy
 	}
-	// Stop charging the messages as an open transaction, because the client no longer controls how long they stay in memory.
-	// Doing so before admission would let a client fill the memory with commits that wait.
+	// Admission has ended, so the client no longer controls how long the messages stay in memory. Stop counting them toward the
+	// memory limit for open transactions. If they stopped counting before admission, a client could fill the memory with commits
+	// that wait.
 	t.charge(-t.charged)
 	if c.err != nil {
 		return nil, c.err
@@ -328,8 +331,8 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 }
 
 // reserve limits the bytes that one user commits at a time. It reserves the transaction's bytes once, and returns false if there
-// is no room. The store cannot enforce this limit, because it counts a transaction only on receiving it, and could admit many
-// others before then.
+// is no room. The store cannot enforce this limit, because the store counts a transaction's bytes only in Store.Commit, and could
+// admit many other transactions before that call.
 //
 // Small transactions are exempt, so that they proceed even if commits to a leaderless shard have used up the limit.
 func (t *Posting) reserve() bool {
@@ -374,8 +377,9 @@ func (t *Posting) Distribute(b *endpoint.Batch) {
 	t.reset()
 }
 
-// settleCommitted handles the result of a committed message's direct copies, and returns the credit that Distribute withheld.
-// Without that withholding, transactions could queue any number of messages for the consumers of an anycast address.
+// settleCommitted handles the result of forwarding a committed message to the direct subscribers, and returns the credit that
+// Distribute withheld. Without that withholding, transactions could queue any number of messages for the consumers of an anycast
+// address (one that gives each message to a single consumer).
 func (m *message) settleCommitted(kind delivery.Kind, b *endpoint.Batch) {
 	if kind == delivery.NoReceiver && !m.storedByCommit {
 		m.route.countUnrouted()

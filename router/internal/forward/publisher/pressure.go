@@ -9,11 +9,16 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Pressure is a shortage of memory or disk space, at the level warn, low or full. This file slows publishers down by shrinking
-// each link's credit window. At low, the link keeps a small fraction of the window. At full, the link keeps one credit until a
-// message is rejected, and then none. Manager.watchPressure follows the level, and Publisher.UpdateCredit applies the level to a
-// link.
+// This file slows publishers down when the node is under pressure, that is, short of memory or disk space. It does so by
+// shrinking each link's credit window, according to the level of the pressure:
 //
+//   - warn: the window is unchanged, and the publisher is only told of the pressure.
+//   - low: the link keeps a small fraction of the window (lowShare).
+//   - full: the link keeps one credit, so that the publisher can learn the reason from a rejection. After that, the link gets
+//     none.
+//
+// Manager.watchPressure follows the level, and Publisher.UpdateCredit applies the level to a link.
+
 // noConsumers is the store.Pressure.Reason for an anycast (balanced or closest) address without consumers. Such an address is
 // treated as being under full pressure.
 const noConsumers = "no-consumers"
@@ -75,8 +80,8 @@ func (mgr *Manager) watchPressure(ctx context.Context) {
 	}
 }
 
-// currentPressure returns the higher of the memory pressure and the store's pressure for the address. Only memory pressure
-// applies to an anonymous link, whose messages to an address under pressure are rejected individually.
+// currentPressure returns the higher of the memory pressure and the store's pressure for the link's address. An anonymous link
+// has no fixed address, so only memory pressure applies. Its messages to an address under pressure are rejected individually.
 func (p *Publisher) currentPressure() store.Pressure {
 	var pressure store.Pressure
 	if p.route != nil && p.route.address.TempOwner == "" {

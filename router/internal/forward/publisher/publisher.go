@@ -19,6 +19,9 @@ import (
 
 // Publisher is a link on which a [Sender] publishes, either to a fixed address or, on an anonymous link, to the address in each
 // message. The link has a window of Config.LinkCredit messages, and regains a credit with each outcome.
+//
+// A route carries the link's messages to one address, in order. An edge is an edge router, whose link carries the messages of its
+// own clients. The package comment defines the other terms.
 type Publisher struct {
 	manager *Manager
 	link    *endpoint.Receiver
@@ -67,8 +70,8 @@ type Publisher struct {
 	bundle openBundle
 	open   delivery.Index
 	pacer  delivery.Pacer
-	// Counts the link's messages that are still needed by an open transaction, wait for an anycast consumer, or are streams whose
-	// bytes are still in use.
+	// retained counts three kinds of the link's messages: those that an open transaction still needs, those that wait for an
+	// anycast consumer, and streams (large messages that are forwarded while they arrive) whose bytes are still in use.
 	retained atomic.Int32
 }
 
@@ -128,8 +131,8 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	pacedBytes := min(mgr.cfg.SubscriberWindow.Bytes, mgr.cfg.Budget.Limit()/32)
 	p.pacer = delivery.Pacer{Link: link, Limit: pacedBytes, MayThrottle: !p.sender.sharesLink}
 	if p.sender.sendsOneMessage() {
-		// An edge has attached this link for a single large message, so withholding credit cannot slow the edge's client down. A
-		// limit of 0 makes the pacer delay the message's outcome instead.
+		// An edge has attached this link for a single large message, so withholding credit cannot slow the edge's client down.
+		// With a limit of 0, the pacer slows the client down by delaying the outcome while the message waits for a subscriber.
 		p.pacer.Limit = 0
 	}
 	if opts.Address == "" {
@@ -353,8 +356,8 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 		for _, m := range r.blocked {
 			pipelined := orderly && !p.sender.sharesLink && !m.IsStream() && m.isRecent()
 			if m.IsSettled() || (pipelined && !resends) {
-				// Keep the message, but limit its wait to a failover. The router can cut a longer wait short only by closing the
-				// client's connection, which does not help once the link is gone.
+				// Keep the message, but let it wait only as long as a failover takes, and not through a whole outage. The router
+				// can end an unlimited wait only by closing the client's connection, which does not help once the link is gone.
 				m.wait = min(m.wait, store.WaitForFailover)
 				remaining = append(remaining, m)
 			} else {

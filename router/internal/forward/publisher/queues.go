@@ -27,7 +27,8 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 // knowsQueueIsMissing reports whether this router is certain that the address has no queue. The result is false if the router
 // cannot know:
 //   - An edge does not know the queues, and leaves the decision to its interior router.
-//   - A router without a lease may have an outdated list of queues, so the message waits for the cluster's answer.
+//   - A router that has lost contact with the cluster may have an outdated list of queues, so the message waits for the cluster's
+//     answer.
 func (r *route) knowsQueueIsMissing() bool {
 	mgr := r.p.manager
 	return mgr.uplink == nil && mgr.store.PartitionedFor() == 0 && mgr.store.Distribution(r.address.Name) != store.Queue
@@ -48,14 +49,14 @@ func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, err, b)
 }
 
-// admitToQueue returns the admission of a message that needs a queue. The store creates a missing queue on behalf of the
-// publisher. p.mu is held.
+// admitToQueue returns the admission (the store's decision whether to store, delay or reject) of a message that needs a queue.
+// The store creates a missing queue on behalf of the publisher. p.mu is held.
 func (r *route) admitToQueue(m *message) store.Admission {
 	request := store.QueueRequest{Address: r.address.Name, User: m.user, AutoCreate: m.toQueue() && !m.noCreate}
 	a := r.p.manager.admitQueue(request)
-	// An edge applies a reported admission to all its publishers to the address. So report a rejection only if it affects them
-	// all, as an outage of an existing queue does. Any other rejection may concern only this message's attempt to create the
-	// queue.
+	// If the sender is an edge, reportAdmission sends it the admission, which the edge applies to all its publishers to the
+	// address. So report a rejection only if it affects them all, as an outage of an existing queue does. Any other rejection may
+	// concern only this message's attempt to create the queue.
 	queueHasOutage := store.IsOutage(a.Err) && r.p.manager.store.Distribution(request.Address) == store.Queue
 	if a.Kind != store.Reject || queueHasOutage {
 		r.p.sender.reportAdmission(request.Address, a)
@@ -80,7 +81,8 @@ func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
 var reasonRemoved = model.ReasonRemoved.String()
 
 // detectsRemovedQueue reports whether the link's messages are rejected after its target queue has been removed
-// (route.rejectIfQueueRemoved), so that they are not silently lost on a topic. The check does not apply:
+// (route.rejectIfQueueRemoved). Without that check, the address would act as a topic, and silently discard the messages if it has
+// no subscriber. The check does not apply:
 //   - to an anonymous link;
 //   - to a link from an edge, which serves all the edge's clients;
 //   - at an edge, which does not know the queues;

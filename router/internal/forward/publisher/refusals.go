@@ -31,8 +31,8 @@ func (m *message) Refuse(kind delivery.Kind, err *amqp.Error, b *endpoint.Batch)
 }
 
 // recordRefusal records a refused message for operators. The refusal could otherwise go unnoticed, because a presettled message
-// has no outcome, and many publishers ignore outcomes. The caller need only give an address for an anonymous link, and only if
-// known. A nil err is ignored.
+// has no outcome, and many publishers ignore outcomes. address is used only for an anonymous link, and is empty if unknown. A nil
+// err is ignored.
 //
 // Only a link's first refusal is logged. Package loglimit bounds the log lines of a client that keeps attaching new links.
 func (p *Publisher) recordRefusal(address string, err *amqp.Error) {

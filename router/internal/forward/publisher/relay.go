@@ -14,9 +14,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// On an anonymous link, each message names its own address, and Publisher.relay has a route for each address. All routes share
-// the link's credit window, so one address whose messages get no outcomes could use up the credit and block the others.
-// windowShare prevents that.
+// This file handles anonymous links, which have no target address: each message names its own. Publisher.relay has a route for
+// each address, which carries the link's messages to that address in order. All routes share the link's window, the number of
+// messages that may be without an outcome. So one address whose messages get no outcomes could use up the link's credit and block
+// the other addresses. windowShare prevents that.
 
 // maxRoutes is the number of routes at which an anonymous link drops its idle routes. They are dropped earlier if the link cannot
 // borrow memory for another route.
@@ -64,8 +65,8 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 		p.link.Conn().CountRequest()
 	}
 	if !taken {
-		// The address has stopped producing outcomes, and has used up its share of the window (windowShare). A direct message is
-		// released. A message that was to be stored is rejected, so that the publisher gets an error.
+		// The address has stopped producing outcomes, and has used up its share of the window (windowShare). A message that was
+		// to be stored is rejected, so that the publisher gets an error. Any other message is released.
 		p.manager.cfg.Copies.Dropped(delivery.DropShare, 1)
 		if !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct) {
 			m.Refuse(delivery.Released, nil, b)
@@ -78,9 +79,10 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 	r.delivered(m, s, b)
 }
 
-// reportRoutingError detaches the link if a message was rejected because of its address, and an outcome is not enough to report
-// the error. Temporary conditions, such as a full queue or a lost quorum, leave the link attached. The caller skips
-// reportRoutingError for an edge's link (sender.sharesLink), because all clients of the edge share that link.
+// reportRoutingError detaches the link to tell the publisher that a message's address is invalid, forbidden or deleted. It does
+// so only if the rejection alone is not enough, for example because a presettled message gets no outcome. Temporary conditions,
+// such as a full queue or a lost quorum, leave the link attached. The caller skips reportRoutingError for an edge's link
+// (sender.sharesLink), because all clients of the edge share that link.
 func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 	_, err := delivery.KindOf(state)
 	if err == nil {

@@ -23,6 +23,10 @@ import (
 //     routes turns of up to turnBytes each.
 //
 // A message passes through route.delivered, route.sendOrBlock and route.send.
+//
+// An edge is a router that connects to one interior router, and takes no part in routing. Edges appear here in two roles. If this
+// router is an edge, its store is the uplink, the connection to the interior router. If the link's sender is an edge, the link
+// carries the messages of all that edge's users. The package comment defines the other terms.
 type route struct {
 	p       *Publisher
 	address *table.Address
@@ -110,8 +114,9 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 }
 
 // isAdmitted reports whether a message can skip asking the store, because the previous message was admitted as store.Direct and
-// came with the same read of the socket. Reusing that admission is safe even if a durable subscription has been created since:
-// both messages had arrived before the admission, and so before the subscription existed (G2).
+// came with the same read of the socket. A durable subscription must not silently miss a message that is published after its
+// creation (guarantee G2). Reusing the admission cannot break that rule: both messages had arrived before the store's answer, so
+// they are older than any subscription that was created since.
 func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.lastDirectRead }
 
 // sendOrBlock asks for the admission of a new message, and then sends, queues or rejects the message.
@@ -203,8 +208,9 @@ func (r *route) refreshPolicy() {
 	r.typed = r.p.manager.HasType(r.address.Name)
 	r.endToEnd = r.p.sender.needsReceiver || st.EndToEnd(r.address.Name)
 	r.wait = r.policyWait()
-	// If the link's messages wait out an outage, lack of memory closes the connection instead of rejecting a message. That holds
-	// even for a topic that stores nothing, because the topic can gain a durable subscription at any time.
+	// With store.WaitForRecovery, messages wait until an outage ends instead of being rejected. Lack of memory then does not
+	// reject a message either, but closes the connection. This applies even to a topic that stores nothing, because the topic can
+	// gain a durable subscription at any time.
 	r.p.link.SetCloseWhenOutOfMemory(r.wait == store.WaitForRecovery)
 }
 
@@ -243,8 +249,8 @@ func (r *route) admit(m *message) store.Admission {
 	mayTimeOut := a.Kind == store.Wait && a.Timeout > 0 && !m.blockedAt.IsZero()
 	if mayTimeOut && time.Since(m.blockedAt) >= a.Timeout {
 		a.Kind = store.Reject
-		// An edge applies a reported admission to all its publishers to the address. So the rejection is not reported if m needs
-		// a queue, because the rejection may concern only m's attempt to create the queue.
+		// If the sender is an edge, reportAdmission passes the rejection on, and the edge applies it to all its publishers to the
+		// address. So do not report the rejection if m needs a queue: it may concern only m's attempt to create the queue.
 		if !m.toQueue() {
 			r.p.sender.reportAdmission(r.address.Name, a)
 		}
@@ -458,7 +464,8 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 		m.SkipPacing() // a wildcard subscriber must not slow the queue down
 	}
 	from := table.Source{Edge: m.exclude}
-	// A goroutine may spend more time on copies for the user whose connection it reads. Leave Reader empty if the goroutine
+	// from.Reader names the user whose connection this goroutine reads. The goroutine may spend more time on copies for that
+	// user's subscribers, because the delay affects only that user (subscriber.Fanout). Leave Reader empty if the goroutine
 	// serves several users. That includes every call without a batch, such as a retry of blocked messages.
 	if b != nil && !r.p.sender.sharesLink && !m.posted {
 		from.Reader = r.p.access.actor.User

@@ -17,10 +17,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// ruleLink is the extra state of a link on which a forwarding rule publishes. The rule consumes a subscription, called its
-// backlog, in another cluster, the source cluster. It publishes the messages here on an anonymous link. Each message names
-// its address and its origin. The store uses the origin to detect duplicates. The rule also sends notices, which report the
-// backlog's state, such as drops.
+// ruleLink is the extra state of a link on which a forwarding rule publishes. A forwarding rule moves messages from another
+// Posthouse cluster, the source cluster, into this one. The rule consumes a subscription there, which is called the rule's
+// backlog, and publishes the messages here on an anonymous link (a link without a target address).
+//
+// Each message names its address and its origin (model.Origin), from which the store detects duplicates. The rule also sends
+// notices: messages that only report the backlog's state, such as how many messages the backlog has dropped.
 //
 // The connection's reader goroutine owns the state. router/internal/bridge/DESIGN.md describes the protocol.
 type ruleLink struct {
@@ -43,8 +45,9 @@ type ruleLink struct {
 	watches []func() bool
 }
 
-// These limits bound the list of reverse backlogs, which are the subscriptions that forward in the opposite direction and must
-// skip the rule's messages. The list must be small, because it goes to the store with every message.
+// These limits bound the list of reverse backlogs. A reverse backlog is a subscription in this cluster from which another rule
+// forwards to the source cluster. It must skip this rule's messages, which would otherwise go back to where they came from. The
+// list must be small, because it goes to the store with every message.
 const (
 	maxReverseBacklogs      = 32
 	maxReverseBacklogsBytes = 2 << 10
@@ -124,8 +127,8 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 	return slices.Compact(narrowed)
 }
 
-// refusal returns an error if a message with this admission must stay in the source cluster's backlog. Otherwise the message is
-// treated like any other publish.
+// refusal returns an error if a message must stay in the source cluster's backlog for now. a is the store's decision on how to
+// handle publishes to the message's address. If refusal returns nil, the message is treated like any other publish.
 func (l *ruleLink) refusal(a *store.Admission) *amqp.Error {
 	isDirect := a.Kind == store.Direct
 	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
@@ -190,12 +193,12 @@ func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 }
 
 // copiesAwaitStore reports whether non-durable subscribers get the message only after the store's result. A forwarding rule
-// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream is exempt, because its
-// bytes are not kept until the store's result.
+// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream (a large message that is
+// passed on while it still arrives) is exempt, because its bytes are not kept until the store's result.
 func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStream() }
 
 // distributeStored gives subscribers their copies of a message that is about to be stored. If the copies must wait for the
-// store's result, the message is only counted here, and distributeAfter makes the copies later.
+// store's result, distributeStored only increments r.awaitingStore, and distributeAfter makes the copies later.
 func (r *route) distributeStored(m *message, b *endpoint.Batch) {
 	if m.copiesAwaitStore() {
 		r.awaitingStore.Add(1)

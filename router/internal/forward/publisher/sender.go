@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Sender lists the behavior that depends on the kind of sender at the other end of a publisher's link. A Sender serves only one
-// link. There are four kinds:
+// Sender describes what is at the other end of a Publisher's link, as a set of flags that adjust how the Publisher treats the
+// messages. A Sender serves only one link. There are four kinds of sender:
 //   - an ordinary client, which is the zero value;
 //   - an edge router ([EdgeSender]);
 //   - a bridge from an external broker ([BridgeSender]);
@@ -100,8 +100,9 @@ func (s *Sender) detached(address string) {
 // sendsOneMessage reports whether the link was attached for a single large message.
 func (s *Sender) sendsOneMessage() bool { return s.edge != nil && s.edge.large }
 
-// followsAdmission reports whether the sender must be told the store's admission for the address. An edge applies that admission
-// to its own clients.
+// followsAdmission reports whether the sender must be told the admission of the link's address: the store's decision whether
+// messages to that address are stored, delivered without being stored, or rejected. An edge applies the decision to its own
+// clients.
 func (s *Sender) followsAdmission() bool { return s.edge != nil }
 
 // reportAdmission sends the store's admission for an address to the sender, if followsAdmission. Publisher.mu must be held.

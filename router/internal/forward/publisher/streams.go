@@ -37,7 +37,7 @@ func (s *incomingStreams) remove(in *endpoint.Stream) {
 }
 
 // detachStalled detaches publishers that have stopped in the middle of a message, because the unfinished message blocks every
-// link on which a copy is being sent. Time during which the router itself applies backpressure does not count.
+// outgoing link on which it is being forwarded. Time during which the router itself applies backpressure does not count.
 func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -51,9 +51,10 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	}
 }
 
-// freeEdgeMemory keeps one user's unfinished streams from stalling all users of an edge (G15). The router stops reading an edge's
-// connection while the edge's memory budget is exhausted. If that lasts for two ticks in a row, the user with the most unfinished
-// streams keeps only one, and the links of the rest are detached. It is called once per tick.
+// freeEdgeMemory keeps one user's unfinished streams from stalling all users of an edge router (guarantee G15). These users share
+// the edge's one connection to this router, which stops reading the connection while its memory budget is exhausted. If that
+// lasts for two ticks in a row, the user with the most unfinished streams keeps only one, and the links of the rest are detached.
+// freeEdgeMemory is called once per tick.
 func (s *incomingStreams) freeEdgeMemory() {
 	type edgeUser struct {
 		edge *endpoint.Budget

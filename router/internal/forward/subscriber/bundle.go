@@ -39,8 +39,8 @@ func (s *Subscriber) sendBundleLocked(c *buffer.Copy, b *endpoint.Batch) (done b
 	c.Messages -= uint8(sent)
 	s.set.Metrics.Sent.Add(float64(sent))
 	s.touchLocked()
-	// The bundle counts as taken only if all its messages were sent. It is not enough that none are left, because the buffer may
-	// have dropped the last ones.
+	// Marking the bundle as taken lets its publisher regain the credit. Do that only if all the bundle's messages were sent.
+	// c.Messages == 0 does not prove that, because the buffer may have dropped the last messages.
 	if c.Sent == d.BundleLen {
 		s.markTaken(d, b)
 	}

@@ -1,4 +1,5 @@
-// Package subscriber sends direct messages to the non-durable receivers of clients.
+// Package subscriber sends direct messages, which are routed in memory instead of being read from the store, to the non-durable
+// receivers of clients.
 //
 // A [Subscriber] gets messages in two ways. A topic offers copies through the subscriber's [Group], and a copy waits in the
 // subscriber's buffer if the client has no credit. A temporary queue or an anycast balancer buffers the messages itself, and
@@ -9,12 +10,12 @@
 // Package delivery defines copy, part, reference, accepted on enqueue, end to end, bundle and stream.
 //
 //   - tick: the unit of time for the timeouts, half a second ([TickInterval]).
-//   - window: the bounds on the copies in a subscriber's buffer (buffer.Window), and not the glossary's max-in-flight.
-//   - taken: a subscriber takes a message when the copy is sent. After maxPrefetch copies without an outcome from the client,
-//     further copies count as taken only when settled.
+//   - window: the bounds on the copies in a subscriber's buffer (buffer.Window). This is not the window that max-in-flight sets.
+//   - taken: a copy normally counts as taken as soon as it is sent to the client. But once the client has maxPrefetch copies
+//     without an outcome, each further copy counts as taken only when the client settles it.
 //   - active: a subscriber is active for [ActiveTicks] after taking or settling a message, and otherwise "idle".
-//   - paced: a message is paced while it holds its publisher's credit, which lasts until a subscriber takes the message or no
-//     active subscriber waits for it.
+//   - paced: a paced message slows its publisher down, because the publisher does not get the message's credit back yet. The
+//     credit is returned when a subscriber takes the message, or when no active subscriber is waiting for the message.
 //   - group: one user's subscribers to one address or pattern ([Group]), which are the group's "members". These words have
 //     nothing to do with Raft groups or the cluster's members.
 //   - joined: a member's serial number in its group (membership.joined). A range of these numbers identifies a set of members.

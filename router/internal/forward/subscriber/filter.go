@@ -28,8 +28,8 @@ func (f *messageFilter) passes(s *Subscriber) (passes bool, work time.Duration) 
 		return false, visitWork
 	}
 	if f.d.IsBundle() && !s.takesBundles {
-		// A bundle (a batch of small messages) is split beforehand if any subscriber cannot take bundles. This bundle was not
-		// split, so the client attached after the messages arrived, and need not get them.
+		// d is a bundle (a batch of small messages), which this client cannot take. The bundle would have been split if the
+		// client had been attached when the bundle arrived. So the client attached later, and need not get these messages.
 		return false, visitWork
 	}
 	if !s.HasSelector() {

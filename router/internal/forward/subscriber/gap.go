@@ -9,10 +9,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// gap counts the dropped copies that have not been reported to the client yet. The report is attached to the next message that is
-// sent (G6), so the report usually arrives before the point where messages are missing. For example, if messages 1 to 1,000 fill
-// the buffer and the next 5 are dropped, message 1 carries the report. A report that waited behind the buffer would need a later
-// message, which may never be published.
+// gap counts the messages that the router has dropped for this subscriber, and has not reported to the client yet. The report is
+// an annotation that is attached to the next message that is sent (G6), so the report usually arrives before the point where
+// messages are missing. For example, if messages 1 to 1,000 fill the buffer and the next 5 are dropped, message 1 carries the
+// report. A report that waited behind the buffer would need a later message, which may never be published.
 type gap struct {
 	messages uint64
 	causes   map[delivery.Cause]uint64
@@ -39,9 +39,10 @@ func (s *Subscriber) hasGapLocked() bool {
 	return s.gap.messages > 0
 }
 
-// countGroupDropsLocked adds to the gap the messages that were dropped for the subscriber's whole Group. The user's worker, which
-// makes copies in the background (worker.go), drops messages when overloaded. The worker only increments Group.dropped, because
-// updating each subscriber would take too long.
+// countGroupDropsLocked adds to the gap the messages that were dropped for the subscriber's whole Group (one user's subscribers
+// to one address or pattern). Each user has a worker that passes messages to the user's subscribers in the background
+// (worker.go), and that drops messages when overloaded. The worker only increments Group.dropped, because updating each
+// subscriber would take too long.
 func (s *Subscriber) countGroupDropsLocked() {
 	if s.group == nil {
 		return

@@ -12,12 +12,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// Fair sharing of fan-out work (G15).
+// This file keeps a user with many subscribers from delaying the messages of other users (guarantee G15).
 //
-// Evaluating selectors and making copies is cheapest on the distributor, the goroutine that read the message. But the distributor
-// belongs to the publisher, or to a connection between routers that all users share, so a user with many subscribers could delay
-// other users. The distributor therefore spends only an allowance of time on the subscribers of each user, and leaves the
-// remaining subscribers to that user's worker, a background goroutine (worker.go). These rules apply:
+// Fan-out is the work of evaluating selectors and giving each subscriber a copy of a message. It is cheapest on the goroutine
+// that read the message, which is called the distributor. But while the distributor does fan-out, it reads nothing more from its
+// connection, which belongs to the publisher, or joins two routers and is shared by all users. The distributor therefore spends
+// only a limited time (an allowance) on the subscribers of each user, and leaves the remaining subscribers to that user's worker,
+// a background goroutine (worker.go). These rules apply:
 //   - Time ("work") is estimated and not measured: from the number of copies, and from the evaluation steps of selectors
 //     (filter.go).
 //   - One user's subscribers to one address form a Group. While a worker has a message for a group, later messages from the same
@@ -88,7 +89,7 @@ type Group struct {
 type membership struct {
 	group        *Group
 	joined       uint64
-	groupDropped uint64 // the part of Group.dropped that predates the join or is already in the subscriber's gap
+	groupDropped uint64 // the part of Group.dropped that predates the join or is already counted for the subscriber's gap report
 }
 
 // NewGroup returns an empty group for an address or pattern.
@@ -192,8 +193,9 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 			unselected = true
 		}
 	}
-	// A message that is accepted on enqueue counts as accepted as soon as any subscriber is offered a copy. If a subscriber has
-	// just taken the message, Delivery.MarkTaken has recorded that already.
+	// With d.OnEnqueue, the publisher does not wait for the subscribers' outcomes: the message counts as accepted once any
+	// subscriber is offered a copy. If a subscriber took its copy in the loop above, Delivery.MarkTaken has recorded that
+	// already.
 	if justTaken := d.Taken() && !wasTaken; offered && d.OnEnqueue && !justTaken {
 		d.Record(delivery.Accepted, b)
 	}

@@ -13,9 +13,9 @@ import (
 // time, so a stream that arrives slowly blocks every later message on the subscriber's link. Most messages are not streamed,
 // because the publisher's router reads ahead and forwards complete messages.
 //
-// A stream may keep messages that another user has published waiting for maxSlowTicks, about 2 s (G15). Then the subscriber's
-// copy is aborted and counted as dropped. The user who published the stream enters a cooldown of Window.Timeout, 10 s by default,
-// during which this subscriber drops that user's unfinished streams.
+// One user must not hold up the others (G15), so a stream may block other users' messages only for maxSlowTicks, about 2 s. Then
+// the subscriber's copy of the stream is aborted and counted as dropped. The user who published the stream enters a cooldown of
+// Window.Timeout, 10 s by default, during which this subscriber drops that user's unfinished streams.
 //
 // The 2 s run only while the subscriber has received all bytes that have arrived, so a subscriber that is itself the bottleneck
 // loses nothing. Nothing is aborted either if all waiting messages come from the stream's own user.
@@ -47,8 +47,8 @@ func (s *Subscriber) checkLargeLocked(now time.Time) {
 	streams := s.writer.Streams()
 	waitsForPublisher := len(streams) > 0 && streams[0].Tap.Lag() == 0
 	if progressed || waitsForPublisher {
-		// Keep the subscriber active, because reading one large message can take longer than ActiveTicks. Publishers do not wait
-		// for an idle subscriber, and would overflow the buffer.
+		// A subscriber counts as idle if it takes no message for ActiveTicks, but reading one large message can take longer. Keep
+		// the subscriber active, because publishers do not wait for an idle subscriber, and would overflow its buffer.
 		s.touchLocked()
 	}
 	if progressed && len(streams) == 0 {

@@ -7,8 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// maxRedeliveryFailures is the number of failed deliveries after which a topic subscriber's copy is dropped. A non-durable
-// subscriber has no max-deliveries, so a poison message that the client always rolls back would otherwise block the subscriber.
+// maxRedeliveryFailures is the number of failed deliveries after which a topic subscriber's copy is dropped. The max-deliveries
+// limit does not apply to a non-durable subscriber, so a poison message that the client always rolls back would otherwise block
+// the subscriber.
 const maxRedeliveryFailures = 10
 
 // EnableRedelivery makes the subscriber redeliver the topic messages that the client releases or modifies after this call.
@@ -20,8 +21,9 @@ func (s *Subscriber) EnableRedelivery() {
 	s.redelivers = true
 }
 
-// sendOwnLocked sends a copy of a topic message, and reports whether the copy no longer needs to wait. If redelivery is enabled,
-// the subscriber keeps an unsettled copy, and puts it back into the buffer if the client releases or modifies it.
+// sendOwnLocked sends a copy of a topic message, and returns false if the copy cannot be sent yet and must wait. If redelivery is
+// enabled, the subscriber keeps the copy until the client settles it, and puts the copy back into the buffer if the client
+// releases or modifies it.
 func (s *Subscriber) sendOwnLocked(c *buffer.Copy, b *endpoint.Batch) bool {
 	if !s.redelivers || !c.Delivery.OnEnqueue || c.Delivery.IsBundle() {
 		done, _ := s.sendLocked(c, nil, b)

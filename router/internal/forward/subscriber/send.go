@@ -8,6 +8,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// This file sends messages to a subscriber's client, and handles the client's outcomes. A delivery (delivery.Delivery) is a
+// published message, and a copy is what one subscriber gets of it. The publisher's outcome is decided in one of two ways. With
+// Delivery.OnEnqueue, the message is accepted as soon as a copy is queued. Otherwise the message is end to end: the publisher
+// waits for the subscribers' outcomes.
+
 // Receipt gets the outcome of a copy that can be redelivered.
 type Receipt interface {
 	// Settled is called once, without the subscriber's lock. lost reports that the link ended before the client settled the copy.
@@ -131,17 +136,21 @@ func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool
 	return true
 }
 
-// maxPrefetch keeps a client that only prefetches from setting the publishers' pace. A message holds its publisher's credit until
-// a subscriber has "taken" the message, which is called pacing. Normally a message counts as taken when a copy is sent. But once
-// a client has been sent maxPrefetch unsettled copies since its last outcome, further copies count as taken only when settled.
+// maxPrefetch keeps a client that only fills its prefetch buffer from making publishers outrun the subscribers that really
+// consume.
+//
+// A message holds its publisher's credit until some subscriber has "taken" the message, so the fastest subscriber sets the
+// publisher's speed. This is called pacing. Normally a message counts as taken when a copy is sent. But once a client has been
+// sent maxPrefetch unsettled copies since its last outcome, further copies count as taken only when settled.
 const maxPrefetch = 250
 
 // setCookieLocked chooses what the link hands back to Subscriber.Outcome when the client settles the copy: the receipt, the
 // Delivery or nothing. This cookie keeps the Delivery in memory, and the client may never settle. So the cookie is charged to the
 // client's memory budget.
 func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Delivery, receipt Receipt) {
-	// Beyond maxPrefetch, Outcome needs the Delivery in order to mark it as taken. Beyond four times that, we save the memory:
-	// such a client is evidently not the fastest subscriber, so it does not set the pace.
+	// A copy beyond maxPrefetch counts as taken only when settled, so Outcome needs the Delivery as the cookie. Beyond
+	// 4*maxPrefetch, omit the cookie to save memory: such a client is evidently not the fastest subscriber, so it does not set
+	// the pace.
 	prefetches := s.sinceOutcome >= maxPrefetch && s.sinceOutcome < 4*maxPrefetch
 	switch {
 	case receipt != nil:

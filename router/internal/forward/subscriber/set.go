@@ -26,8 +26,8 @@ type Set struct {
 	Metrics     *delivery.Metrics
 
 	ticks atomic.Int64 // a coarse clock: counts calls of Tick
-	// The subscribers that Tick must visit, because they have buffered copies or are sending a large message. In the lock order,
-	// this field's internal lock comes after Subscriber.mu.
+	// The subscribers that Tick must visit, because they have buffered messages or are sending a large message. In the lock
+	// order, this field's internal lock comes after Subscriber.mu.
 	watched syncutil.Set[*Subscriber]
 	workers sync.WaitGroup
 }
@@ -59,7 +59,7 @@ func (set *Set) Touch(a *Activity) {
 // IsActive reports whether a receiver was touched within the last ActiveTicks. Publishers wait only for active receivers.
 func (set *Set) IsActive(a *Activity) bool { return set.ticks.Load() < a.until.Load() }
 
-// A client with maxUnsettled unsettled copies is treated as having no credit, because each such copy costs memory.
+// A client with maxUnsettled unsettled deliveries is treated as having no credit, because each such delivery costs memory.
 // maxUnsettledLowMemory applies instead while the client's user is low on memory.
 const (
 	maxUnsettled          = 16384

@@ -14,6 +14,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
+// This file decides whether a subscriber's copy of a message is sent, buffered or dropped. That depends on three things:
+//   - A message is either accepted on enqueue (Delivery.OnEnqueue) or end to end. In the first case, the default for topics, the
+//     publisher gets "accepted" as soon as a copy is queued. In the second, the publisher's outcome comes from the receivers.
+//   - A subscriber is active for about a second after its client has taken or settled a message, and is otherwise idle.
+//   - Pacing slows a publisher to the speed of the fastest active subscriber. A buffered copy is paced while it holds a unit of
+//     its publisher's credit. Any other buffered copy counts against the buffer's limits, which are called the window.
+
 // Options describes a client's receiver.
 type Options struct {
 	// Source is the link's effective source terminus.
@@ -38,8 +45,7 @@ type Subscriber struct {
 	opts     Options
 	mode     amqp.SenderSettleMode
 	wildcard bool // the client has subscribed to a pattern, so each copy names its address
-	// The pattern begins with a wildcard, so the client takes no part in pacing, which slows a publisher to the speed of the
-	// fastest subscriber.
+	// The pattern begins with a wildcard, so publishers are never slowed down for this client.
 	exemptFromPacing bool
 	takesBundles     bool
 	activity         Activity
@@ -72,7 +78,8 @@ func (set *Set) New(link *endpoint.Sender, opts Options) *Subscriber {
 	return s
 }
 
-// offer sends, buffers or drops a copy of a topic's message. The caller holds a reference, and has applied the filters.
+// offer sends, buffers or drops a copy of a topic's message. The caller holds a reference to d's bytes (Delivery.Retain), and has
+// already checked Options.Selector and Options.NoLocal.
 func (s *Subscriber) offer(d *delivery.Delivery, b *endpoint.Batch) {
 	if s.wildcard {
 		d.Content.AddAddress(d.Address)
@@ -130,10 +137,10 @@ func (s *Subscriber) Flush(b *endpoint.Batch) {
 
 // unpaceWindowDivisor lets publishers run ahead of a subscriber by at most half of the buffer's window.
 //
-// A buffered copy either holds its publisher's credit (it is paced) or counts against the window. As the client consumes, paced
-// copies move into the window, which frees their credit. A copy also stops being paced when another subscriber takes the message
-// first, and the other half of the window is reserved for such copies. Even the fastest subscriber needs that reserve, because a
-// subscriber with a selector can be first for some messages.
+// As the client consumes, the oldest paced copies are unpaced: the publisher gets their credit back, and they count against the
+// window instead. Only half of the window is filled in this way. The other half is reserved for copies that stop being paced
+// because another subscriber has taken the message first. Even the fastest subscriber needs that reserve, because a subscriber
+// with a selector can be first for some messages.
 const unpaceWindowDivisor = 2
 
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {
@@ -147,8 +154,8 @@ func (s *Subscriber) flushLocked(b *endpoint.Batch) {
 			return
 		}
 		s.buffer.Remove(0, b)
-		// Sending the copy has freed room in the window, so a paced copy can move in. Normally Subscriber.Outcome does that, but
-		// a copy that is sent settled gets no outcome.
+		// Sending the copy has freed room in the window, so a paced copy can be unpaced. Normally Subscriber.Outcome does that,
+		// but a copy that is sent settled gets no outcome.
 		if !c.Paced && s.presettles(c.Delivery) {
 			s.buffer.UnpaceOldest(unpaceWindowDivisor, b)
 		}

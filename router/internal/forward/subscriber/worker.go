@@ -11,9 +11,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// worker makes copies in the background for the subscribers of one user. The distributor (the goroutine that read a message) may
-// spend only a limited time on each user, and leaves the remaining subscribers to the worker as a job (group.go). The worker has
-// one goroutine while there are jobs.
+// worker keeps one user's many or costly subscribers from delaying other users. Normally the goroutine that read a topic message,
+// called the distributor, gives each subscriber its copy. But the distributor may spend only a limited time on each user, and
+// leaves the user's remaining subscribers to that user's worker, as a job (group.go). The worker has one goroutine while there
+// are jobs.
 //
 // To a publisher, the worker's backlog behaves like a subscriber's buffer. A queued message is accepted. While the subscribers
 // are consuming, the message also "paces" the publisher, that is, holds one unit of the publisher's credit. If the message does
@@ -69,8 +70,8 @@ func (w *worker) add(g *Group, left []*Subscriber, work time.Duration, d *delive
 		size: int64(d.Content.Size()) + jobOverhead, added: w.set.ticks.Load(), work: work,
 	}
 	if g.wildcard {
-		// A wildcard subscriber's copy must name its address. Add the address here, on the distributor, so that workers never
-		// modify the content that they share.
+		// A wildcard subscriber's copy must name the address to which the message was published. Add the address here, on the
+		// distributor, so that workers never modify the content that they share.
 		job.size += int64(d.Content.AddAddress(d.Address))
 	}
 	job.budget = left[0].buffer.Memory.Budget

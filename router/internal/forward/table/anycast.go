@@ -13,8 +13,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 )
 
-// Balancer gives each message of an anycast (balanced or closest) address to one consumer. Package anycast implements Balancer.
-// Callers hold no lock.
+// Balancer gives each message of an anycast address to one consumer, without storing the message: to the least busy consumer if
+// the address's distribution is balanced, or to the nearest if it is closest. Package anycast implements Balancer. Callers hold
+// no lock.
 type Balancer interface {
 	// Distribution returns Closest or Balanced. It takes no lock.
 	Distribution() store.Distribution
@@ -71,8 +72,8 @@ func (a *Address) notifyBalancer() {
 func (t *Table) Redistribute() (changed bool) {
 	var replaced []Balancer
 	t.mu.Lock()
-	// Wildcard patterns must not match anycast addresses, so their cached matches may be outdated. Invalidate them even if no
-	// balancer changes below, because an edge has no balancers.
+	// Wildcard subscriptions must not match anycast addresses, so a change of distribution makes the cached wildcard matches
+	// outdated. Always invalidate the cache: an edge router has no balancers, so the loop below would detect no change there.
 	t.wildcards.invalidate()
 	for _, a := range t.addresses {
 		before := a.Balancer()

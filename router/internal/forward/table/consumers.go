@@ -32,7 +32,8 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 	a.count(s, 1)
 	if !s.TakesBundles() && a.withoutBundles == 1 {
 		// s is the address's first subscriber that cannot take bundles (batches of small messages). Recompute the targets before
-		// s joins, so that bundles are split from now on. Otherwise s could get one message and then miss an unsplit bundle.
+		// s joins, so that bundles are split into single messages from now on. Otherwise s could see a gap, by getting one
+		// message and then missing an unsplit bundle.
 		t.routeLocked(a)
 	}
 	g.Add(s)
@@ -54,11 +55,12 @@ func (a *Address) count(s *subscriber.Subscriber, delta int) {
 	}
 }
 
-// interestSelective tells other routers that a local receiver of a topic or pattern may take only some messages. It is announced
-// instead of the usual 1, and stops publishers from forming bundles.
+// interestSelective is the value that a router announces for a topic or pattern, instead of the usual 1, if a local receiver may
+// have a selector. The value stops publishers from forming bundles (batches of small messages that travel as one delivery).
 //
-// A bundle holds its publisher's credit until all its messages are taken. If a fast subscriber selects only some of them, the
-// rest wait for a slow subscriber. That would slow down the publisher, and so the fast subscriber too (G9).
+// Bundles would let a slow subscriber delay a fast one (G9). A publisher gets the credit for a bundle back only when each of its
+// messages has been taken by some subscriber. If the fast subscriber selects only some of the messages, the rest wait for the
+// slow subscriber. That slows down the publisher, and so the fast subscriber too.
 const interestSelective = 2
 
 // hasSelectiveRouter reports whether another router has announced interestSelective for a topic or pattern. Table.mu is held.

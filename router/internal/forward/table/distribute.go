@@ -32,8 +32,8 @@ func (a *Address) HasQueue() bool { return a.exact.Load().queue != nil }
 
 // Source says how a message has reached this router. The zero value is for a message that the router has generated or delayed.
 type Source struct {
-	// Reader is the user whose connection the calling goroutine reads, or "" if the goroutine serves several users. Reader
-	// decides how much time the goroutine may spend on making copies (subscriber.Fanout).
+	// Reader is the user whose connection the calling goroutine reads, or "" if the goroutine serves several users.
+	// subscriber.Fanout uses Reader to decide how much time the goroutine may spend on making copies.
 	Reader string
 	// Edge, if not nil, is the edge that sent the message. That edge has already served its own clients, and gets no copy.
 	Edge *neighbor.Link
@@ -71,14 +71,15 @@ func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *end
 type Arrival struct {
 	Router string // the sending router; empty for this edge's interior router
 	Path   string // the routers that the copy must still reach, encoded as in wire.Label.Path
-	// Bulk is set if the copy came on a link for large messages. Normally a copy is dropped if a copy on a newer path has
-	// overtaken it. Bulk copies are exempt, because a path change does not wait for them.
+	// Bulk is set if the copy came on a link for large messages. When the path between two routers changes, a copy on the new
+	// path can overtake a copy on the old path, and the late copy is dropped to preserve the order. Bulk copies are delivered
+	// even if late, because a path change does not wait for them.
 	Bulk bool
 }
 
-// DistributeCopy gives another router's copy to the local receivers, and forwards it along its path. Other interior routers get
-// no copy from here, because the originating router reaches them by other paths (G5). Like Distribute, DistributeCopy takes over
-// the duty to call d.Distributed or d.Refuse.
+// DistributeCopy gives a copy from another router to the local receivers, and forwards the copy to the routers in from.Path.
+// Interior routers outside that path get no copy from here. The originating router reaches them by other paths, so they would get
+// the message twice (G5). Like Distribute, DistributeCopy takes over the duty to call d.Distributed or d.Refuse.
 func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.Batch) {
 	// Between interior routers, a copy without a path is for either an anycast (balanced or closest) address or a temporary
 	// address. This address is not temporary, so the copy goes to the balancer.
@@ -127,8 +128,9 @@ func (t *Table) localTargets(address string) *Targets {
 	return t.withMatches(address, noTargets)
 }
 
-// of narrows the targets to the wildcard subscribers if d goes to a queue. The queue's consumers get d from the store. A receiver
-// of the exact address gets no copy, because it may be about to join the queue, and would then process the message twice.
+// of returns the targets that get a copy of d. Normally that is all of t. But if d goes to a queue in the store, the queue's
+// consumers get d from there, and only wildcard subscribers get a copy. A receiver of the exact address gets no copy, because it
+// may be about to join the queue, and would then process the message twice.
 func (t *Targets) of(d *delivery.Delivery) *Targets {
 	switch {
 	case !d.ToQueue:
@@ -141,8 +143,9 @@ func (t *Targets) of(d *delivery.Delivery) *Targets {
 
 func (t *Targets) hasLocal() bool { return len(t.Subscribers)+len(t.Edges)+len(t.patterns()) > 0 }
 
-// TakesBundles reports whether messages to the address may travel as bundles: all local receivers take a bundle unsplit, and no
-// other router has announced a receiver that may take only some messages (interestSelective).
+// TakesBundles reports whether messages to the address may travel as bundles (batches of small messages). All local receivers
+// must be able to take a bundle unsplit, and every receiver that other routers have announced must take all messages (see
+// interestSelective).
 func (t *Targets) TakesBundles() bool {
 	isTopic := t.balancer == nil && t.queue == nil
 	return isTopic && !t.avoidsBundles && len(t.Edges)+len(t.patterns()) == 0

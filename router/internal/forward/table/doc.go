@@ -12,8 +12,9 @@
 //   - peer: another interior router.
 //   - interest: the addresses and patterns for which a router has local consumers. Each router announces its interest, and every
 //     interior router holds the interest of the whole network (interest.go).
-//   - allowance: the bytes of interest that one user may hold at a router once the network's interest is near its bound
-//     ([Table.InterestAllowance]). The fan-out allowance is a different limit, on time (package subscriber).
+//   - allowance: the network's interest is limited in size. Near that limit, each user may hold only a certain number of bytes of
+//     interest at a router ([Table.InterestAllowance]). The fan-out allowance of package subscriber is unrelated, and limits
+//     time.
 //   - selective: a router's interest is selective if a local consumer may take only some messages, for example because of a
 //     selector (interestSelective).
 //   - targets: the local consumers and other routers that get the direct messages of an address ([Targets]). The "exact" targets

@@ -7,8 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 )
 
-// parent is an interior router's claim that an edge is attached to that router. Several routers can claim one edge, because after
-// a failover the previous router may not have noticed yet that the edge has left. The claim with the latest attach time wins.
+// parent is an interior router's claim that an edge router is attached to it. An edge takes no part in routing and connects to
+// one interior router at a time, so messages for the edge must go through that router.
+//
+// Several routers can claim one edge, because after a failover the previous router may not have noticed yet that the edge has
+// left. The claim with the latest attach time wins.
 type parent struct {
 	node  string
 	since uint64 // the attach time, by the edge's clock
@@ -49,7 +52,8 @@ func (t *Table) SetEdgeLink(edge string, link *neighbor.Link, since uint64) {
 	t.redirectLocked(edge)
 }
 
-// redirectLocked reroutes the temporary addresses of an edge.
+// redirectLocked recomputes the routes to the temporary (reply) addresses that an edge has created, after the edge's parent may
+// have changed.
 func (t *Table) redirectLocked(edge string) {
 	for a := range t.peerLinked {
 		if a.TempOwner == edge {

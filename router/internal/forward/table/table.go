@@ -38,7 +38,8 @@ type Hooks struct {
 	Defer func(func())
 }
 
-// Table is the address table of one router. Its methods are safe for concurrent use.
+// Table maps each address in use at one router to its receivers: local subscribers, attached edge routers, and other interior
+// routers. doc.go defines the terms. Its methods are safe for concurrent use.
 type Table struct {
 	cfg   Config
 	hooks Hooks
@@ -68,7 +69,7 @@ type Table struct {
 	leaving   bool // this router is drained or stopping (SetLeaving)
 }
 
-// Address is an entry of the table.
+// Address is the table's entry for one address or pattern. It records who receives the address's messages.
 type Address struct {
 	Name string
 	// TempOwner is the router that created a temporary address. It is empty for other addresses.
@@ -94,7 +95,8 @@ type Address struct {
 	announced       uint64             // the last value passed to Hooks.SetInterest
 }
 
-// Targets is an immutable snapshot of where the direct messages of an address go.
+// Targets is an immutable snapshot of where the direct messages of an address go. A direct message is forwarded to its receivers
+// without being stored.
 type Targets struct {
 	Subscribers []*subscriber.Subscriber
 	Edges       []*neighbor.Link
@@ -126,8 +128,8 @@ func New(cfg Config) *Table {
 // Connect sets the hooks, which cannot be part of Config because the components behind them are built on top of t.
 func (t *Table) Connect(h Hooks) { t.hooks = h }
 
-// Tick renews the time that may be spent on making copies for each user's subscribers (the fan-out allowance), and discards stale
-// state. It must be called every subscriber.TickInterval.
+// Tick discards stale state, and renews each user's fan-out allowance, which limits the time spent on copying messages to that
+// user's subscribers. It must be called every subscriber.TickInterval.
 func (t *Table) Tick() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -238,7 +240,8 @@ func (a *Address) usesPeerLinks() bool {
 }
 
 func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
-	// The address's owner is always a target. The owner announces no interest, because its name is part of the address.
+	// The router that created the address (its owner) is always a target. The owner does not need to announce its consumers,
+	// because every router can read the owner's name from the address.
 	switch owner := t.linkLocked(a.TempOwner); {
 	case owner == nil:
 	case owner.Edge:
@@ -255,8 +258,8 @@ func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
 	}
 }
 
-// interestedPeers returns the links to the routers that have consumers of an address, and whose grant allows the address.
-// Table.mu is held.
+// interestedPeers returns the links to the routers that have consumers of an address. It omits a router whose grant (the list of
+// users and addresses that the router may serve) does not allow the address. Table.mu is held.
 func (t *Table) interestedPeers(a *Address) (links []*neighbor.Link) {
 	for _, node := range a.remote.Nodes() {
 		if link := t.cfg.Paths.Link(node); link != nil && t.cfg.Guard.Grant(node).AllowsAddress(a.Name) {

@@ -9,10 +9,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
+// This file routes messages to receivers that subscribe with a wildcard pattern, such as orders.*.
+//
 // A pattern is an entry of the Table like any address: a pattern has local consumers, and is announced by name to the other
-// routers. Nothing is published to a pattern. Instead, the Targets of an address refer to the matching patterns. A message's
-// audience (the other routers that get a copy) is the union of the routers that have consumers of the address or of these
-// patterns. So a router that has consumers of both orders.* and orders.# gets one copy of a message to orders.eu (G5).
+// routers. Nothing is published to a pattern. Instead, the Targets of an address (a snapshot of where its messages go) refer to
+// the matching patterns. A message's audience (the other routers that get a copy) is the union of the routers that have consumers
+// of the address or of these patterns. So a router that has consumers of both orders.* and orders.# gets one copy of a message to
+// orders.eu (G5).
 //
 // Patterns are matched lazily. A change to any pattern only increments wildcards.version, and Address.Targets matches again when
 // the address's snapshot has an older version. Updating the matching addresses at once would make each attach take time
@@ -112,7 +115,7 @@ func (t *Table) withMatches(address string, exact *Targets) *Targets {
 			m.patterns = append(m.patterns, p)
 		}
 		for _, node := range targets.audience.Nodes() {
-			// Another router's pattern counts only if that router's grant covers the pattern (G13).
+			// Another router's pattern counts only if that router's permissions (its auth.Grant) cover the pattern (G13).
 			if i, known := slices.BinarySearch(nodes, node); !known && t.cfg.Guard.Grant(node).AllowsAddress(p.Name) {
 				nodes = slices.Insert(nodes, i, node)
 			}
@@ -146,8 +149,8 @@ func (t *Table) match(found []*Address, address string) []*Address {
 	return found
 }
 
-// changesMatches reports whether a change to a pattern's targets invalidates the addresses' cached matches. The caches do not
-// list a pattern's local consumers, so only the first local attach and the last local detach matter. old is nil for a new
+// changesMatches reports whether a change to a pattern's targets invalidates the addresses' cached matches. The caches record
+// only whether a pattern has local consumers, and not which, so a second local consumer invalidates nothing. old is nil for a new
 // pattern, which has no consumers yet.
 func changesMatches(old, next *Targets) bool {
 	if old == nil {

@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 )
 
-// delay holds messages back from one consumer for a short time. Queue.mu guards the fields.
+// delay holds messages back from one consumer for a short time. It exists for RabbitMQ's Go client, which discards a reply that
+// arrives before the client has processed the outcome of its request; see management.ReplyDelay. Queue.mu guards the fields.
 //
 // A single timer serves all messages. When the timer fires, the messages that were in the queue when the timer started become
 // due. A message that arrives in between needs the next timer, so with a duration of 5 ms, each message waits for 5 to 10 ms.

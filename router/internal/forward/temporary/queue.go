@@ -25,8 +25,8 @@ import (
 // and 2 stay in the list for other consumers, and A's position is 2.
 //
 // One dispatcher serves the consumers round-robin. With up to maxInlineConsumers consumers and no selectors, the dispatcher is
-// the goroutine that brings a message or credit. More work could keep a goroutine busy that other users share (G15), so the queue
-// then starts its own goroutine (Queue.run).
+// the goroutine that brings a message or credit. That goroutine may also serve other users, who must not be delayed (G15). So
+// with more consumers, or with selectors, the queue starts its own goroutine (Queue.run).
 
 const (
 	// A queue buffers queueFactor times as many messages as a topic subscriber. The byte limit is the same.
@@ -34,8 +34,8 @@ const (
 	// maxInlineConsumers is how many consumers are served without the queue's own goroutine.
 	maxInlineConsumers = 16
 	// maxImmediateRetries is how many times a returned message is redelivered at once and in its original place, as applications
-	// expect after a rollback. After that, the message waits for the next tick and moves to the end of the list, so that a poison
-	// message neither causes a busy loop nor blocks the queue.
+	// expect after a rollback. After that, the message waits for the next periodic Queue.tick and moves to the end of the list,
+	// so that a poison message neither causes a busy loop nor blocks the queue.
 	maxImmediateRetries = 5
 )
 
@@ -172,6 +172,7 @@ func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 	return true
 }
 
+// sweepLocked sweeps the list (buffer.Buffer.Sweep), and chooses which paced messages stop holding their publishers' credit.
 func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	// Publishers must wait only for messages that an active (recently consuming) consumer may still take (G9). So stop pacing the
 	// messages that every active consumer has skipped, or all messages if no consumer is active.

@@ -83,17 +83,20 @@ func (r *Registry) Close() {
 	}
 }
 
-// entry is a temporary address that this router owns. An entry can also be a proxy for an address that an attached edge owns. A
-// proxy collects the reports of all routers on the edge's behalf, and exists for as long as any router has links to the address.
+// entry is a temporary address that this router owns.
+//
+// An entry can also be a proxy for an address that an attached edge owns. Other routers cannot reach the edge directly, so they
+// report their links to this router. The proxy records these reports, and exists for as long as any router has links to the
+// address.
 type entry struct {
 	creator endpoint.Link
 	address *table.Address // nil for a proxy
 	queue   *Queue         // nil for a proxy or a topic
-	// The address is deleted when its last link detaches, and not when the creating link does (AMQP 3.5.11, 3.5.13).
+	// noLinks means that the address is deleted when its last link detaches, not when the creator does (AMQP 3.5.11, 3.5.13).
 	noLinks bool
 	links   map[endpoint.Link]struct{}
-	// The routers that have links to the address. The value is the time since which a router's links have been unconfirmed
-	// (MarkStale), and is normally zero.
+	// nodes holds the routers that have links to the address. The value is normally zero. Otherwise it is the time at which
+	// MarkStale was called for the router, which has not confirmed its links since.
 	nodes map[string]time.Time
 }
 
@@ -420,8 +423,8 @@ func (r *Registry) queues() (list []*Queue) {
 	return list
 }
 
-// DetachLater calls Detach after staleLinkTimeout. The delay is for the lost link of an edge, whose clients may still use the
-// address.
+// DetachLater calls Detach after staleLinkTimeout. It is used when the connection to an edge is lost: the edge may reconnect, and
+// its clients may still use the address, so the edge's link keeps the address alive for a while.
 func (r *Registry) DetachLater(name string, l endpoint.Link) {
 	if naming.TemporaryOwner(name) != "" {
 		time.AfterFunc(staleLinkTimeout, func() { r.Detach(name, l) })

@@ -1,17 +1,19 @@
 // Package alarm emits the events and log lines about limits, dropped messages and stalls.
 //
 // Each time that a problem occurs, it is reported once. The alarms are checked periodically, and one check emits a bounded number
-// of events. A new leader may repeat an event, but loses no event about a limit. All methods must be called on the leader's loop.
+// of events. After a failover, the shard's new leader may repeat an event, but an event about a limit is never lost. All methods
+// must be called on the leader's loop.
 //
 // # Terms
 //
 // The Terms of package leader define epoch, loop, batch, feed, scan, suspended, low mark and stall.
 //
 //   - alarm: the state of a subscription that is at a limit or is stalled. An alarm is raised when that state begins, and cleared
-//     when the state ends. It is separate from the glossary's conditions.
+//     when the state ends.
 //   - size alarm, age alarm: the alarm for max-messages and max-bytes, and the alarm for max-age.
-//   - reported: the alarm's event has been emitted. For a limit, a later batch records that in the subscription's status.
-//   - budget: the number of events that a check may still emit (maxEvents). The DispatchBudget is unrelated: it bounds memory.
+//   - reported: the alarm's event has been emitted. For a limit, a later batch (a Raft command) records that in the
+//     subscription's status.
+//   - budget: the number of events that a check may still emit (maxEvents).
 package alarm
 
 import (
@@ -98,7 +100,8 @@ func New(cfg Config) *Alarms {
 		cfg: cfg, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
 		nearLimit: map[uint64]struct{}{},
 	}
-	// The size alarm clears at the low mark (90%) of both limits, provided that the subscription is not suspended.
+	// The size alarm clears when the backlog has fallen to the low mark (90%) of both limits. It stays raised while the
+	// subscription is suspended, which means that it drops all new messages.
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
@@ -151,8 +154,8 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
 }
 
-// LimitReached records that a subscription has reached max-messages or max-bytes, however briefly. A history raises no alarm,
-// because a history is normally full.
+// LimitReached records that a subscription has reached max-messages or max-bytes, however briefly. A history, which retains an
+// address's messages for replay, raises no alarm, because it is normally full.
 func (a *Alarms) LimitReached(sub uint64) {
 	if !a.cfg.Machine.Retains(sub) {
 		a.size.raise(sub, a.cfg.Now())
@@ -183,7 +186,7 @@ func (a *Alarms) AtLimit(sub uint64) bool {
 	return ok
 }
 
-// FeedGrew schedules a check of the feed's subscriptions.
+// FeedGrew records that a feed (a message log) has new messages, so that the next check covers the subscriptions that read it.
 func (a *Alarms) FeedGrew(feed uint64) { a.grown[feed] = struct{}{} }
 
 // CountDropped records that a subscription has dropped n messages.
@@ -313,8 +316,8 @@ func (a *Alarms) reportDropped() {
 			a.cfg.Log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
 				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 				"messages", e.Messages, "causes", e.Causes, "total", e.TotalDropped)
-			// The log line counts the messages that the subscriber itself has rejected, but the event leaves them out, as a gap
-			// report does.
+			// The log line counts the messages that the subscriber itself has rejected, but the event leaves them out, like the
+			// report of missed messages that a subscriber gets (a gap).
 			e.Causes = maps.Clone(e.Causes)
 			delete(e.Causes, model.CauseRejected.String())
 			e.Messages -= a.dropped[sub][model.CauseRejected]

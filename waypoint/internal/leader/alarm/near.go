@@ -16,8 +16,8 @@ const (
 	rearmFill = 0.7
 )
 
-// warnNearLimit emits an event if the feed has a drop-oldest queue that has newly reached nearLimitFill. The result reports
-// whether an event was emitted.
+// warnNearLimit emits an event if a drop-oldest queue that reads from t (a shard's log of messages) has newly reached
+// nearLimitFill. The result reports whether an event was emitted.
 func (a *Alarms) warnNearLimit(t *shard.Feed) bool {
 	if t.View != shard.Unfiltered(t.Address) {
 		return false // a queue's feed has no selector, so this feed has no queue

@@ -1,5 +1,6 @@
-// Package batch holds the command that the leader is building, and what the leader's components must know of each other's
-// operations.
+// Package batch holds the Raft command that a shard's leader is building. Several components of the leader add operations to the
+// same command, and the batch tells each component what the others have added. For example, a message that the command already
+// acknowledges no longer counts against a backlog's limit.
 //
 // A component that removes messages from a backlog must record the removal in the subscription's Change, so that later components
 // see the backlog as the command will leave it. Batch.Size is an estimate, and may leave out small operations.
@@ -27,9 +28,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Batch is a command that is being built or is in flight, together with what the components must know about each other's
-// operations. Batch does not record which component added an operation. Only one batch exists at a time, so each component keeps
-// that in its own fields, whose names start with "proposed".
+// Batch is a command that is being built or is in flight, together with a summary of its effects. Only one batch exists at a
+// time. Batch does not record which component added an operation, so each component remembers its own operations, in fields whose
+// names start with "proposed".
 type Batch struct {
 	Cmd  shard.Command
 	Size int // approximate encoded size of Cmd

@@ -1,9 +1,14 @@
-// Package budget bounds the memory that dispatch uses on one node, and shares that memory among users and their cursors. The
-// Budget adds up the charges, so each Charge must be released when its cursor is deleted or the leader's epoch ends.
+// Package budget bounds the memory that one node uses to dispatch stored messages to consumers, and shares that memory among
+// users and their cursors. A cursor is the dispatch state of one subscription. The cursor scans the backlog in order, and keeps
+// an entry in memory for each scanned message until the message is settled (acknowledged or dropped). Its memory therefore grows
+// when many messages are in flight or cannot be sent yet.
+//
+// The Budget keeps running totals, so each Charge must be released when its cursor is deleted or the node stops leading the
+// shard.
 //
 // # Terms
 //
-// The Terms of package leader define epoch, settled, scan, entry and payer.
+// The Terms of package leader define floor, feed and payer.
 //
 //   - tracked bytes: the state machine's memory for settled ranges above a cursor's floor, failure counts, holes (deleted ranges
 //     within a feed) and drop logs. Every replica has this memory; see shard.Machine.AllTrackedBytes.
@@ -32,12 +37,12 @@ import (
 //   - Above 7/8 of the limit, the budget is nearly full, and a cursor stops at 1/4 of its share. A cursor that grew earlier, and
 //     holds more than 7/8 of its share, sheds messages: the cursor discards the entries of messages that are scanned but not
 //     sent, and scans these messages again later.
-//   - Not everything can be shed, so usage can still reach the limit. A user who holds more than 1/16 of the limit counts as
-//     large. A large user's cursors then stop at 1/32 of their share, so that the user's small queues keep working beside the
-//     large queues.
-//   - A large user stops entirely at 1/8 above the limit, and other users at 1/4 above the limit.
-//   - Failure counts can add 50% to the memory of messages that are already scanned, so a single user can push usage beyond even
-//     that bound. The bound therefore does not apply to very small users, who hold less than 1/16 of their part of the limit.
+//   - Not everything can be shed, so usage can still reach the limit. The cursors of a large user, who holds more than 1/16 of
+//     the limit, then stop at 1/32 of their share. Smaller cursors may still grow, so the user's small queues keep working.
+//   - When usage is 1/8 above the limit, all cursors of large users stop. At 1/4 above the limit, those of other users stop too.
+//   - The stop at 1/4 above the limit does not apply to very small users, who hold less than 1/16 of their part of the limit.
+//     Otherwise a single user could block them: failure counts can add 50% to the memory of messages that are already scanned, so
+//     usage can grow that far even after the user's scans have stopped.
 //
 // For example, with a limit of 64 MiB and two users, a user with four cursors has a share of 8 MiB per cursor. Each of these
 // cursors stops at 6 MiB once usage reaches 48 MiB. Above 56 MiB, each stops at 2 MiB, and sheds what exceeds 7 MiB.

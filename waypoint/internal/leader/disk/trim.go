@@ -13,12 +13,14 @@ import (
 const (
 	// TrimDelay is the usual time between two sweeps of a feed. Waiting lets a sweep trim fewer and longer ranges.
 	TrimDelay = 2 * time.Second
-	// Two rules can lengthen the delay. trimDelayPerFeed limits a shard with many feeds to 5,000 timed sweeps per second.
-	// trimDelayPerStep keeps a feed with long sweeps to a few percent of the loop's time.
+	// The delay is longer if sweeping would be expensive. It is at least trimDelayPerFeed for each watched feed, which limits a
+	// shard to 5,000 timed sweeps per second. It is also at least trimDelayPerStep for each step (a lookup by Machine.Unneeded)
+	// of the feed's last sweep, so that a feed with long sweeps takes only a few percent of the leader's time.
 	trimDelayPerFeed = 200 * time.Microsecond
 	trimDelayPerStep = 10 * time.Microsecond
 
-	// minSweepSteps is how many steps all sweeps together may take in any batch. That many steps take 1 to 2 ms.
+	// minSweepSteps is the basic budget of steps that all sweeps share in each batch (one Raft command). That many steps take 1
+	// to 2 ms.
 	minSweepSteps = 8192
 	// sweepStepsPerRange is added to minSweepSteps for each range that the batch settles, so that sweeps keep up with any
 	// traffic.
@@ -27,7 +29,7 @@ const (
 	sweepTurn = 1024
 )
 
-// TrimConfig configures the Trimmer of one epoch. All fields are required.
+// TrimConfig configures the Trimmer of one period of leadership. All fields are required.
 type TrimConfig struct {
 	Machine      *shard.Machine
 	CommandBytes int                    // the usual bound on the size of a command
@@ -37,25 +39,30 @@ type TrimConfig struct {
 	Log          *slog.Logger
 }
 
-// Trimmer deletes the messages that no subscription needs, wherever they are in a feed (G14). Within a feed's history (the
-// messages retained for replay), only redelivered copies are deleted, so that a cursor can seek back to the history's start.
+// Trimmer frees disk space by deleting (trimming) the messages that no subscription needs. A feed is a log of messages that
+// subscriptions share. The Trimmer deletes from the middle of a feed too, so that one old, unacknowledged message does not keep
+// all later messages on disk (G14).
+//
+// A feed may have a history: messages that are retained so that a subscription can seek back and replay them. Those messages
+// stay. Among them, the Trimmer deletes only the copies that were appended when an operator redelivered dropped messages.
 //
 // The Trimmer examines only watched feeds, so each change that may free messages must be followed by a call to Watch.
 //
 // A sweep goes through a feed from the front, over as many batches as necessary, and trims every unneeded range. A sweep starts
-// if messages may have become unneeded since the previous sweep started, and
+// only if messages may have become unneeded since the previous sweep started, and one of these holds:
 //
-//   - TrimDelay has passed, or
-//   - the feed has grown by TrimConfig.TrimBytes and by a quarter, and more than half of the feed may be unneeded, so that fast
-//     traffic cannot pile up during the delay, or
-//   - the feed has a disk limit. The backlog has then stopped growing, but the dropped messages would still fill the disk.
+//   - TrimDelay has passed.
+//   - The feed has grown by TrimConfig.TrimBytes and by a quarter, and more than half of the feed may be unneeded. This keeps
+//     fast traffic from piling up during the delay.
+//   - A backlog of the feed has a disk limit, a cap that applies while disk space is low. The backlog has then stopped growing,
+//     but the dropped messages would still fill the disk.
 //
 // For example, if a sweep leaves 100 MiB and TrimBytes is 8 MiB, the next sweep starts after 2 s, or earlier if the feed reaches
 // 125 MiB while the backlog is less than half of that.
 //
-// A sweep takes a few steps for each hole (a range that is already deleted). A queue of newly settled ranges would avoid that
-// cost, but sweeps would still be needed: a new leader, a deleted or suspended cursor and an advancing history all free messages
-// that no consumer settles.
+// A sweep takes a few steps for each hole (a range that is already deleted). Remembering the ranges that consumers have just
+// settled, and trimming only those, would avoid that cost. But sweeps would still be needed, because messages also become
+// unneeded when a subscription is deleted or suspended or a history advances, and because a new leader would not have that list.
 type Trimmer struct {
 	cfg TrimConfig
 

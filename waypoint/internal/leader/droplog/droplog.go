@@ -1,8 +1,10 @@
-// Package droplog bounds the dropped messages that subscriptions keep, and redelivers these messages on request (G17).
+// Package droplog lets an operator get back the messages that a subscription has dropped (guarantee G17), and bounds the disk
+// space and memory that keeping those messages takes.
 //
-// The state machine logs every drop, and keeps the dropped messages recoverable unless the cause or the limits rule that out; see
-// shard/drops.go. The drop log consists of drop extents: consecutive drops with the same cause and state. To save memory, a log
-// can fold extents, which keeps only their totals. A message stops being recoverable in one of three ways:
+// The state machine records every drop in the subscription's drop log. It also keeps the message, which is then called
+// recoverable, unless the drop's cause or the limits rule that out; see shard/drops.go. The drop log consists of drop extents:
+// consecutive drops with the same cause and state. To save memory, a log can fold extents, which replaces them with one sum per
+// cause. A message stops being recoverable in one of three ways:
 //
 //   - The Pruner erases the message, because it is too old or takes too much space.
 //   - The Redeliverer appends a copy to the backlog.
@@ -16,8 +18,8 @@
 //
 //   - erase: to make a dropped message unrecoverable. The drop itself stays in the drop log.
 //   - closed extent: a drop extent whose messages are not recoverable.
-//   - tier: one of three classes of extents, which a log gives up in this order: closed extents, overflow drops, and failed
-//     messages (rejected, or at max-deliveries).
+//   - tier: one of three classes of extents. A log that is too large loses its closed extents first, then its overflow drops, and
+//     last its failed messages (rejected, or at max-deliveries).
 //   - quota, allowance: the quota bounds the recoverable bytes of each subscription of a user. The Allowance bounds the disk
 //     space and memory of all drop logs of the shard together.
 //   - round: one pass in which the Pruner measures all drop logs, and then shrinks the logs that are too large.
@@ -73,8 +75,8 @@ type Allowance struct {
 	// SpareExtents is how many recoverable extents can be added before some drop log on the node must fold a recoverable extent
 	// to save memory. Folding makes the extent's messages unrecoverable.
 	SpareExtents uint64
-	// DiskIsLow means that no messages may be redelivered. The copies could leave a quorum of the replicas low on disk space,
-	// which would put disk limits on other users' backlogs.
+	// DiskIsLow means that no messages may be redelivered. The copies could leave a quorum of the replicas low on disk space, and
+	// the leader would then limit the size of other users' backlogs to save space.
 	DiskIsLow bool
 }
 

@@ -22,15 +22,18 @@ const (
 	warningInterval = time.Minute
 )
 
-// Pruner keeps the drop logs within their bounds. It works in rounds: Tick measures all logs and lists the logs that need a
-// change, and Collect adds the changes to as many batches as necessary.
+// Pruner bounds the disk space and memory that dropped messages take. Each subscription records its drops in a drop log, and may
+// keep the dropped messages so that an operator can redeliver them. Such messages are called recoverable. The Pruner works in
+// rounds: Tick measures all logs and lists the logs that need a change, and Collect adds the changes to as many batches as
+// necessary.
 //
 // A subscription's recoverable messages are limited to the smallest of three sizes: keep-dropped-bytes, the user's quota, and the
 // subscription's share of the shard's Allowance (see fairShares). Beyond that size, the Pruner erases messages (makes them
-// unrecoverable): first the oldest overflow drops, and last the failed messages.
+// unrecoverable) in two tiers, each oldest first. Messages that were rejected or reached max-deliveries are the second tier, so
+// they are erased only after all others.
 //
 // The Allowance also bounds memory, as a number of extents (runs of consecutive drops). A log with too many extents merges some,
-// or folds them, which keeps only their totals.
+// or folds them, which replaces them with one sum per drop cause.
 type Pruner struct {
 	cfg *Config
 

@@ -18,10 +18,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Redeliverer appends copies of recoverable messages (the originals) to the backlog that dropped them. For each request, it reads
-// a page of originals off the loop. A single command then stores the copies that fit, marks the originals as redelivered, and
-// drops the copies from the feed's other subscriptions. For example, if a page has 100 messages and the backlog has room for 60,
-// the command stores 60 copies, and the response names the 61st message as the start of the next request.
+// Redeliverer gives a subscription its dropped messages back, on request. The subscription's drop log lists these messages in
+// extents (ranges of consecutive drops). While a dropped message (the original) is still recoverable, the Redeliverer can append
+// a copy of it to the backlog.
+//
+// For each request, the Redeliverer reads a page of originals, outside the leader's loop goroutine. A single Raft command then
+// stores the copies that fit, marks the originals as redelivered, and drops the copies from the other subscriptions that share
+// the feed (the log of messages). For example, if a page has 100 messages and the backlog has room for 60, the command stores 60
+// copies, and the response names the 61st message as the start of the next request.
 //
 // The copies are not sent as ordinary publishes, the way that requeued dead letters are. Marking the originals would then take a
 // second command, so a failover between the two commands would need deduplication. Later copies could also overtake a refused
@@ -33,7 +37,7 @@ type Redeliverer struct {
 	proposed *page
 	hadTurn  bool // The last call of Collect took a page, so that batch took no publishes.
 
-	allowance *Allowance // the latest allowance
+	allowance *Allowance // the latest limits on the memory and disk space of the shard's drop logs
 	// splits counts the extents that redeliveries have split since the latest allowance arrived; see splitsExtent.
 	splits uint64
 }
@@ -247,7 +251,8 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	}
 	all := shard.Range{From: a.Messages[0].Seq, Through: seq, Before: feed.Head.Totals, After: feed.Head.Totals.Add(a.Added)}
 	a.Targeted = []limiter.TargetedMessage{{Sub: cur.Sub, At: all}}
-	// The list of subscriptions near a limit is empty, because the copies take no subscription over a limit.
+	// Pass an empty limiter.Near (the subscriptions that may reach a limit), because the copies take no subscription over a
+	// limit.
 	r.cfg.Limiter.Enforce(b, a, new(limiter.Near))
 	p.feed = r.cfg.Dispatch.Appending(b, feed.ID, seq)
 	r.proposed = p
@@ -272,7 +277,8 @@ func splitsExtent(original, extent, previous shard.Range) bool {
 }
 
 // takeSpareExtent counts the split of an extent, and reports whether the allowance has memory for the additional extent. Without
-// that memory, some drop log would have to fold an extent, which makes the extent's messages unrecoverable.
+// that memory, some drop log would have to fold an extent (keep only its totals), which makes the extent's messages
+// unrecoverable.
 func (r *Redeliverer) takeSpareExtent() bool {
 	if latest := r.cfg.allowance(); latest != r.allowance {
 		r.allowance = latest

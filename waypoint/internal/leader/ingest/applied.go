@@ -9,9 +9,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
+// publishesApplied runs once the batch's Raft command has been applied. It acknowledges the publishes to the routers that sent
+// them, and passes the stored messages on to dispatch, which delivers them to consumers.
 func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
-	// Each session gets one acknowledgment for all its items in the batch. Refused and unmatched items are listed as exceptions.
+	// Each router's Stream of numbered publishes gets one cumulative acknowledgment. The acknowledgment lists as exceptions the
+	// publishes that were refused, and those that are unmatched, which means that no subscription takes the message.
 	var payloads message.Arena
 	acks := map[*Stream]*rpc.PublishAck{}
 	var s *Stream
@@ -29,8 +31,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 		}
 		next++
 		if p.stream == nil {
-			// The batch has committed a transaction's part that was prepared earlier. That commit did not come from a publish
-			// stream, so there is no stream number to acknowledge.
+			// p commits this shard's part of a transaction, which was prepared earlier in a two-phase commit. The commit did not
+			// come from a Stream, so there is no number to acknowledge.
 			continue
 		}
 		if p.stream != s {
@@ -47,8 +49,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			if stored {
 				in.cacheStored(p, op, result, res.Time, &payloads)
 			}
-			// A stored message can still be unmatched, for example if it comes from an external broker and only a history stores
-			// it.
+			// A stored message can still be unmatched, for example if it comes from an external broker and is stored only for
+			// replay.
 			if p.isUnmatched(stored) {
 				// An exception without a refusal means "unmatched". The router then lets its non-durable receivers determine the
 				// outcome.
@@ -83,7 +85,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 	}
 }
 
-// cacheStored appends a stored message to the cache of each feed that stores the message.
+// cacheStored appends a stored message to the cache of each feed that stores the message. A feed is the log of the messages for
+// one address and selector. An address has an unfiltered feed, and may have filtered feeds for selectors and patterns.
 func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *message.Arena) {
 	// The loop walks p.into (the feeds that store the message) and result.FilteredFeeds in step. The two lists have the same
 	// order, but the second omits the unfiltered feed, p.feed.

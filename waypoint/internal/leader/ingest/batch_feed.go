@@ -10,9 +10,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// batchFeed holds the state of one feed while a batch admits publishes. Each address has one unfiltered feed (without a selector
-// or pattern), and any number of filtered feeds. A publish is first offered to the feeds that it matches, and later admitted or
-// refused. A quota tracks the room that one subscription has left.
+// batchFeed holds what the leader needs to know about one feed while it decides which publishes to store in a batch (one Raft
+// command). A feed is the log of messages that the subscriptions with the same address and selector share. Each address has one
+// unfiltered feed (without a selector or pattern), and any number of filtered feeds.
+//
+// A publish is handled in two steps. It is first offered to the feeds that it matches, which tells loadLimits how much each feed
+// may grow. It is then admitted (stored) or refused. A quota tracks the room that one subscription has left.
 //
 // The ID of a batchFeed is 0 if the feed has no subscription.
 type batchFeed struct {
@@ -25,7 +28,8 @@ type batchFeed struct {
 	offered        shard.Totals  // all publishes that match the feed, whether or not they are admitted
 	recordBytes    uint64        // the part of Added that is not payload
 	refusal        *pb.Refusal   // If set, a subscription has reached its limit, and the feed refuses publishes with this refusal.
-	// shareUsed is the size in bytes of the feed's largest backlog that Ingest.diskShare applies to.
+	// While disk space is low, Ingest.diskShare limits the user who stores the most. shareUsed is the size in bytes of that
+	// user's largest backlog in the feed, among the backlogs that have no disk limit of their own.
 	shareUsed uint64
 	hasShare  bool // Ingest.diskShare applies to some backlog of the feed
 	near      limiter.Near
@@ -38,8 +42,8 @@ type batchFeed struct {
 	firstOffer  int  // the index in Ingest.proposedPublishes of the first offered publish or part
 	keys        batchKeys
 	ageLimit    *shard.AgeLimit // nil until first needed; see Ingest.ageLimitFor
-	// The subscription that had room for the last message from a broker rule or forwarding rule. The next such message tries this
-	// subscription first.
+	// The subscription that had room for the last message that a broker rule or forwarding rule brought in from an external
+	// broker or another cluster. The next such message tries this subscription first.
 	withRoom *shard.Cursor
 
 	byName map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map
@@ -131,8 +135,8 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	}
 	reserved := in.transactions.reserved[t.ID]
 	t.near = in.limiter.FindNearLimit(t.ID, t.Head.Totals.Add(t.offered).Add(reserved))
-	// Quotas with last-value bypass splitQuotas, which assumes that all backlogs grow alike. With last-value, a new message may
-	// replace an older message instead.
+	// splitQuotas picks the few quotas that need checking, and assumes that all backlogs grow alike. Quotas with last-value
+	// bypass it, because there a new message may replace an older message instead of growing the backlog.
 	var withLastValue []quota
 	for i := range t.near.Reject {
 		cur := &t.near.Reject[i]
@@ -149,9 +153,10 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	t.quotas = append(t.quotas, withLastValue...)
 }
 
-// chargeLimits accounts for the work of visiting the subscriptions that are near a limit. A batch visits them once per feed,
-// however many messages it has, so this work does not count toward work.MaxBatch. Instead, it shortens the turn of the feed's
-// first publisher in the batch.
+// chargeLimits accounts for the processor time spent on visiting the subscriptions that are near a limit. A batch visits them
+// once per feed, however many messages it has, so this time does not count toward the batch's own bound, work.MaxBatch. Instead,
+// it is charged to the publisher of the feed's first publish in the batch. Publishers take turns (work.Turns), and the charge
+// shortens that publisher's turn.
 func (in *Ingest) chargeLimits() {
 	visits := map[rpc.Publisher]int{}
 	for _, t := range in.proposedFeeds {

@@ -27,10 +27,11 @@ import (
 // smaller backlog drops 900. Message 1,001 is retried every 200 ms until a consumer makes room.
 //
 // To make a message wait, the leader defers it: the router holds the message and the rule's later messages, and resends them in
-// order (see package work). Each rule is a separate rpc.Publisher, so other rules continue. After a plain refusal, the rule's
-// later messages could overtake the message, and non-durable receivers would get a copy of every attempt. Only a message that has
-// no recipient at all gets a plain refusal, because the message must pass through the router again to reach a receiver that
-// attaches later.
+// order (see package work). Each rule is a separate rpc.Publisher, so other rules continue. The leader does not simply refuse the
+// message, because the rule's later messages could then overtake it, and non-durable receivers would get a copy of every attempt.
+//
+// A message that has no recipient at all is refused instead of deferred. The broker then resends the message through the router,
+// where it can reach a receiver that has attached in the meantime.
 
 // roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
 const roomRetryDelay = 200 * time.Millisecond
@@ -106,7 +107,8 @@ func (in *Ingest) hasDurableOrHistory(t *batchFeed) bool {
 	return slices.ContainsFunc(t.asSlice(), hasDurable) || slices.ContainsFunc(t.selected, hasDurable)
 }
 
-// isUnmatched reports whether the router must leave the outcome of an admitted publish to the non-durable receivers.
+// isUnmatched reports whether no durable subscription decides the outcome of an admitted publish, so that the router must leave
+// the outcome to the non-durable receivers.
 func (p *publish) isUnmatched(stored bool) bool {
 	if p.isFromBroker() {
 		return p.receiversDecide
@@ -114,7 +116,8 @@ func (p *publish) isUnmatched(stored bool) bool {
 	return !stored
 }
 
-// hasRoom reports whether cur, a subscription of t, can store p after the batch's earlier messages without dropping a message.
+// hasRoom reports whether the subscription cur can store p after the batch's earlier messages without dropping a message. t is
+// the feed (the sequence of stored messages) that cur reads.
 func (in *Ingest) hasRoom(b *batch.Batch, t *batchFeed, cur *shard.Cursor, p *publish) bool {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return true // With overflow reject, checkLimits would already have refused a message that does not fit.

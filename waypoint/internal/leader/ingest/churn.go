@@ -10,17 +10,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// While disk space is low, a large backlog gets a disk limit, and may then drop an old message for each new message. Such a
-// backlog does not grow. The messages still pass through the Raft log, however, and their space is freed only after a second or
-// two. A fast publisher could fill the disk with this churn alone. The feeds with a disk limit therefore share a rate limit,
-// beyond which publishes to these feeds wait for the next tick.
+// This file keeps fast publishers from filling a disk that is already low on space.
+//
+// While disk space is low, a large backlog gets a cap on its size, the disk limit, and may then drop an old message for each new
+// message. The backlog does not grow, but this turnover (churn) still takes space: every message passes through the Raft log, and
+// its space is freed only after a second or two. So all feeds (message logs) whose backlogs have a disk limit share one rate
+// limit. Beyond that rate, publishes to these feeds wait for the leader's next tick, which comes every 200 ms.
 //
 // The rate is a sixteenth of the disk volume's size per second, within the bounds below. With the default settings, filling the
 // space between the thresholds disk.warn and disk.low then takes four seconds. For example, a volume of 2 GiB has a rate of 128
 // MiB/s, and 512 MiB between the thresholds.
 const (
-	// The rate has a minimum because a waiting publish also holds up the publishes behind it in the router's publish stream. At
-	// minChurnRate, a full stream (16 MiB by default) delays the router's other publishers by a second.
+	// The rate has a minimum because a router sends all its publishes to a shard in one ordered stream, so a waiting publish also
+	// holds up the router's other publishers. At minChurnRate, a full stream (16 MiB by default) delays them by a second.
 	minChurnRate = 16 << 20
 	maxChurnRate = 256 << 20
 )
@@ -52,8 +54,8 @@ func (c *churnPacer) charge(b *batch.Batch, feeds []*batchFeed) {
 	if bytes == 0 {
 		return
 	}
-	// The sum over the feeds counts a payload once per feed, although the feeds share one copy. So charge at most the command's
-	// size plus the records, which each feed stores separately.
+	// bytes counts a payload once per feed, although the feeds share one copy. So charge at most the command's size plus records,
+	// the bytes other than payload, which each feed stores separately.
 	c.used += min(bytes, uint64(b.Size)+records)
 	rate := min(max(c.volume()/16, minChurnRate), maxChurnRate)
 	c.exhausted = c.used >= rate/uint64(time.Second/loop.TickInterval)

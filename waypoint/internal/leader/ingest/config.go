@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Config configures the Ingest and the Transactions of one epoch. The fields without a comment are as in leader.Config, with the
-// defaults filled in.
+// Config configures the Ingest and the Transactions of one epoch (an uninterrupted period of leadership). The fields without a
+// comment are as in leader.Config, with the defaults filled in.
 type Config struct {
 	Shard      uint32
 	ShardCount uint32
@@ -47,9 +47,11 @@ type Config struct {
 
 // Dispatch is the side of the leader that sends the stored messages to subscribers.
 type Dispatch interface {
-	// Appending reports that the batch stores messages in a feed, up to the seq last. The implementation may add operations to b.
+	// Appending tells the dispatcher that b stores new messages in a feed (a log of stored messages), up to the sequence number
+	// last. The implementation may add operations to b.
 	Appending(b *batch.Batch, feed, last uint64) Feed
-	// Grew reports that the batch is applied, and that Feed.Append has been called for all of the feed's new messages.
+	// Grew tells the dispatcher that the batch is applied, and that Feed.Append has been called for all of the feed's new
+	// messages.
 	Grew(feed uint64)
 }
 
@@ -61,8 +63,8 @@ type Feed interface {
 	Append(m message.Message)
 }
 
-// Deliveries checks the outcomes in a transaction's part (the transaction's publishes and outcomes in this shard) against the
-// deliveries of one session.
+// Deliveries checks that a transaction settles only messages that are currently delivered over one router's session. It checks
+// the outcomes of one part, which is the transaction's publishes and outcomes in this shard.
 type Deliveries interface {
 	// Ready reports whether Check can be called. The result is false while a link that one of the outcomes refers to may still be
 	// attaching.

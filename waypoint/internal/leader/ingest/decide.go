@@ -18,10 +18,11 @@ import (
 )
 
 // decide admits or refuses one publish, and returns the operation for the command. If the publish is to be stored, decide also
-// predicts the message's position in each feed (see project). nodeRefusal is set if the node's disk or memory is full.
+// predicts the message's position in each feed, which is a message log that subscriptions read (see project). nodeRefusal is set
+// if the node's disk or memory is full.
 //
 // A publish gets the first result that applies, so the order of the checks matters. In particular, a duplicate is acknowledged
-// before any limit can refuse it, and a publish of a committed transaction is never refused for lack of space.
+// before any limit can refuse it, and a publish of a committed transaction (p.decided) is never refused for lack of space.
 func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	item := &p.item
 	op := shard.StreamPublish{Address: item.Address, Payload: item.Payload, Upload: item.Upload, TailSize: item.TailSize}
@@ -69,8 +70,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case !p.decided && ((item.ToQueue && in.queueOn(p.feed) == 0) || (item.NoLease && !p.feed.hasSubscription())):
 		// Refuse the message, because answering "no subscribers" could lose it (G1). There are two cases:
 		//   - The router has sent the message to a queue that no longer exists.
-		//   - The router has no lease, so it may have chosen the wrong shard. This shard has no subscription on the address, but
-		//     another shard may have one.
+		//   - The router has no lease from the meta group, so its policy may be outdated, and it may have chosen the wrong shard.
+		//     This shard has no subscription on the address, but another shard may have one.
 		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
 		// Keep the refusal. Without this case, the next case would answer "no subscribers" for a message whose target
@@ -99,8 +100,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.Refusal()
 	case op.Upload != 0 && p.stream != nil:
-		// The message's tail was uploaded earlier, and admitPart checked the unfiltered feed then. That leaves the filtered
-		// feeds, which come last in p.into.
+		// This is a large message whose tail was uploaded earlier, and admitPart checked the limits of the unfiltered feed then.
+		// That leaves the filtered feeds (those with a selector or pattern), which come last in p.into.
 		//
 		// A large message in a transaction has no p.stream, and gets the full check below, because the transaction's uploads were
 		// admitted without counting each other.
@@ -160,7 +161,8 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 // message that seq, as the state machine will.
 func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.feed {
-		// The unfiltered feed would come first in p.into, so that feed does not store this message.
+		// Only filtered feeds store this message. If the unfiltered feed (p.feed) stored it too, that feed would be first in
+		// p.into.
 		op.Decision = shard.DecisionStoreSelected
 	}
 	*lastSeq++
@@ -205,8 +207,8 @@ func (p *publish) exceedsShare(s *disk.Share) bool {
 	})
 }
 
-// checkSize returns a refusal if p alone exceeds the max-bytes of a recipient with overflow reject, and otherwise nil. Unlike the
-// refusals of checkLimits, this refusal is final, and does not make the feed refuse other messages.
+// checkSize returns a refusal if p alone exceeds the max-bytes of a recipient whose overflow mode is reject, and otherwise nil.
+// Unlike the refusals of checkLimits, this refusal is final, and does not make the feed refuse other messages.
 func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
 		size := p.sizeIn(t).Bytes
@@ -223,12 +225,13 @@ func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *p
 	return nil
 }
 
-// checkLimits returns the refusal of the first feed that has no room for p, or nil. If targetSub is not 0, only that
+// checkLimits returns the refusal of the first feed that has no room for p, or nil. A feed has no room if p does not fit into one
+// of its quotas. A quota is a subscription's backlog, including the batch's earlier publishes. If targetSub is not 0, only that
 // subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
-		// t.refusal means that some subscription of the feed is full. That subscription may not be among the recipients of a
-		// targeted message, so only the recipients' quotas can refuse such a message.
+		// t.refusal means that some subscription of the feed is full. A message that is meant for only some subscriptions may not
+		// go to the full one, so only the recipients' quotas can refuse such a message.
 		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
 		if t.refusal != nil && isForAll {
 			return t.refusal

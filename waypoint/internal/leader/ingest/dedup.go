@@ -9,9 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A publish with a key (producer and message ID) is a duplicate if any feed of the publish has stored that key before, either in
-// the state machine or earlier in the same batch. The state machine stores a producer's keys in groups, called pages, and later
-// deletes a whole page at a time.
+// Deduplication lets a producer send a message again without having it stored twice. Such a publish has a key, which consists of
+// the producer and the message ID. A publish can go into several feeds (logs of messages), one for each address or pattern and
+// selector that matches. The publish is a duplicate if any of these feeds already has the key, either in the state machine or
+// from an earlier publish in the same batch.
+//
+// The state machine stores a producer's keys in groups, called pages, and later deletes a whole page at a time.
 
 // batchKeys holds the keys of the messages that a batch stores in one feed, by producer.
 type batchKeys map[model.Digest]*producerKeys

@@ -7,14 +7,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 )
 
-// If two clusters forward a pattern to each other, an arriving message also matches the reverse backlog: the subscription that
-// forwards to the cluster that the message came from. In that backlog, the message is an echo. The echo would take room from
-// other messages, and would cross the uplink only to be skipped by the bridge (the component that runs forwarding rules). The
-// command that stores the message therefore also drops it from the reverse backlog (limiter.TargetedMessage).
+// This file keeps a forwarded message from being queued for the cluster that it came from.
+//
+// Suppose that clusters A and B forward the same pattern to each other. A message that B receives from A also matches B's
+// subscription that forwards to A. That subscription is called the reverse backlog, and the message is an echo there. The echo
+// would take room from other messages, and would be delivered to the bridge (the component that runs forwarding rules) only to be
+// skipped. The command that stores the message therefore also drops it from the reverse backlog (limiter.TargetedMessage).
 
 type subscriptionName struct{ owner, name string }
 
-// offerEcho builds t.byName, which echoesIn needs, and sets t.hasTargeted if p is an echo in some subscription of t.
+// offerEcho checks whether p is an echo in any subscription of the feed t. If so, it sets t.hasTargeted, which says that some
+// publish is not meant for all of the feed's subscriptions. offerEcho also builds t.byName, which echoesIn needs.
 func (in *Ingest) offerEcho(p *publish, t *batchFeed) {
 	if !p.isForwarded() || len(p.item.Origin.ReverseBacklogs) == 0 {
 		return

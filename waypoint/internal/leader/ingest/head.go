@@ -10,11 +10,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// setHeadFields parses the payload for the fields that dispatch and limits need (message.Head), such as expiry and priority, and
-// copies these fields into op. It returns a refusal if the delivery delay is too long.
+// setHeadFields copies a message's expiry, delivery delay, group, priority and last-value key (together, message.Head) from the
+// payload into op, the operation that will store the message. It returns a refusal if the delivery delay is too long.
 func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
 	head := message.ParseHead(op.Address, op.Payload, in.cfg.Raft)
-	// A committed transaction cannot be refused. Its delays were checked when it was prepared.
+	// p.decided marks a publish of a committed transaction, which cannot be refused any more. Its delay was checked when the
+	// transaction was prepared.
 	if head.Delay != (shard.Delay{}) && !p.decided {
 		if refusal := in.checkDelay(p, head.Delay); refusal != nil {
 			return refusal
@@ -28,9 +29,11 @@ func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal
 	return nil
 }
 
-// valueKey returns the last-value key under which a publish replaces older messages, or zero. A delayed message has no key,
-// because it cannot serve as the current value yet. A dead letter or a requeued message has no key either, because such a message
-// is old although it joins the end of the backlog, and could replace a newer value.
+// valueKey returns the last-value key of a publish, or zero for none. In a last-value backlog, a message replaces the older
+// messages that have the same key. Two kinds of message get no key:
+//   - A delayed message, because it cannot serve as the current value yet.
+//   - A dead letter or a requeued message. Such a message is old although it joins the end of the backlog, so it could replace a
+//     newer value.
 func (p *publish) valueKey(head *message.Head) model.Digest {
 	if head.Delay != (shard.Delay{}) || rpc.IsMoved(p.item.User) || p.item.TargetSub != 0 {
 		return model.Digest{}
@@ -46,7 +49,7 @@ func (in *Ingest) parseValueKey(p *publish) model.Digest {
 
 // checkDelay refuses a delayed message that max-age would drop before the message is due. If the address has a queue, the queue's
 // max-age decides. Otherwise the longest max-age among the subscriptions decides, because one subscription's short max-age must
-// not keep the message from the other subscriptions (G6).
+// not keep the message from the other subscriptions (guarantee G6).
 func (in *Ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
 	delay := max(d.Millis, d.Until-clustertime.WallNow(in.cfg.Raft))
 	limit := in.ageLimitFor(p)

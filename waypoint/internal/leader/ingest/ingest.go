@@ -18,15 +18,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Ingest holds the publish streams of one epoch, and fills batches with their publishes.
+// Ingest is the part of a shard's leader that receives the routers' publishes, and adds them to the batch, which is the next Raft
+// command. An Ingest lasts for one epoch (one uninterrupted period of leadership). doc.go defines the other terms.
 //
-// A publish stream is one router's numbered sequence of publishes to this shard. A session starts with OpenStream, and the leader
-// answers with a Welcome, which tells the router where to resume. QueuePublishes then queues the session's items, the Collect
-// methods add the items to a batch, and Applied acknowledges them. The fields named proposed... describe the batch that is being
-// built or is in flight.
+// A publish stream is one router's numbered sequence of publishes to this shard. The stream continues across sessions, which are
+// the router's connections to a leader. A session starts with OpenStream, and the leader answers with a Welcome, which tells the
+// router where to resume. QueuePublishes then queues the session's items, the Collect methods add the items to a batch, and
+// Applied acknowledges them. The fields named proposed... describe the batch that is being built or is in flight.
 //
-// Unless a comment says "transaction", a part in this file is a piece of an upload, the remainder of a large message that the
-// router sends ahead of the publish.
+// A router publishes only the start of a large message, and sends the rest ahead as an upload, in pieces called parts. A
+// "transaction part" is unrelated: it is one shard's share of a transaction.
 type Ingest struct {
 	cfg          *Config
 	dispatch     Dispatch
@@ -72,7 +73,7 @@ type Ingest struct {
 	endedUploads      map[shard.UploadID]struct{} // uploads that the batch aborts or publishes
 	work              time.Duration               // the estimated work of the batch; see package work
 	keys              int                         // deduplication keys that the batch may write
-	// The bound on the user who stores the most, as read for this batch. It is nil unless disk space is low.
+	// The limit on the disk space of the user who stores the most, as read for this batch. It is nil unless disk space is low.
 	diskShare *disk.Share
 	// This batch takes the prepared parts of committed transactions before the sessions' publishes.
 	decidedFirst bool
@@ -221,8 +222,8 @@ func (in *Ingest) QueuePublishes(stream *Stream, items []rpc.PublishItem) {
 	}
 }
 
-// AckRefusals records that a router has received the refusals up to and including the given stream number. The shard keeps each
-// refusal until then, in order to repeat it in the next Welcome.
+// AckRefusals records that a router has received the refusals (the results of publishes that the shard refused to store) up to
+// and including the given stream number. The shard keeps each refusal until then, in order to repeat it in the next Welcome.
 func (in *Ingest) AckRefusals(s *Stream, through uint64) {
 	if through == 0 {
 		return

@@ -6,9 +6,10 @@ import "time"
 // time after which routers report the leader as stalled.
 const MaxLogSpaceWait = time.Second
 
-// WaitsForLogSpace reports whether publishes and upload parts must stay out of the next batch. The Raft log runs short of space
-// while the shard is being copied to a new replica, and slowing the publishes lets that copy finish. All other operations
-// continue, because acknowledgments need little log space and allow messages to be deleted from disk.
+// WaitsForLogSpace reports whether publishes, and the chunks of large messages, must stay out of the leader's next Raft command
+// (the batch). The Raft log cannot be truncated while the shard is being copied to a new replica, so slowing the publishes lets
+// the copy finish before the log runs out of disk space. All other operations continue, because acknowledgments need little log
+// space and allow messages to be deleted from disk.
 func (in *Ingest) WaitsForLogSpace() bool {
 	return in.cfg.ShortOfLog() && in.cfg.Epoch.Now().Sub(in.lastStored) < MaxLogSpaceWait
 }

@@ -13,13 +13,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A message that another cluster forwards has a model.Origin, which names the source: the forwarding subscription in that
-// cluster. To detect duplicates and reordering, the leader compares the origin with the checksums of the messages that the shard
-// has stored from the same source (shard.SourceTable), and with the earlier messages of the batch. In other respects the message
-// is an ordinary publish, except that admitForwarded can make the forwarding rule wait.
+// This file admits the messages that a forwarding rule ("rule" below) brings from another cluster. A rule resends messages after
+// a failure, so the leader must detect duplicates and messages that arrive out of order.
 //
-// An origin also counts the messages that the source has dropped, which the shard reports to subscribers as gaps. A notice is an
-// item with an origin but no message.
+// Each forwarded message has a model.Origin, which names its source (the forwarding subscription in the other cluster) and has a
+// checksum that identifies the message. The leader compares the origin with the checksums that the shard has stored for that
+// source (shard.SourceTable), and with the earlier messages of the batch. In other respects the message is an ordinary publish,
+// except that admitForwarded can make the rule wait.
+//
+// An origin also counts the messages that the source has dropped. The shard reports these drops to its subscribers as gaps
+// (reports of missing messages). A notice is an item of a publish stream that has an origin but no message, and only reports the
+// source's state.
 
 const (
 	// A source is forgotten only if the SourceTable is more than half full, and the source has sent nothing for sourceIdleTime.
@@ -52,8 +56,9 @@ func (p *publish) returnsThrough(cur *shard.Cursor) bool {
 	return p.isForwarded() && slices.Contains(p.item.Origin.ReverseBacklogs, cur.Name)
 }
 
-// offerOrigin adds the estimated work of a forwarded message to the batch (G15). That work is the lookup in the SourceTable and,
-// if the source has new drops, reporting the drops as gaps, which may visit every subscription.
+// offerOrigin adds the estimated work of a forwarded message to the batch's total, which is limited so that one user's messages
+// cannot delay other users for long (G15). That work is the lookup in the SourceTable and, if the source has new drops, reporting
+// the drops as gaps, which may visit every subscription.
 func (in *Ingest) offerOrigin(p *publish) {
 	o := p.item.Origin
 	if o == nil {
@@ -72,7 +77,7 @@ func (in *Ingest) offerOrigin(p *publish) {
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasGapUpdate = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
 	}
-	// A notice is charged even without new drops, because it may show that the source's backlog has been replaced.
+	// A notice is charged even without new drops, because it may show that the source has been replaced (Origin.Backlog).
 	if !hasGapUpdate && !o.IsNotice() {
 		return
 	}
@@ -106,9 +111,11 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 	return false, &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(reason)}
 }
 
-// admitForwarded returns a refusal if the forwarding rule has to wait for room in a backlog. This is a plain refusal, not a
-// deferral as for a broker rule. A deferred message stays in the router's publish stream, so the waiting rules of many sites
-// could fill that stream.
+// admitForwarded returns a refusal if the forwarding rule should wait instead of overflowing a backlog. The rule waits if no
+// durable subscription has room for the message, and at least one full subscription is expected to make room.
+//
+// The refusal is an ordinary one. A rule for an external broker gets a deferral instead, which keeps the message in the router's
+// publish stream for a retry. Here, the deferred messages of many forwarding clusters could fill that stream.
 func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 	var fullRefusal *pb.Refusal
 	for _, t := range p.into {

@@ -18,8 +18,12 @@ const (
 	overflowSamples = 2
 )
 
-// overflowWatch finds the full backlogs that local publishers are overflowing anyway. A forwarding rule normally waits for room,
-// but not in such a backlog, because the local publishers would take all room that becomes free, and starve the rule (G14).
+// overflowWatch decides when a forwarding rule, which brings in messages from another cluster, stops waiting for a full backlog.
+//
+// Normally the leader refuses a forwarded message while the backlog is full, and the rule retries until the consumer has made
+// room (Ingest.admitForwarded). But this cluster's own (local) publishers do not wait. If they publish faster than the consumer
+// consumes, they take all room that becomes free, and the rule would wait forever (guarantee G14). Such a backlog is called
+// overflowing. The leader then stores forwarded messages too, although that causes drops.
 //
 // A backlog counts as overflowing only if it drops more messages than the rules store, because only that excess would have been
 // dropped without the rules. For example, if the rules store 1,000 messages during a sample, 900 drops do not count as
@@ -28,7 +32,7 @@ const (
 // Counting every drop would be wrong in two ways. A waiting rule keeps the backlog full, so even a rare local message causes a
 // drop. And a rule that has stopped waiting causes drops itself, so that rule would never wait again.
 type overflowWatch struct {
-	forwarded map[uint64]uint64         // by feed, how many forwarded messages have been stored
+	forwarded map[uint64]uint64         // how many forwarded messages have been stored, by the feed (log) that holds them
 	samples   map[uint64]overflowSample // by subscription
 }
 

@@ -18,14 +18,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A part consists of a transaction's publishes and outcomes in one shard, and is one item of a publish stream. A transaction with
-// a single part commits at once. With several parts, the participant shards first prepare (store) their parts. One shard, the
-// decider, then commits its own part, which commits the transaction. Each participant finally commits its prepared part, which is
-// "decided" and can no longer be refused.
+// This file admits transactions. A transaction can span several shards, and its publishes and consumer outcomes in one shard are
+// called a part. The router sends a part as one item of its publish stream. A transaction with a single part commits at once.
+// Several parts need a two-phase commit, in which one shard is the decider and the others are participants:
+//   - Each participant prepares its part: it stores the part without letting it take effect.
+//   - The decider commits its own part, which commits the transaction. The prepared parts are now "decided", and can no longer be
+//     refused.
+//   - Each participant commits its prepared part.
 //
-// takePart matches a part's publishes to feeds, decidePart admits the publishes, and partApplied acts on the result. Admission is
-// atomic: if any publish is refused, or the part is only prepared, the batch's projections (the positions that Ingest.project has
-// predicted for the messages) are rolled back.
+// takePart matches a part's publishes to feeds (the message logs that subscriptions read), decidePart admits the publishes, and
+// partApplied acts on the result. Admission is atomic: if any publish is refused, or the part is only prepared, the batch's
+// projections (the positions that Ingest.project has predicted for the messages) are rolled back.
 
 // batchPart is a transaction's part in a batch.
 type batchPart struct {
@@ -74,9 +77,9 @@ func (in *Ingest) partIsReady(s *Stream, item *rpc.PublishItem) bool {
 
 // takePart adds a part to the batch, and matches the part's publishes to feeds. s is nil for a prepared part.
 //
-// A part is wide if it takes at least work.LongCommand to process. A publisher may have only one wide part in progress on a node,
-// and holds a slot in work.WideSlots meanwhile. takePart returns false, and adds nothing, if a new wide part finds that slot
-// taken.
+// Work is measured in estimated processor time, and a part is wide if its work reaches work.LongCommand. A publisher may have
+// only one wide part in progress on a node, and holds a slot in work.WideSlots meanwhile. takePart returns false, and adds
+// nothing, if a new wide part finds that slot taken.
 func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, feeds batchFeeds) (taken bool) {
 	workBefore := in.work
 	if part.prepared != nil {
@@ -95,7 +98,8 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
 		// The part exceeds work.MaxTransaction, but must be matched in full. A subscription has changed its address or selector
-		// since the prepare. matchAsPrepared uses the feeds from the time of the prepare, and could miss that subscription (G1).
+		// since the prepare. matchAsPrepared uses the feeds from the time of the prepare, and could miss that subscription, which
+		// would lose accepted messages (G1).
 		in.matchPart(s, part, feeds, math.MaxInt64)
 	case part.prepared != nil:
 		// Feeds that were created since the prepare have taken the part over work.MaxTransaction. The transaction has committed
@@ -163,7 +167,8 @@ func (in *Ingest) matchPart(s *Stream, part *batchPart, feeds batchFeeds, limit 
 
 // matchAsPrepared matches a decided part without the filtered feeds (those with a selector or pattern) that were created since
 // the prepare. It is used if these feeds would take the part over work.MaxTransaction, because the part can no longer be refused.
-// G2 allows leaving the feeds out, because the commit was requested before their subscriptions were created.
+// Leaving the feeds out is allowed: a new subscription is only promised later messages (G2), and the commit was requested before
+// these subscriptions were created.
 func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 	part.publishes = part.publishes[:0]
 	for _, item := range part.items {
@@ -348,8 +353,8 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 	return p
 }
 
-// oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a retry
-// cannot help. Call oversized before the publishes are decided.
+// oversized returns a refusal if publishes would not fit even into the empty backlog of a subscription whose overflow mode is
+// reject. A retry cannot help in that case. Call oversized before the publishes are decided.
 func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	sizes := map[*batchFeed]shard.Totals{}
 	for i := range publishes {

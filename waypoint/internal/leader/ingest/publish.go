@@ -8,6 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// This file fills the leader's next batch (one Raft command) with publishes. Each router has a session with the leader, in which
+// it sends a Stream of consecutively numbered items. An item is usually a publish, or a transaction's part: the transaction's
+// publishes and outcomes in this shard. An admitted message is stored in feeds, which are the logs that subscriptions read.
+
 // senderQuantum is how many bytes one session adds to a batch before the next session is served.
 const senderQuantum = 64 << 10
 
@@ -25,7 +29,9 @@ type publish struct {
 	denied   bool // the router is not authorized to publish the message
 	decided  bool // the transaction has committed, so the publish cannot be refused
 
-	receiversDecide bool // the message is from a broker, and was taken only for a non-durable receiver
+	// The message was forwarded from an external broker, and only a non-durable receiver wants it. That receiver decides the
+	// outcome.
+	receiversDecide bool
 }
 
 // sizeIn returns what the publish adds to the totals of feed t.
@@ -165,15 +171,16 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 			}
 			continue
 		case item.StreamSeq > stream.next:
-			// Storing the item would let it overtake the missing items (G3). The next Welcome tells the router where to resume.
+			// Storing the item would let it overtake the missing items (G3). Reset the session instead. The Welcome message that
+			// starts the next session tells the router which number to resume from.
 			stream.Reset("gap in the publish stream")
 			return false
 		}
 		stream.next++
 		workBefore := in.work
 		if isPart && !in.takePart(stream, *item, stream.part, feeds) {
-			// The part is wide (expensive to process), and a publisher may have only one wide part in progress on a node. Another
-			// shard's leader already has one from this publisher, so defer this part.
+			// The part is wide (expensive to process), and a publisher may have only one wide part in progress on a node. The
+			// leader of another shard on this node is already processing one for this publisher, so defer this part.
 			deferred = true
 			stream.turns.StartDeferring(item.Publisher())
 			in.cooldowns.Begin(item.Publisher(), work.WideRetryDelay)

@@ -11,8 +11,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// quota tracks a subscription's backlog while a batch admits publishes. The subscription either has overflow reject, or may make
-// a broker rule or forwarding rule wait (see hasRoom).
+// quota tracks the size of a subscription's backlog while the leader adds publishes to a batch (one Raft command), so that each
+// publish can be checked against the backlog's limits before the batch is applied. A quota is needed where a full backlog stops a
+// publish instead of dropping messages:
+//   - The subscription has the overflow mode reject, so the publish is refused.
+//   - The publish comes from a broker rule or forwarding rule, which must then wait for room (see hasRoom).
 type quota struct {
 	cur     *shard.Cursor
 	backlog shard.Totals
@@ -23,8 +26,9 @@ type quota struct {
 	updates *lastvalue.Forecast // Predicts which older messages a publish replaces. It is nil unless the subscription has last-value.
 }
 
-// mayReplace reports whether a publish may use the room of the older message that it replaces under last-value. That is true only
-// for an item of a publish stream (p.stream is set), which excludes two cases:
+// mayReplace reports whether a publish may use the room of the older message that it replaces. In a last-value subscription, a
+// message replaces the older message with the same key. Only an ordinary publish from a router (p.stream is set) may use that
+// room, which excludes two cases:
 //   - A publish in a transaction, because the older message may be in flight by the time of the commit, and then cannot be
 //     dropped.
 //   - The first part of a large message's upload, which has no last-value key.
@@ -76,9 +80,10 @@ func (q quota) messagesLeft() uint64 {
 }
 func (q quota) bytesLeft() uint64 { return q.maxBytes() - min(q.backlog.Bytes, q.maxBytes()) }
 
-// splitQuotas saves checking every publish against every quota. All backlogs of a feed grow alike, so only the tightest quotas
-// matter. The quota with the least room refuses first, and the quota with the lowest limit decides whether a transaction can ever
-// fit. Picking both for messages and for bytes gives at most 4 tight quotas. The rest are slack.
+// splitQuotas divides the quotas of one feed (a message log that subscriptions share) into the tight ones, against which every
+// publish must be checked, and the slack ones, which need no check. A publish adds the same amount to every backlog of the feed.
+// So the quota with the least room left refuses first, and the quota with the lowest limit decides whether a transaction can ever
+// fit. Picking those two by messages, and again by bytes, gives at most 4 tight quotas.
 func splitQuotas(all []quota) (tight, slack []quota) {
 	measures := [...]func(quota) uint64{quota.messagesLeft, quota.bytesLeft, quota.maxMessages, quota.maxBytes}
 	if len(all) <= len(measures) {

@@ -6,21 +6,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file determines which subscriptions of a feed get a message. The hard case is a dead letter.
+// This file determines which subscriptions of a feed (the message log that they share) get a message. The hard case is a dead
+// letter.
 //
-// A subscription whose pattern matches a dead-letter queue gets copies of the dead letters, and may also produce dead letters of
-// its own. A dead letter occupies room in the source backlog until the move to the dead-letter queue succeeds. With overflow
-// reject, a full subscription could therefore refuse the very move that would give it room. Several subscriptions could block
-// each other in the same way, even across shards (G14). Two rules prevent such a deadlock:
+// A dead letter stays in its source backlog until it has been moved, that is, published to the dead-letter queue. A subscription
+// whose pattern matches the queue's address gets a copy of that publish.
+//
+// This could deadlock, against guarantee G14 (no head-of-line blocking). Suppose that subscription S has such a pattern, is full,
+// and has the overflow mode reject. When S dead-letters a message, S has no room for the copy, and so refuses the very move that
+// would give it room. Several subscriptions could block each other in a cycle, even across shards. Two rules prevent this:
 //
 //  1. A subscription does not get its own dead letters, which have just failed in that subscription.
-//  2. A subscription that fails to move its own dead letters does not refuse other dead letters. Instead, the subscription drops
-//     the copies that do not fit, because storing them would exceed its limit (G6), and reports a gap. Moves fail in every
-//     subscription of a cycle, so this rule breaks the cycle without having to detect it.
+//  2. While a subscription's own moves are failing (Config.IsStuck), it does not refuse the dead letters of others. It must still
+//     keep its limits (G6), so it drops the copies that do not fit, and reports the loss to its subscriber as a gap. Moves fail
+//     in every subscription of a cycle, so this rule breaks the cycle without having to detect it.
 //
 // A subscription on the dead-letter queue's own address needs neither rule, because a dead letter is never dead-lettered again.
 
-// isDeadLetterCopy reports whether p is a dead letter, and t is the feed of a pattern.
+// isDeadLetterCopy reports whether p is a dead letter, and t is the feed of a pattern rather than of the dead-letter queue's own
+// address.
 func (p *publish) isDeadLetterCopy(t *batchFeed) bool {
 	return p.item.DeadLetterOf != 0 && t.view.Address != p.item.Address
 }

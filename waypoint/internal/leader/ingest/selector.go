@@ -11,6 +11,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// This file finds the feeds that store a published message. A feed is the log of stored messages for one address or pattern, with
+// an optional selector. The address's unfiltered feed has neither a pattern nor a selector, and all other feeds are filtered.
+//
+// The functions also add their estimate of the message's processor time to Ingest.work, which limits how much one batch takes;
+// see package work.
+
 // feedSelector is the parsed selector of a feed. All subscriptions with the same address and selector share one feed, so each
 // selector is evaluated once per message.
 type feedSelector struct {
@@ -26,8 +32,8 @@ func (in *Ingest) match(p *publish) {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 		in.work += p.storeWork()
 	}
-	// Estimate the work of last-value: in each subscription with that setting, the publish may replace (drop) an older message.
-	// One drop per feed is not counted, because the bound on the batch's size already limits that work.
+	// In each subscription with the setting last-value, the publish may replace (drop) an older message with the same key. Count
+	// these drops as work, except for one per feed, which the bound on the batch's size already limits.
 	drops := 0
 	for _, t := range p.into {
 		drops += max(in.cfg.LastValues.Subscribers(t.ID)-1, 0)
@@ -43,9 +49,11 @@ func (in *Ingest) match(p *publish) {
 	}
 }
 
-// offer adds a matched publish to each feed's offered total, the upper bound on the feed's growth in this batch. Call offer
-// before the publish, or the transaction part that contains it, is appended to proposedPublishes, because firstOffer records the
-// next index.
+// offer adds a matched publish to batchFeed.offered of each of its feeds. That total is how much the feed grows if every publish
+// of the batch is admitted.
+//
+// Call offer before appending the publish, or the transaction part that contains it, to proposedPublishes, because offer records
+// len(proposedPublishes) as the index of the publish.
 func (in *Ingest) offer(p *publish) {
 	for _, t := range p.into {
 		if t.offered.Messages == 0 {
@@ -100,8 +108,8 @@ func (in *Ingest) appendSelected(into []*batchFeed, p *publish) []*batchFeed {
 	return into
 }
 
-// selectorOf parses a feed's selector once per epoch. Meta has validated the selector, so parsing fails only for syntax from a
-// newer version.
+// selectorOf parses a feed's selector once per epoch (period of leadership). The meta group has validated the selector, so
+// parsing fails only for syntax from a newer version.
 func (in *Ingest) selectorOf(t *batchFeed) *feedSelector {
 	s := in.selectors[t.ID]
 	if s != nil {

@@ -31,7 +31,7 @@ const (
 	MaxPreparedBytes = 32 << 20
 	MaxDecisions     = 16 << 10
 	// PreparedOverhead is the memory in bytes that is charged for a prepared part, and again for each of the part's settlements
-	// (outcomes) and reservations (room held in a feed).
+	// (outcomes) and reservations (room for the part's messages, held in a feed, which is a message log).
 	PreparedOverhead = 256
 )
 
@@ -149,8 +149,8 @@ func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.Shard
 	}
 }
 
-// Rebound reloads the reservations after a rebind. A rebind that moves a subscription to another feed copies the reservations to
-// that feed.
+// Rebound reloads the reservations after a rebind, which is a change of a subscription's address or selector. A rebind that moves
+// the subscription to another feed copies the reservations to that feed.
 func (t *Transactions) Rebound() {
 	for id, p := range t.prepared {
 		// The lookup fails if the command of the rebind has also aborted the part. Applied removes such a part.
@@ -220,8 +220,8 @@ func (t *Transactions) decided(d *pb.ShardDecisionRecord) {
 	t.Decisions.Add(d.User, 1)
 }
 
-// Finish handles pb.FinishTransactionRequest. If req.Commit is set and the part does not exist, the part has already been
-// committed, because a transaction is decided only after all parts are prepared.
+// Finish handles a request that tells this participant to commit or abort its part. A request to commit a part that does not
+// exist succeeds: a transaction is decided only after all parts are prepared, so the part must have been committed already.
 func (t *Transactions) Finish(req *pb.FinishTransactionRequest, reply replyFunc) {
 	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
 	if p == nil || !req.Commit {
@@ -387,7 +387,7 @@ func (t *Transactions) askDecider(p *preparedPart) {
 	})
 }
 
-// FailAll fails all requests at the end of the epoch. The requests are idempotent, so the senders retry.
+// FailAll fails all requests when this period of leadership (the epoch) ends. The requests are idempotent, so the senders retry.
 func (t *Transactions) FailAll(unknown error) {
 	for _, e := range append(t.proposedEnds, t.ends...) {
 		e.reply(nil, unknown)
@@ -397,7 +397,8 @@ func (t *Transactions) FailAll(unknown error) {
 	}
 }
 
-// Stall describes the messages of a subscription that overdue parts have locked, if there are any.
+// Stall tells operators which of a subscription's messages are held up by a transaction. It counts the messages that are locked
+// by parts prepared at least OrphanTimeout ago, and returns false if there are none.
 func (t *Transactions) Stall(sub uint64) (*pb.Stall, bool) {
 	if !t.settlements.HasLocks(sub) {
 		return nil, false

@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A large message consists of a head (the first bytes) and a tail (the streamed remainder). The router uploads the tail in parts,
-// and then publishes the head with the upload's number. The state machine records how much of each upload is stored, so that a
-// new leader can continue the upload.
+// This file receives messages that are too large to publish in one piece. Such a message consists of a head (the first bytes) and
+// a tail (the remainder). The router first uploads the tail in parts, and then publishes the head with the upload's number. The
+// leader adds the parts to its batches (Raft commands), and the state machine records how much of each upload is stored, so that
+// a new leader can continue the upload.
 //
 // The leader checks the subscriptions' limits when the first part arrives. Two checks must wait for the publish: the limits of
 // subscriptions with a selector or pattern, and whether the final size alone exceeds a max-bytes.
@@ -211,8 +212,9 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 	case !s.MayPublish(part.Address, nil):
 		return unauthorizedRefusal()
 	}
-	// The final size is unknown, so only this part has to fit. Only the address's unfiltered feed is checked. The feeds with a
-	// selector or pattern are checked when the head is published, after the last part.
+	// Check the limits of the subscriptions to exactly this address without a selector, which share the unfiltered feed (message
+	// log). The final size is unknown, so only this part has to fit. Subscriptions with a selector or pattern are checked when
+	// the head is published, after the last part.
 	stored, _ := in.cfg.Machine.FindFeed(shard.Unfiltered(part.Address))
 	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
 	t := &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}

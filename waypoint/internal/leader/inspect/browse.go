@@ -22,8 +22,9 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	response := &pb.BrowseResponse{Next: req.From}
 	now := r.clock.Now()
 	timeline := r.clock.Timeline()
-	// For expiry, count downtime of the cluster even if it is not confirmed yet. Consumers get no message that has expired during
-	// such downtime, so a browser must not see it either.
+	// After an outage of the whole cluster, the downtime adds to the age of messages only once it is confirmed, because a wrong
+	// clock looks the same (see package clustertime). Until then, a message that would have expired is kept, but consumers do not
+	// get it. A browser must not see it either, so treat the downtime as confirmed.
 	presumed := timeline.AssumeConfirmed()
 	count := int(min(max(req.Count, 1), message.MaxRead))
 	scanned := 0

@@ -1,8 +1,8 @@
-// Package inspect describes subscriptions for operators and queue browsers, using only the state machine: statistics, messages,
-// stalls, rates and the history of a backlog.
+// Package inspect answers the read-only questions of operators and queue browsers about a subscription: its statistics, its
+// messages, why it is stalled, and how its backlog changes over time. The answers come from the shard's state machine.
 //
-// The package changes no state and knows nothing of links, so all functions are safe to call off the loop. The caller is
-// responsible for confirming that the replica is still the leader.
+// The package changes no state and knows nothing of consumers' links, so its functions may be called from any goroutine, not only
+// from the leader's event loop. The caller is responsible for confirming that the replica is still the leader.
 //
 // # Terms
 //
@@ -16,5 +16,5 @@
 //   - page: what one response covers. The next request continues where the page has ended.
 //   - sample: a subscription's counters or backlog size at one moment.
 //   - forecast: a backlog's recent rates, and the time until the backlog reaches a limit at these rates (Rates.Forecast).
-//   - History: the samples of backlog sizes, for charts. It is not the glossary's history, which retains messages for replay.
+//   - History: the samples of backlog sizes, for charts. Elsewhere, a history means the messages retained for replay.
 package inspect

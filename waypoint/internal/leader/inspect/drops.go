@@ -16,10 +16,12 @@ import (
 // consecutive drops) separately would give an operator too many lines to read.
 const groupPeriod = 10 * time.Minute
 
-// ListDrops summarizes the drop log of a subscription.
+// ListDrops summarizes a subscription's drop log, which records the messages that the subscription has dropped. The result has
+// the latest rpc.MaxDropGroups groups, oldest first, and the total of all groups.
 func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDropsResponse {
 	drops := message.NewDrops(r.machine, r.clock, cur, filter)
 	groups := groupExtents(drops)
+	// Extents that were removed to shrink the drop log remain only as one sum per cause. List each sum as a group.
 	for _, f := range drops.Folded {
 		if drops.Selects(f.Cause, f.First, f.Last) {
 			groups = append(groups, &pb.DropGroup{

@@ -15,9 +15,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Find tells an operator what has happened to a message. It searches a page of an address's stored messages, by seq or by
-// selector, and reports the state of the first match in each subscription. Find runs off the loop and cannot see deliveries, so
-// it leaves the state empty for a message that is still in a backlog, as Peek does.
+// Find tells an operator what has happened to a message. It searches an address's stored messages by seq (sequence number) or by
+// selector, and reports the state of the first match in each subscription. One call covers one page of the search.
+//
+// An address's messages are stored in feeds: one ordered log for each address or pattern, and selector, that subscriptions use.
+// Find searches all feeds of the address.
+//
+// Find runs outside the leader's event loop, so it cannot see which messages are in flight. Like Peek, it therefore leaves the
+// state empty for a message that is still in a backlog.
 func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 	feeds, _ := r.machine.FilteredFeeds(req.Address)
 	if t, ok := r.machine.FindFeed(shard.Unfiltered(req.Address)); ok {
@@ -168,9 +173,12 @@ func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message
 
 // findInSubscription returns the state of a message in a subscription.
 //
-// Acknowledgments are not recorded, so a message counts as acknowledged if its seq is settled and is not in the drop log. But a
-// settled or dropped range also covers the seqs of other feeds in the shard. Once a message is deleted, it may be impossible to
-// tell whether the subscription ever had it. The finding is then marked Conditional.
+// The subscription's cursor records which ranges of seqs are settled (acknowledged or dropped), and its drop log records the
+// dropped ranges. So a message counts as acknowledged if its seq is settled and is not in the drop log.
+//
+// All feeds of a shard take their seqs from one counter, so a range also covers messages that the subscription never had. For
+// example, if the subscription has acknowledged 10 and 12, the range 10-12 also covers 11, which may belong to another feed. Once
+// a message is deleted, it may be impossible to tell whether the subscription had it. The finding is then marked Conditional.
 func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
 	// Commands may be applied between the following reads. One command settles a message and logs the drop, and a later command
 	// deletes the message. The reads go in the opposite order (feed, settled state, drop log), so if one read sees a change, the
@@ -186,7 +194,10 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 
 	extent, ok := drops.Next(m.Seq)
 	isDropped := ok && extent.From <= m.Seq
+	// To shrink the drop log, entries are folded into sums, which no longer say which messages were dropped.
 	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
+	// If the feed ever had this message, the message cannot have been deleted yet. Its absence then proves that it was never
+	// there.
 	isKnownUntrimmed := !isSettled || m.Seq > feed.LastHole || drops.IsRecoverable(m.Seq)
 
 	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur, m, nil)}

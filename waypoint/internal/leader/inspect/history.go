@@ -18,9 +18,9 @@ const (
 	maxHistories = 200
 )
 
-// History records the sizes of backlogs during one epoch, for charts. If the shard has more than maxHistories subscriptions,
-// History prefers the subscriptions whose samples were read most recently, and then the largest backlogs. It is safe for
-// concurrent use.
+// History records the backlog sizes of a shard's subscriptions over the last hour, for charts. The samples are in the leader's
+// memory, so a new leader starts without any. If the shard has more than maxHistories subscriptions, History prefers the
+// subscriptions whose samples were read most recently, and then the largest backlogs. It is safe for concurrent use.
 type History struct {
 	mu      sync.Mutex
 	samples map[uint64][]backlogSample // by subscription, oldest first

@@ -16,24 +16,24 @@ const DropPeriod = time.Minute
 
 // Admission says whether a subscription is rejecting publishes, according to pressure.Backpressure.
 type Admission struct {
-	// IsRefusing means that the subscription is full and makes its feed refuse all publishes, or that the subscription has
-	// rejected a publish for which it still has no room.
+	// IsRefusing is set in two cases. Either the subscription is full, so all publishes to its feed (the log that it reads) are
+	// refused. Or the subscription has rejected a publish, and still has no room for that publish.
 	IsRefusing bool
 	RoomNeeded shard.Totals // the size of the rejected publish, or zero
 }
 
-// LimitStalls reports whether a subscription's limits have left it suspended, rejecting, dropping or full. It returns one stall,
-// or nil if the backlog is within the limits. Every report on a subscription takes that state from LimitStalls, and shows it
-// before any other stall.
+// LimitStalls reports whether a subscription's limits have left it suspended, rejecting, dropping or full. It returns one stall
+// (a reason, shown to operators, why messages do not flow), or nil if the backlog is within the limits. Every report on a
+// subscription takes that state from LimitStalls, and shows it before any other stall.
 //
-// The limits are compared with counted, which comes from limiter.Limiter.Counted.
+// counted is the part of the backlog that counts toward the size limits; see limiter.Limiter.Counted.
 func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, admission Admission) []*pb.Stall {
 	nearest, used, bound := cur.NearestSizeLimit(counted)
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
 	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
 	if dropCause == model.CauseInFlight && cur.Limits.MaxAge() > 0 && used <= bound/2 {
-		// CauseInFlight does not say which limit caused the drop. The backlog is at most half of its size limits, so assume
-		// max-age.
+		// CauseInFlight says that a limit dropped a message in flight, but not which limit. A size limit is unlikely, because the
+		// backlog is at most half full, so assume max-age.
 		dropCause = model.CauseMaxAge
 	}
 	switch {

@@ -13,7 +13,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Peek reads a page of a subscription's backlog, or of the recoverable messages if req.Dropped is set. It runs off the loop.
+// Peek reads a page of a subscription's backlog, without consuming the messages. If req.Dropped is set, Peek instead reads the
+// messages that the subscription has dropped but can still recover. It runs outside the leader's loop goroutine.
 func (r *Reader) Peek(cur *shard.Cursor, req *pb.PeekRequest) (*pb.PeekResponse, error) {
 	search, err := message.NewSearch(r.machine, req.Selector)
 	if err != nil {
@@ -113,7 +114,7 @@ func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.P
 	stored := timeline.Wall(m.Time)
 	peeked := &pb.PeekedMessage{
 		Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(cur.Sub, m.Seq),
-		// Given a wall-clock time and no timeline, Deadline returns a wall-clock time.
+		// The response needs a wall-clock time. Deadline returns one if it gets a wall-clock time and a nil timeline.
 		Expires: m.Expiry.Deadline(stored, nil),
 		Payload: slices.Clone(shown), Address: cmp.Or(m.Address, cur.FirstAddress),
 	}

@@ -28,7 +28,7 @@ const SampleInterval = 30 * time.Second
 // minRateWindow is the shortest time over which a rate is computed.
 const minRateWindow = time.Second
 
-// Reset discards the samples of earlier epochs.
+// Reset discards all samples. It is called when this replica becomes the leader.
 func (x *Rates) Reset() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -119,8 +119,8 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
 	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
 	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
-		// The consumer keeps up: the whole backlog may be in flight, and its size only fluctuates. So forecast no size limit.
-		// Only a stuck message can still reach max-age.
+		// The consumer keeps up: the backlog is small enough to be entirely in flight, and its size only fluctuates. So do not
+		// forecast reaching max-messages or max-bytes. Only a stuck message can still reach max-age.
 		if stuck && l > 0 {
 			return model.CauseMaxAge, max(l-oldest, 0)
 		}

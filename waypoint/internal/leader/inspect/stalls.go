@@ -7,8 +7,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// DetachedStalls returns the stalls (the reasons why messages do not flow) of a subscription that has no consumer attached. The
-// result omits the stalls that LimitStalls reports. DetachedStalls is safe to call off the loop.
+// A stall is a reason why a subscription's messages do not flow, such as a pause, a poison message or the lack of a consumer. The
+// stalls that a backlog's limits cause are not reported here, but by LimitStalls.
+
+// DetachedStalls returns the stalls of a subscription that has no consumer attached. For unmatched, see emptyStall.
+// DetachedStalls is safe to call outside the leader's loop goroutine.
 func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := pauseStalls(cur, clock)
 	if cur.Backlog.Messages == 0 {
@@ -17,8 +20,8 @@ func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock
 	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoConsumer})
 }
 
-// AttachedStalls returns the stalls of a subscription that has a consumer attached. The result has only the stalls that the state
-// machine shows, and omits the stalls that LimitStalls reports.
+// AttachedStalls returns the stalls of a subscription that has a consumer attached. The result has only the stalls that can be
+// seen in the replicated state m.
 func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := append(pauseStalls(cur, clock), poisonStalls(m, cur)...)
 	if cur.Backlog.Messages == 0 {

@@ -19,13 +19,14 @@ type Reader struct {
 	rates   *Rates
 }
 
-// NewReader returns a reader of m, whose forecasts come from rates.
+// NewReader returns a reader of m. It uses rates to forecast when a backlog will reach a limit.
 func NewReader(m *shard.Machine, clock clustertime.Clock, rates *Rates) *Reader {
 	return &Reader{machine: m, clock: clock, rates: rates}
 }
 
-// AddStats fills in the statistics that come from the state machine. It runs off the loop. The caller must already have set
-// s.Stalls, which shows whether the backlog has reached a limit.
+// AddStats fills in the statistics of a subscription that come from the state machine. It runs outside the leader's loop
+// goroutine. The caller must already have set s.Stalls (the reasons why messages do not flow), from which AddStats learns whether
+// the backlog has reached a limit.
 func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	clock := r.clock
 	s.Messages = cur.Backlog.Messages
@@ -34,8 +35,8 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.Dropped = cur.Dropped.Messages
 	s.Superseded = cur.Superseded
 	s.Enqueued = s.Acknowledged + s.Dropped + s.Superseded + s.Messages
-	// cur.Gap counts the drops that the consumer has not been told about. Messages that were dropped during the current
-	// suspension are not in cur.Gap yet, so add them.
+	// cur.Gap counts the drops that the consumer has not been told about. A suspended subscription drops every new message, and
+	// the drops of the current suspension are not in cur.Gap yet, so add them.
 	s.Unreported = cur.Gap.Messages + cur.DroppedWhileSuspended.Messages
 	if cause := cur.Gap.UnknownCause; cause != 0 {
 		s.UnknownGap = cause.String()
@@ -95,8 +96,9 @@ func LimitDrops(cur *shard.Cursor) (t shard.Totals) {
 	return t
 }
 
-// PinnedBytes returns how many of the feed's stored bytes the cursor may keep from being deleted: the messages above the cursor's
-// floor (the position up to which everything is settled), and the cursor's recoverable messages.
+// PinnedBytes returns how many bytes of the feed (the message log that the cursor reads) the cursor may keep from being deleted.
+// These are the messages above the cursor's floor (the position up to which everything is acknowledged or dropped), and the
+// dropped messages that are kept for redelivery.
 func PinnedBytes(t shard.Feed, cur shard.Cursor) uint64 {
 	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0

@@ -6,9 +6,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Forecast predicts which older messages Table.Append will drop from one backlog, because new messages have the same key. Ingest
-// needs the prediction, because it checks whether a publish fits the backlog's limits before Append runs. A Forecast changes no
-// index. A nil Forecast predicts no drops.
+// Forecast predicts how much room a batch of publishes frees in the backlog of a last-value subscription. In such a backlog,
+// Table.Append drops the older message when a new message has the same key. Package ingest needs the prediction, because it
+// checks whether a publish fits the backlog's limits before Append runs. A Forecast only reads the subscription's index of keys.
+// A nil Forecast predicts no drops.
 type Forecast struct {
 	table *Table
 	index *index

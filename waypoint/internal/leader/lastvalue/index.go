@@ -17,7 +17,8 @@ type entry struct {
 	waitsSince uint32 // The value of index.turn (a count of sent messages) when the key began to wait for delivery.
 }
 
-// index maps each key of one backlog to the key's newest message.
+// index maps each key in the backlog of one last-value subscription to the key's newest message. When a message is published, the
+// leader uses the index to find the older message with the same key, which is then superseded and should be dropped.
 type index struct {
 	sub, feed, seeks uint64
 	payer            string
@@ -30,8 +31,9 @@ type index struct {
 	highestSent uint64 // the highest seq that the subscription has sent
 	turn        uint32 // counts the increases of highestSent, and may wrap around
 
-	// charge and mayUpdate determine which messages the index has memory for. They must not change while a batch admits
-	// publishes, or index.put would drop other messages than a Forecast has predicted.
+	// charge and mayUpdate determine which messages the index has memory for (hasMemoryFor). They must not change while publishes
+	// are added to a batch. A Forecast predicts which message each publish will supersede, to check the backlog's limits, and
+	// index.put must later reach the same decision.
 	charge    budget.Charge
 	mayUpdate bool // A message whose key is already indexed may supersede the older message, even if there is no memory for new keys.
 
@@ -53,9 +55,9 @@ func (x *index) isFlagged(seq uint64) bool {
 
 // hasMemoryFor reports whether the budget allows the index to record a message with key.
 func (x *index) hasMemoryFor(key model.Digest) bool {
-	// An index cannot discard keys when memory is short, and only deliveries free its memory. The index must therefore stop
-	// growing well before the budget stops the deliveries. budget.Charge.MayOvertake turns false that early, so new keys are
-	// indexed only while it is true.
+	// An index cannot discard keys when memory is short, and only deliveries free its memory. But deliveries need memory from the
+	// same budget, so the index must stop growing well before the budget is used up. budget.Charge.MayOvertake turns false early
+	// enough, so new keys are indexed only while it is true.
 	if x.charge.MayOvertake {
 		return true
 	}
@@ -102,12 +104,15 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	x.newest = unsettled
 }
 
-// updateCharge charges the budget for the index, and decides how the index may grow. It takes the number of the cursor's settled
-// ranges and of the feed's holes (deleted ranges), which both use memory in the state machine.
+// updateCharge charges the memory budget for the index, and decides how the index may grow.
 //
-// Updates of known keys should continue when there is no memory for new keys. But updates can leave a settled range and a hole
-// next to each remaining message, so every key pays for both in advance. Messages without a key do not pay in advance. If ranges
-// outnumber keys, updates therefore stop together with new keys; see hasMemoryFor.
+// Dropping a superseded message from the middle of a backlog can cost memory in the state machine: a settled range in the cursor,
+// and a hole (a deleted range) in the message log. ranges and holes are their current numbers. At worst, there is one of each
+// next to every remaining message. So each key is charged for one range and one hole in advance, which lets updates of known keys
+// continue when there is no memory for new keys.
+//
+// Messages without a key are not charged in advance, so ranges can outnumber keys. The advance charge then no longer covers the
+// updates, and they stop whenever new keys do; see hasMemoryFor.
 func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
 	keys := len(x.newest) + len(x.flagged)
 	expected := max(keys, ranges)

@@ -8,13 +8,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// A subscription with last-value has an index from each key to the key's newest message, which supersedes the older messages with
+// that key. The index is not replicated, so the leader must rebuild it from the backlog after a leader change, after a seek, or
+// when last-value is turned on. This file does that. A superseded message that it finds is either dropped at once, or flagged so
+// that it is dropped if a consumer returns it; see the package comment.
+
 // maxRecords is the most records that the loader reads at a time, and the most flagged messages that collectReturned checks at a
-// time. It thereby bounds the drops that either adds to a batch.
+// time. This bounds the number of drops that each of them adds to one batch (one Raft command).
 const maxRecords = 8192
 
-// loader rebuilds indexes by reading the records of their backlogs off the loop. One read is in flight at a time, and its
-// maxRecords are divided equally among the indexes that are loading. New publishes go straight into an index, so the loader reads
-// only up to where the backlog ended when loading began.
+// loader rebuilds indexes by reading the records (message metadata) of their backlogs in the background, so that the leader's
+// loop is not blocked. One read is in flight at a time, and its maxRecords are divided equally among the indexes that are
+// loading. New publishes go straight into an index, so the loader reads only up to where the backlog ended when loading began.
 type loader struct {
 	waiting   queue.Ring[*page]
 	reading   []*page // owned by the reader's goroutine until isRead is set

@@ -2,11 +2,14 @@ package lastvalue
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// An update drops the key's older message and joins the end of the backlog. A slow consumer might therefore never reach a key
-// that keeps changing (G14). To prevent that, once a key has missed its turn, the next update spares the older message: that
-// message is flagged as superseded, but stays in place and may still be sent, as if the consumer had prefetched it.
+// This file keeps a frequently updated key from starving (G14). A last-value subscription keeps only the newest message for each
+// key: an update drops the key's older message, and joins the end of the backlog. A slow consumer might therefore never reach a
+// key that keeps changing.
 //
-// A key has missed its turn if, while the key waited, the subscription sent as many other messages as the backlog holds.
+// So once a key has missed its turn, the next update spares the older message: that message is flagged as superseded, but stays
+// in place and may still be sent, as if the consumer had prefetched it. A key has missed its turn if, while the key waited, the
+// subscription sent as many other messages as the backlog holds. For example, with a backlog of 100 messages, a key has missed
+// its turn once 100 other messages have been sent.
 //
 // The update cannot simply take the older message's place, because that would break the order of messages (G3).
 
@@ -25,8 +28,8 @@ func (x *index) mustSpare(cur *shard.Cursor, m entry) bool {
 	if !hasMissedTurn || len(cur.Holders) == 0 {
 		return false
 	}
-	// Spare only if the backlog is at most half of its limits. A batch may spare one message per key, which can double the
-	// backlog, and exceeding a limit could evict the newest value of some key.
+	// Spare only if the backlog is at most half of its limits. One Raft command may spare a message for every key, which doubles
+	// the backlog, and exceeding a limit could evict the newest value of some key.
 	limits := cur.SizeLimits()
 	return fitsTwice(cur.Backlog.Messages, limits.MaxMessages) && fitsTwice(cur.Backlog.Bytes, limits.MaxBytes)
 }
@@ -34,6 +37,7 @@ func (x *index) mustSpare(cur *shard.Cursor, m entry) bool {
 // fitsTwice reports whether size is at most half of limit. A limit of 0 means none.
 func fitsTwice(size, limit uint64) bool { return limit == 0 || size <= limit/2 }
 
-// maySend reports whether a flagged message may still be sent. That is true only for a spared message, and only until a later
-// message has been sent. The later message may be the update, and an older value must never follow a newer value.
+// maySend reports whether a message that is flagged as superseded may still be sent. That is true only for a spared message, and
+// only until a later message has been sent. The later message may be the update, and an older value must never follow a newer
+// value.
 func (x *index) maySend(m entry) bool { return m.isSpared && m.From > x.highestSent }

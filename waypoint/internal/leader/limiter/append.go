@@ -14,7 +14,7 @@ import (
 // adds the resulting operations to the batch, in this order:
 //  1. Suspend the cursors in near.Suspend that become full. A suspended backlog takes no later messages.
 //  2. Drop each targeted message (a message for only some subscriptions) from the other subscriptions.
-//  3. Drop the older messages that last-value replaces with an appended message.
+//  3. In last-value subscriptions, drop each older message that has the same key as an appended message.
 //  4. Drop the oldest messages of the backlogs in near.DropOldest that still exceed a limit.
 //
 // near is the result of FindNearLimit for the feed.
@@ -68,9 +68,9 @@ func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint
 		cause = model.CauseMaxMessages
 	}
 	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
-		// The overflow mode suspend reports CauseSuspended instead of the limit's cause. The exception is CauseDisk, because the
-		// subscriber's gap report must name low disk space as the reason (G6). Either cause makes the cursor wait for an operator
-		// (Cursor.AwaitsResume).
+		// Under the overflow mode suspend, record CauseSuspended instead of the limit that was reached. CauseDisk is kept,
+		// because the subscriber must be told that low disk space caused the drops (G6). In this mode, both causes make the
+		// cursor wait for an operator (Cursor.AwaitsResume).
 		cause = model.CauseSuspended
 	}
 	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})

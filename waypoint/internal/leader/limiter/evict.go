@@ -11,15 +11,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// eviction selects the messages that one subscription drops in a batch. It distinguishes three kinds of messages:
+// eviction selects the messages to drop from one subscription's backlog, because of a limit or an operator's request. The drops
+// become part of a batch, which is the Raft command that the leader is building. An eviction distinguishes three kinds of
+// messages:
 //   - A free message is waiting for a consumer (see freeRanges). Limits drop free messages first.
 //   - A message in doubt looks free, but an earlier leader may have delivered it to a router that has not yet reattached and
 //     reported its deliveries to this leader.
 //   - A message is out if its dispatch.Entry is in any state but Waiting, for example in flight or locked by a transaction.
 //
-// If a client may have processed a message that a limit drops, the cause is model.CauseInFlight. For example, a backlog has
-// messages 1 to 10, and 1 to 3 are in flight. If all have 1 KiB and max-bytes must free 8 KiB, the eviction drops 4 to 10 with
-// the limit's cause, and then 1 with CauseInFlight.
+// Each drop records a cause, which is normally the limit that was exceeded. If a client may already have processed the message,
+// the cause is model.CauseInFlight instead. For example, a backlog has messages 1 to 10, and 1 to 3 are in flight. If all have 1
+// KiB and max-bytes must free 8 KiB, the eviction drops 4 to 10 with the limit's cause, and then 1 with CauseInFlight.
 type eviction struct {
 	sub    uint64
 	cursor *shard.Cursor
@@ -35,10 +37,11 @@ type eviction struct {
 }
 
 // newEviction starts an eviction from the part of a backlog that ends at the position end. The eviction ignores the messages that
-// the batch already removes. appended holds the messages that the batch appends to the feed.
+// the batch already removes. appended holds the messages that the batch appends to the feed (the log of messages that the
+// subscription reads).
 func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Position, appended []message.Message) *eviction {
 	if b.Suspended(cur) {
-		// A suspended backlog ends at cur.End, and does not include the feed's later messages.
+		// A suspended subscription takes no new messages, so its backlog ends at cur.End.
 		end = cur.End
 		appended = nil
 	}
@@ -116,14 +119,14 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.drop(cause, x)
 }
 
-// maxCheckedRecords bounds the records that dropInDoubt reads for one eviction, because the reads block the loop.
+// maxCheckedRecords bounds the records that dropInDoubt reads for one eviction, because the reads block the leader's event loop.
 const maxCheckedRecords = 16 << 10
 
 // dropInDoubt drops x, a range of messages in doubt, with model.CauseInFlight.
 //
-// With priority delivery, some messages are in doubt only because a later, more urgent message overtook them. The cursor records
-// the highest seq that may have been sent at each priority. A message above that mark was never sent, so it is dropped with the
-// given cause instead.
+// With priority delivery, the range can include messages that were never sent: if the urgent message 9 overtook 5 to 8, all of
+// them are in doubt. The cursor records the highest seq that may have been sent at each priority. A message above that mark was
+// never sent, so it is dropped with the given cause instead.
 func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
 	if cur := e.cursor; cur.PriorityMarks != nil && e.checked < maxCheckedRecords {
 		// The error can be ignored: after a failed read, the rest of x is dropped with CauseInFlight below.
@@ -300,8 +303,8 @@ func (e *eviction) dropOlder(cutoff int64) {
 	}
 }
 
-// findForOperator returns the message at seq. It returns false if the message is not in the backlog, is locked, or is about to be
-// settled.
+// findForOperator returns the message at seq, for an operator's request. It returns false if the message is not in the backlog,
+// is locked, or is about to be settled.
 func (e *eviction) findForOperator(seq uint64) (message.Message, bool) {
 	entry := e.entry(seq)
 	isLeaving := entry != nil && !staysInBacklog(entry)

@@ -6,14 +6,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// max-messages limits the messages that wait for a consumer, so that a burst causes no drops while the consumers can take the
-// messages. Unless the overflow mode is reject, these messages are exempt from the limit:
+// The limit max-messages is meant to count only the messages that wait for a consumer, so that a burst causes no drops while the
+// consumers can take it. So, unless the overflow mode is reject, these messages are exempt from the limit:
 //
 //   - the messages in flight, and
 //   - as many further messages as the consumers have credit for, within each consumer's window (max-in-flight).
 //
-// When a message is stored, the leader does not yet know whether a given consumer may take that message, so the consumer's credit
-// counts regardless. In total, a consumer exempts at most one window.
+// The credit of every consumer counts, because when a message is stored, the leader does not yet know which consumers may take
+// that message. In total, a consumer exempts at most one window.
 //
 // For example, max-messages is 100, and the only consumer has 30 messages in flight and credit for 20 more. Then 50 messages are
 // exempt, and the backlog overflows above 150. If the credit is 5,000 instead, the default window of 1,000 leaves room for 970

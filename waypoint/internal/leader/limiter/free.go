@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// freeRanges lists the free messages of a backlog (the messages that wait for a consumer) as ranges, oldest first. A message is
-// not free if it is settled, dropped by the batch, locked by a transaction, or out. Out means that its dispatch.Entry is in any
-// state but Waiting, for example in flight.
+// freeRanges lists the messages that a limit drops first: the free messages of a backlog, which wait for a consumer. They are
+// listed as ranges, oldest first. A message is not free if it is settled, locked by a transaction, already dropped by the batch
+// (the Raft command under construction), or out. Out means that its dispatch.Entry is in any state but Waiting, for example in
+// flight.
 //
 // The ranges are computed on demand, because a backlog can have very many ranges and a limit usually needs only the first.
 type freeRanges struct {
@@ -63,7 +64,8 @@ func (f *freeRanges) extend() bool {
 		}
 		f.at = f.core.Scanned()
 	}
-	// Beyond core.Scanned, the free messages lie between obstacles (ranges that are not free). Two obstacles may be adjacent.
+	// Beyond core.Scanned, a message need not have an entry, so take the gaps between the obstacles (the ranges that are not
+	// free). Two obstacles may be adjacent, so skip the empty gaps.
 	for f.at.Totals.Messages < f.end.Totals.Messages {
 		free := shard.Range{From: f.at.Seq + 1, Through: f.end.Seq, Before: f.at.Totals, After: f.end.Totals}
 		f.at = f.end

@@ -74,21 +74,22 @@ type DeadLetters interface {
 	TooManyExpiring(cur *shard.Cursor) bool
 }
 
-// Limiter enforces the subscriptions' limits and the messages' TTLs (G6).
+// Limiter enforces the subscriptions' limits and the messages' TTLs (guarantee G6). It does so by adding operations to the batch,
+// which is the next Raft command that the leader proposes. doc.go defines the other terms.
 //
 // The batch that stores the publishes also enforces the size limits, according to the subscription's overflow mode:
 //
 //   - drop-oldest: the batch drops the oldest messages.
 //   - drop-newest and suspend: the batch suspends the cursor, so that the backlog ends at that position. Later messages count as
 //     dropped and cost nothing. drop-newest resumes at the low mark (90% of the limit), and suspend at an operator's request.
-//   - reject: ingest refuses the publishes; see package pressure.
+//   - reject: package ingest, which admits publishes, refuses them; see package pressure.
 //
 // For example, max-messages is 1,000, there are no consumers, and a batch adds 30 messages to a backlog of 990. drop-oldest drops
 // the 20 oldest messages. drop-newest takes the first 10 new messages, and then drops all messages until the backlog has fallen
 // to 900.
 //
-// A message that exceeds max-bytes by itself causes no overflow. Under reject, ingest refuses the message. In the other modes,
-// ingest makes it a TargetedMessage, so that the subscription drops only that message.
+// A message that is larger than max-bytes by itself neither evicts other messages nor suspends the cursor. Under reject, ingest
+// refuses the message. In the other modes, ingest makes it a TargetedMessage, so that the subscription drops only that message.
 //
 // Suspensions are recorded in the state machine, so they survive a leader change.
 type Limiter struct {
@@ -186,8 +187,9 @@ func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
 
 // Tick schedules a check of the subscriptions in r.exempted. It also asks the Trimmer, which deletes the messages that no
-// subscription needs, to check the feeds of suspended subscriptions. An acknowledgment or a drop normally triggers that check,
-// but a suspended subscription misses new messages without either.
+// subscription needs, to check the feeds of suspended subscriptions. Normally a batch triggers that check when it acknowledges or
+// drops a message. A suspended subscription skips new messages without any such operation, so nothing else would trigger the
+// check.
 func (r *Limiter) Tick() {
 	r.exemptedDue = true
 	for _, feed := range r.suspended {
@@ -198,8 +200,9 @@ func (r *Limiter) Tick() {
 // FindNearLimit returns the subscriptions that would reach a limit if the feed's totals grew to head, without visiting the feed's
 // other subscriptions.
 //
-// A last-value subscription that is still loading its keys is omitted, because it is not yet known which of its messages are
-// replaced. Its limits are checked after the load. A subscription with overflow reject is never omitted for this reason.
+// A last-value subscription keeps only the newest message for each key. While such a subscription is loading its keys, it is not
+// known which of its messages are replaced, so the subscription is omitted unless its overflow mode is reject. Its limits are
+// checked after the load.
 func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	// Overflowing finds only the backlogs that would exceed a limit. Add one empty message, so that it also finds the backlogs
 	// that would be exactly at the limit.

@@ -19,8 +19,8 @@ type annotations struct {
 // RejectionKey is the annotation that holds the error of a rejected outcome, until the error is copied into the dead letter.
 const RejectionKey amqp.Symbol = "x-opt-posthouse-rejection"
 
-// copyOfKey is the annotation that marks a redelivered copy: a new message that an operator's redelivery has made from a dropped
-// message. Its value is the sequence number of the dropped message.
+// copyOfKey is the annotation that marks a copy of a dropped message. When an operator redelivers a dropped message, the shard
+// appends such a copy to the backlog as a new message. The annotation's value is the sequence number of the dropped message.
 const copyOfKey amqp.Symbol = "x-opt-posthouse-copy-of"
 
 // DeliveredAnnotations returns the encoded annotations that a router adds to the payload, or nil.

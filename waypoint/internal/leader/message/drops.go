@@ -9,10 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Drops is a snapshot of a subscription's drop log, through which the recoverable messages (dropped messages that are still on
-// disk) are read. A message stops being recoverable when it exceeds keep-dropped, max-age or its TTL, but the leader erases the
-// message only some time later. Drops checks these time limits itself, so every read of recoverable messages must go through
-// Drops. Drops is safe to use outside the leader's loop goroutine.
+// Drops reads a subscription's recoverable messages: those that the subscription has dropped, but that are still on disk. It
+// holds a snapshot of the drop log, which records which messages were dropped, when and why.
+//
+// A message stops being recoverable when it exceeds keep-dropped, max-age or its TTL, but the leader erases the message only some
+// time later. Drops checks these time limits itself, so every read of recoverable messages must go through Drops. Drops is safe
+// to use outside the leader's loop goroutine.
 type Drops struct {
 	*shard.DropLog
 
@@ -20,8 +22,8 @@ type Drops struct {
 	cur      *shard.Cursor
 	filter   *pb.DropFilter
 	timeline *clustertime.Timeline
-	// The timeline for checking TTLs. It counts the cluster's downtime as elapsed even before that downtime is confirmed, as the
-	// TTL check for a delivery does.
+	// The timeline for checking TTLs. After the cluster was down, the downtime counts toward the age of messages only once it is
+	// confirmed (package clustertime). This timeline counts the downtime at once, as the TTL check for a delivery does.
 	presumed *clustertime.Timeline
 	now      int64
 }

@@ -26,8 +26,9 @@ func (t *Target) ReachedBy(m *Message) bool {
 		(t.StoredAfter == 0 || m.Time > t.StoredAfter) && m.Seq > t.SeqAbove
 }
 
-// Finder searches the messages of one feed: on disk, in the cache, and among the messages that the batch appends. It returns
-// positions, not payloads.
+// Finder searches the messages of one feed, for example to find which messages a limit must drop. It looks on disk, in the cache
+// of recent messages (Recent), and among the messages that the batch will append (Appended). The batch is the Raft command that
+// the leader is building. Finder returns positions, not payloads.
 type Finder struct {
 	Machine  *shard.Machine
 	Log      *slog.Logger

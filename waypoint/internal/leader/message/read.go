@@ -16,6 +16,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// This file reads stored messages from disk. A message is identified by its feed (the ordered log that holds it) and its seq
+// (sequence number), and sub is a subscription's ID. For a large message, the payload is only the first bytes, and the rest,
+// called the tail, is read separately. The annotations here are those that a consumer has set with an outcome, which are stored
+// for each subscription.
+
 // MaxRead bounds the messages of one read, and ChunkBytes bounds its bytes. A read is large enough that the number of reads does
 // not slow down a replay, and small enough that many cursors can read at the same time.
 const (
@@ -75,8 +80,8 @@ func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message,
 	return messages, atEnd, err
 }
 
-// ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes, it skips all further
-// messages except the wanted one. It also returns the seqs whose messages have been deleted.
+// ReadAt reads the messages at seqs, which must be sorted, with their annotations. Once it has read ChunkBytes, it skips all
+// further messages except the message whose seq is wanted. It also returns the seqs whose messages have been deleted.
 func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
 	found, err := m.MessagesAt(feed, seqs)
 	if err != nil {

@@ -1,13 +1,14 @@
 // Package metrics exports the Prometheus metrics of a shard's leader.
 //
-// A scrape never waits for the loop: it reads the state machine, and the values that the loop has last set. The number of
-// series is bounded, however many subscriptions there are.
+// A scrape never waits for the loop (the goroutine that owns the leader's state): the scrape reads the state machine, and the
+// values that the loop has last set. The number of series is bounded, however many subscriptions there are.
 //
 // # Terms
 //
 // The Terms of package leader define epoch, loop, tick, floor and stall.
 //
-//   - diagnosis: the stalls that the leader's inspector periodically finds on the loop, and passes to Metrics.SetStalls.
+//   - diagnosis: the stalls (reasons why a subscription's messages do not flow) that the leader's inspector has last found. The
+//     inspector runs periodically on the loop, and passes its result to Metrics.SetStalls.
 //   - limit drop: a message that a retention limit has dropped (inspect.LimitDrops).
 //   - seriesSelector: chooses the subscriptions that get their own Prometheus series. It is unrelated to a message selector.
 package metrics
@@ -202,7 +203,8 @@ func (m *Metrics) Update(links, inFlight int) {
 // machine. It takes ownership of the map.
 func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
 
-// OmittedBacklogs returns how many non-empty backlogs would get no series in a scrape. It visits all subscriptions.
+// OmittedBacklogs returns how many non-empty backlogs would get no series in a scrape. The oldest IdleSeries subscriptions always
+// get a series, and so do up to Config.MaxSeries other non-empty backlogs. OmittedBacklogs visits all subscriptions.
 func (m *Metrics) OmittedBacklogs() int {
 	seen, waiting := 0, 0
 	for cur := range m.backlogs.machine.CursorsExcept(func(uint64, bool) bool { return seen >= IdleSeries }) {

@@ -30,8 +30,8 @@ type Job struct {
 	Machine *shard.Machine
 	Shard   uint32
 	Cursor  shard.Cursor
-	// The cursor's seek count when the moves began. It is part of the deduplication key, so that a message that a seek replays
-	// can be moved again.
+	// Seeks is the number of seeks that the subscription had done when the moves began. It is part of the key with which the
+	// destination discards repeated moves, so a message that a seek replays gets a new key, and can be moved again.
 	Seeks  uint64
 	Now    int64 // Unix milliseconds
 	Moves  []Item
@@ -63,9 +63,9 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	for i := range j.Moves {
 		m := &j.Moves[i]
 		msg, err := j.build(m, mover)
-		// A message that is missing from the feed and settled has left the backlog, and needs no move. If it is missing but not
-		// settled, an edit of the subscription has switched the cursor to another feed. The move then fails, and its retry reads
-		// the new feed.
+		// The message can be missing from the feed (the log that the subscription reads) for two reasons. If the subscription has
+		// acknowledged or dropped the message (IsSettled), no move is needed. Otherwise an edit has switched the subscription to
+		// another feed. The move then fails, and its retry reads the new feed.
 		wasDropped := errors.Is(err, storage.ErrNotFound) && j.Machine.IsSettled(j.Cursor.Sub, m.Seq)
 		if m.Discarded || wasDropped {
 			continue

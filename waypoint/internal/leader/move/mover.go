@@ -1,7 +1,8 @@
 // Package move publishes messages from a backlog to another address: dead letters, and messages that an operator requeues.
 //
-// A move runs off the loop, and does not change the backlog: the leader chooses each message, and drops the message after the
-// move. A move is idempotent, because the message's deduplication key depends only on replicated state.
+// A move runs outside the loop, which is the goroutine that owns the state of the shard's leader. The move itself does not change
+// the backlog: the leader chooses each message, and drops the message after the move. Repeating a move stores no duplicate,
+// because the message's deduplication key depends only on replicated state.
 //
 // # Terms
 //
@@ -24,9 +25,9 @@ import (
 
 // Mover publishes messages to other addresses on a Leader's behalf.
 type Mover interface {
-	// DeadLetterAddress returns the dead-letter address that the policy sets for messages of the given address that are dropped
-	// for the given cause, or "" if such messages are discarded. The result is not yet the address of a queue;
-	// model.DeadLetterQueue derives that. DeadLetterAddress must not block.
+	// DeadLetterAddress returns the dead-letter address that the policy sets for an address and a cause of dropping, or "" if
+	// such messages are discarded. The result may be a template such as "failed.${user}", which model.DeadLetterQueue expands
+	// into the address of a queue. DeadLetterAddress must not block.
 	DeadLetterAddress(address string, cause model.Cause) string
 	// IsDeadLetterAddress reports whether the policy sends dead letters to address. It must not block.
 	IsDeadLetterAddress(address string) bool

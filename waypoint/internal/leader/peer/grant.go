@@ -12,7 +12,8 @@ import (
 
 // A router that is not a cluster member is restricted by its grant (the users and addresses that the router may serve), so the
 // leader checks each publish and link of such a router. A link is checked only when it attaches. So when the users or grants
-// change, the waypoint closes the router's session, which makes the router attach all its links again.
+// change, the waypoint (the store) closes its Session with the router. The router then attaches all its links again, and each
+// link is checked anew.
 
 // MayPublish reports whether the router may publish to address, and may use the user-id in payload. payload may be nil.
 func (s *Session) MayPublish(address string, payload []byte) bool {
@@ -23,7 +24,8 @@ func (s *Session) MayPublish(address string, payload []byte) bool {
 	return s.denied(cmp.Or(p.Check(auth.Send, address), p.CheckMessage(payload))) == nil
 }
 
-// Payer returns the user who is charged when the router publishes on behalf of user.
+// Payer returns the user who is charged when the router publishes on behalf of user. If the router's grant does not allow that
+// user, auth.Anonymous is charged instead.
 func (s *Session) Payer(user string) string {
 	if !s.restricted {
 		return strings.TrimPrefix(user, rpc.MovedFor)

@@ -5,12 +5,12 @@
 //
 // # Terms
 //
-// The Terms of package leader define epoch and loop.
+// As in package leader, an epoch is one period of leadership of a shard, and the loop is the leader's main goroutine.
 //
 //   - session: the connection between this leader and one process of a router (Session). It is not an AMQP session.
 //   - welcomed: the leader has completed the session's handshake with a Welcome, which says where the router's publishes resume.
 //   - reset: to close a session, so that the router opens a new session and both sides resynchronize (Session.Reset).
-//   - restricted: the router is not a cluster member, so its grant is checked for each publish and link.
+//   - restricted: the router is not a cluster member, so its grant (its permissions) is checked for each publish and link.
 //   - exception: a publish that an acknowledgment lists separately, because the publish was refused or matched no subscription.
 package peer
 

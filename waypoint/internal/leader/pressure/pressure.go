@@ -1,7 +1,8 @@
 // Package pressure decides when publishers are throttled or refused, and notifies the routers.
 //
-// Every change is broadcast, and a new session gets the whole state, so a router's copy is never stale for long. Backpressure
-// must be used only on the loop of its leader. Memory is shared by the leaders of a node.
+// A shard's leader broadcasts every such decision, and sends the whole state to a router that connects, so a router's copy is
+// never stale for long. Each leader has its own [Backpressure], and must use it only on the leader's loop goroutine. The type
+// [Memory] is shared by all leaders on a node.
 //
 // # Terms
 //
@@ -47,8 +48,8 @@ type Config struct {
 //     refuses publishes until the backlog has fallen to the low mark: with max-messages 1,000, until 900 messages are left.
 //
 // A last-value subscription at its limit still accepts a message that replaces an older message with the same key, and only the
-// leader knows the keys. So such a subscription does not make its feed refuse. Instead, package ingest accepts or refuses each
-// publish.
+// leader knows the keys. Routers therefore cannot refuse for such a subscription, and its feed is not marked as refusing.
+// Instead, package ingest accepts or refuses each publish.
 type Backpressure struct {
 	cfg    Config
 	alarms *alarm.Alarms
@@ -137,9 +138,9 @@ func (p *Backpressure) NodeRefusal() *pb.Refusal {
 const noticeTime = time.Second
 
 // PublishRefusal is like NodeRefusal, but returns nil for noticeTime after the disk has become full, so that the publishes that
-// routers have already admitted are still stored. A router can hold back a publisher only before admitting its message. A refusal
-// after that costs the publisher its connection (G16). There is room for these messages, because the disk counts as full at the
-// threshold disk.full, when some space is still free.
+// routers have already admitted are still stored. A router can make a message wait only before admitting it. If the leader
+// refuses the message after that, the router has to close the publisher's connection (guarantee G16). There is room for these
+// messages, because the disk counts as full at the threshold disk.full, when some space is still free.
 func (p *Backpressure) PublishRefusal() *pb.Refusal {
 	if p.pressure.Reason == model.ReasonDisk && time.Since(p.fullSince) < noticeTime {
 		return nil
@@ -284,8 +285,8 @@ func (p *Backpressure) Rebound(before, after *shard.Cursor) {
 		return
 	}
 	delete(t.refusals, before.Sub)
-	// Stop if no other subscription makes the feed refuse. Also stop if the subscription has kept its feed: the rebind has then
-	// changed the feed's own address or selector, which happens only to a feed without other subscriptions.
+	// End the feed's refusal if no other subscription causes it. That is always so if the subscription has kept its feed, because
+	// a rebind changes a feed's own address or selector only if the feed has no other subscriptions.
 	if len(t.refusals) == 0 || after.Feed == before.Feed {
 		p.stopRefusing(t)
 	}

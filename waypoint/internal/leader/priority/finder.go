@@ -37,21 +37,24 @@ const (
 	maxFound = dispatch.LaneBatch
 	// maxDiskRecords bounds the records that one disk search reads, so that other users' searches wait only for milliseconds.
 	maxDiskRecords = 32 << 10
-	// maxWait is the longest time that a cursor delays a delivery to wait for searches (G8). It is also how long searches stay
-	// suspended after Finder.Pause, or after they have reached Finder.horizon.
+	// maxWait is the longest time that a cursor delays a delivery to wait for searches, so that consuming resumes within seconds
+	// after a failover (guarantee G8). It is also how long searches stay suspended after Finder.Pause, or after they have reached
+	// Finder.horizon.
 	maxWait = time.Second
 )
 
-// A Finder holds the search state of one cursor, and must be used only on the loop. The Finder must be replaced when a seek puts
-// messages back into the backlog. The zero value is ready to use.
+// A Finder holds the search state of one cursor (dispatch's state for one subscription), and must be used only on the loop. The
+// Finder must be replaced when a seek puts messages back into the backlog. The zero value is ready to use.
 type Finder struct {
 	levels  [shard.NumPriorities]level
 	running bool // a disk search is in progress
 	visited int  // records read from the cache since the last TakeVisited
 
-	// horizon is the seq at which the backlog ended when a disk search first reached that end, or 0. No disk search starts beyond
-	// horizon. Otherwise, if publishers were so fast that new messages left the cache before being searched, the cursor could
-	// keep searching the disk and never send (G14). horizon is reset by the next delivery, or after maxWait without a search.
+	// horizon keeps a cursor from searching forever and never sending (guarantee G14). That could happen if publishers were so
+	// fast that new messages left the cache before being searched, so that each disk search was followed by another.
+	//
+	// When a disk search first reaches the end of the backlog, horizon is set to that seq, and no disk search starts beyond it.
+	// The next delivery resets horizon to 0, as does a period of maxWait without a search.
 	horizon     uint64
 	began       time.Time // When the cursor began to wait for searches; zero after a delivery has ended the wait.
 	finished    time.Time // when the last search finished

@@ -15,9 +15,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Backfill lets a cursor seek to before the start of its feed (the log of its address and selector). It prepends the missing
-// records (message metadata) to the feed. The records are copied from the sources, which are the feeds in which the address's
-// history is retained; see shard/history.go.
+// Backfill lets a subscriber replay messages that are older than anything in its feed, the message log that its cursor reads.
+// Such messages may still be in the address's history, which retains messages for replay in feeds of its own, called sources here
+// (see shard/history.go). Backfill copies the missing records (message metadata) from the sources to the front of the
+// subscriber's feed, so that the cursor can seek there.
 //
 // Each command prepends one small chunk of records. The whole shard handles one chunk at a time, and reads it outside the
 // leader's loop goroutine, so a backfill adds little to any command or to the latency of live messages.
@@ -113,7 +114,7 @@ func (f *Backfill) Applied() {
 	}
 }
 
-// FailAll fails all requests at the end of the epoch.
+// FailAll fails all requests when this replica stops being the leader.
 func (f *Backfill) FailAll(err error) {
 	if f.current != nil {
 		f.current.done(err)
@@ -168,8 +169,9 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 		size = size.Add(msg.Range().Totals())
 	}
 	// Each record has the feed's running totals (its cumulative count and bytes). The totals of prepended records count down from
-	// the start of the feed, and must not go below zero. The chunk should fit, because a new feed's totals start at the size of
-	// all histories (shard/history.go). If it does not, fail the seek, because the state machine would not apply the chunk.
+	// the start of the feed, and must not go below zero. To leave room for that, a new feed's totals start at the size of all
+	// histories instead of at zero (shard/history.go). If the chunk still does not fit, fail the seek, because the state machine
+	// would not apply the chunk.
 	if !feed.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)

@@ -9,9 +9,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// These constants set the speed of paced reads. The Pacer allows one small read, called a turn, per replayInterval. All replays
-// of the shard and the Backfill share these turns. For example, a single replay reads 64 messages every 8 ms, or 8,000 per
-// second. If two users replay, each gets 4,000.
+// These constants set how fast old messages are replayed while the Pacer throttles replays to protect live messages. The Pacer
+// allows one small read, called a turn, per replayInterval. All replays of the shard share these turns with the Backfill, which
+// copies retained messages' records to a subscription that seeks back. For example, a single replay reads 64 messages every 8 ms,
+// or 8,000 per second. If two users replay, each gets 4,000.
 //
 // Smaller, more frequent reads would delay live messages more, because each read has a fixed cost: it wakes the router and the
 // subscriber, or commits a command. "go run ./test/bench replay" measures that delay.
@@ -82,7 +83,7 @@ func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 // Use spends the turn when the replay starts a read. The replay's next read must wait for a new turn.
 func (t *Turn) Use() { t.due = false }
 
-// readForBackfill runs f off the loop. A paced read first waits for a turn.
+// readForBackfill runs f outside the leader's loop goroutine. A paced read first waits for a turn.
 func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 	if !paced {
 		p.reader.Do(message.NoUser, f)

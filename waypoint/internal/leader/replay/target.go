@@ -1,5 +1,9 @@
-// Package replay prepares seeks. Target finds and checks the new position. Backfill extends a feed with the retained messages
-// from before the feed's start. Pacer keeps the reads of replays and backfills from delaying live subscribers.
+// Package replay prepares seeks. A seek moves a subscription's position (its cursor), either back to replay messages or forward
+// to skip them. The messages to replay come from a history, which stores the messages that a retention rule keeps.
+//
+// Target finds and checks the new position. A cursor can move only within its feed, the log of its address and selector, so
+// Backfill extends a feed with the retained messages from before the feed's start. Pacer keeps the reads of replays and backfills
+// from delaying live subscribers.
 //
 // The package does not move cursors; the leader proposes the seek. All methods must be called on the leader's loop.
 //
@@ -37,9 +41,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Target finds and checks the position for one seek, and must be used only while no command is in flight. The caller first calls
-// Resolve to turn the requested position into a seq. While NeedsBackfill reports that the seq precedes the cursor's feed (the log
-// of its address and selector), the caller extends the feed with a Backfill. Plan then checks the seek and computes its effect.
+// Target finds and checks the position for one seek, and must be used only while no Raft command is in flight. The caller first
+// calls Resolve to turn the requested position into a seq. While NeedsBackfill reports that the seq precedes the cursor's feed,
+// the caller extends the feed with a Backfill. Plan then checks the seek and computes its effect.
 //
 // A cursor can move anywhere in its history or its backlog. It cannot move to messages that are stored only for other
 // subscriptions, because those may be deleted at any time.
@@ -98,8 +102,8 @@ func (t *Target) earliest() uint64 {
 }
 
 // completeAfter returns the lowest seq after which the cursor would miss no message. That is later than Target.earliest if the
-// history goes further back for some of the cursor's addresses than for others, because it has inherited the messages of a
-// narrower history.
+// history goes further back for some of the cursor's addresses than for others. For example, a history of orders.* that was
+// created at seq 500 has inherited orders.eu back to seq 100. The cursor can move back to 100, but completeAfter is 500.
 func (t *Target) completeAfter() uint64 {
 	return max(t.earliest(), min(t.whole.Floor, t.backlogStart()))
 }
@@ -290,16 +294,18 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	cur := t.cursor
 	to, err = t.machine.PositionAt(t.feed.ID, after)
 	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: t.feed.ID, Applied: t.feed.Head.Seq}
-	// Every message reaches the empty target, so this finds the first message of the new backlog.
+	// An empty message.Target matches every message, so this finds the first message of the new backlog.
 	first, found := f.First(shard.Range{From: to.Seq + 1, Through: f.Applied}, message.Target{})
 	if err != nil || f.Failed {
 		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
 	}
 	if found && to.Totals.Messages > cur.End.Totals.Messages {
-		// The seek jumps beyond the end of a suspended backlog, and so drops the range from cur.End to the new position. A range
-		// is valid only if it spans at least as many seqs as it has messages. But to.Totals may count messages with seqs above
-		// to.Seq: copies that an operator's redelivery made, and that have since been deleted. So raise to.Seq to just before the
-		// next stored message, which makes the range include their seqs.
+		// The subscription is suspended, so its backlog stops at cur.End, and the seek goes beyond that. The seek then drops the
+		// range from cur.End to the new position, and a range is valid only if it spans at least as many seqs as it has messages.
+		//
+		// This range may have too few seqs. An operator's redelivery appends copies of dropped messages to the feed. Once such
+		// copies are deleted, to.Totals may count them although their seqs are above to.Seq. So raise to.Seq to just before the
+		// next stored message, which makes the range include the copies' seqs.
 		to.Seq = first.Seq - 1
 	}
 	skipped, ok := t.machine.Skipped(cur.Sub, to)

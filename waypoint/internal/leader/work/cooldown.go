@@ -8,14 +8,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A command normally holds at most MaxBatch of work (estimated processor time). But some work cannot be split: a very large
-// transaction, or one message for thousands of subscriptions at their limits. The round-robin among publishers (Turns) does not
-// prevent a publisher from putting such work into every command. Other users need several consecutive commands to subscribe or to
-// receive a message, and would be delayed by each of those commands.
+// Cooldowns keep one publisher's expensive work from stalling the other users of a shard (guarantee G15, isolation).
 //
-// So after such a long command, its publisher is in cooldown for twice as long as the command took, up to maxCooldown (G15).
-// During the cooldown, the leader defers the publisher's items (publishes and transactions) from all routers: it tells the router
-// to resend them later.
+// The leader commits one batch of operations at a time, as a Raft command. A command normally holds at most MaxBatch of work
+// (estimated processor time). But some work cannot be split: a very large transaction, or one message for thousands of
+// subscriptions at their limits. The round-robin among publishers (Turns) does not prevent a publisher from putting such work
+// into every command. Other users need several consecutive commands to subscribe or to receive a message, and would be delayed by
+// each of those commands.
+//
+// So after such a long command, its publisher is in cooldown for twice as long as the command took, up to maxCooldown. During the
+// cooldown, the leader defers the publisher's items (publishes and transactions) from all routers: it tells the router to resend
+// them later.
 //
 // For example, a transaction writes 25,000 records. At 4 µs per Record, the estimated work is 100 ms, which exceeds LongCommand
 // (40 ms). If the command then takes 300 ms, the cooldown is 600 ms, so the publisher gets 300 of every 900 ms. If a slow disk
@@ -25,7 +28,8 @@ const (
 	LongCommandVisits = 2500     // a publisher also makes a command long by touching this many nearly full backlogs
 
 	// cooldownFactor is the ratio of the cooldown to the command's duration. The value 2 limits a publisher to a third of a
-	// shard's time. Half would be too much, because a node also applies the long commands of the leaders on two other nodes.
+	// shard's time. Half of the time would be too much, because each node also holds replicas of the shards that two other nodes
+	// lead, and must apply their long commands too.
 	cooldownFactor = 2
 	maxCooldown    = 2 * time.Second // capped, because a slow disk may have prolonged the command
 )

@@ -9,13 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// WideRetryDelay is how long a publisher must wait to retry a wide (very costly) transaction, when it already has another in
-// progress at a different leader of the node.
+// WideRetryDelay is how long a publisher must wait to retry a wide transaction after WideSlots.Take has failed.
 const WideRetryDelay = 200 * time.Millisecond
 
-// WideSlots limits each publisher to one wide transaction in progress among the leaders of a node (G15). A transaction is wide if
-// its work (estimated processor time) is at least LongCommand. Each publisher has one slot per node, which a leader holds while
-// its batch contains a wide transaction of that publisher.
+// WideSlots keeps one publisher (a user, or a client without a login) from exhausting a node's memory with very large
+// transactions (guarantee G15, isolation). A transaction is wide if its estimated processor time is at least LongCommand.
+//
+// A node can lead several shards. Each publisher has one slot per node, and a shard's leader must hold that slot while its batch
+// (the command that it builds and commits) contains a wide transaction of the publisher.
 //
 // A wide transaction takes up to 50 MB on every replica. MaxTransaction applies per shard, so without WideSlots a user could
 // multiply that memory by the number of shards: 400 MB with 8 shards. The limit is per publisher, because a single limit for all
@@ -45,7 +46,8 @@ func (w *WideSlots) Take(publisher rpc.Publisher) bool {
 	return true
 }
 
-// Release frees the slots that the batch holds. It must be called when the batch has been applied, or the epoch has ended.
+// Release frees the slots that the batch holds. It must be called when the batch has been applied, or when the leader's epoch
+// (its period of leadership) has ended.
 func (w *WideSlots) Release() {
 	for _, publisher := range w.held {
 		w.node.taken.Delete(publisher)

@@ -1,14 +1,15 @@
 // Package work estimates the cost of publishes, and keeps a costly publisher from delaying the others (G15).
 //
-// The byte limits already bound the cost of a message that is stored in one view (an address and a selector). Any further cost is
-// counted as work: an estimate of processor time, computed by counting the steps of matching and storing the message. A command's
-// memory is proportional to its work.
+// A shard's leader matches each message against the views of the subscriptions (a view is an address and a selector), and stores
+// the message in every view that matches. With a single view, limits on bytes are enough to bound the cost. With many views, even
+// a small message can be costly. That further cost is counted as work: an estimate of processor time, computed by counting the
+// steps of matching and storing the message. The memory that a Raft command needs is proportional to its work.
 //
 // Each router has a session with the leader, in which it sends a numbered stream of items (publishes and transactions) from many
 // publishers. There are four bounds:
 //  1. The meta group bounds the views and selectors of an address, and therefore the work of one message. A transaction cannot be
 //     split, so it is refused if its work exceeds MaxTransaction.
-//  2. A batch takes no more publishes once its work has reached MaxBatch.
+//  2. A batch (the Raft command being built) takes no more publishes once its work has reached MaxBatch.
 //  3. Sessions are served round-robin, with one quantum of work per visit. A session that exceeds its quantum is skipped until
 //     the other sessions have caught up.
 //  4. Within a session, each publisher may cause maxTurn of work (one turn) per round. A round consists of the items that were
@@ -20,7 +21,7 @@
 // own round. For example, publisher A has queued 100 messages of 10 ms each, ahead of a message from B. After 5 messages, A has
 // used maxTurn (50 ms), and the other 95 are deferred. B waits for 50 ms of work instead of 1 s.
 //
-// Cooldowns spaces out the commands that exceed MaxBatch despite these bounds.
+// A single item can still make a command exceed MaxBatch. The type Cooldowns then defers that item's publisher for a while.
 //
 // A rejected alternative was to store a costly message without evaluating the selectors, as though all of them matched. In a
 // backlog at its limit, such a message would evict messages that really match.

@@ -47,8 +47,8 @@ func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
 	}
 }
 
-// awaitBridges returns the status of rules that have just been started. It waits until the rules' first connection attempts have
-// ended, or for at most 3 s.
+// awaitBridges returns the status of rules that have just been started. It waits until each bridge (one direction of a rule) has
+// finished its first attempt to connect to the broker, or for at most 3 s.
 func awaitBridges(ctx context.Context, env *command.Env, rules ...model.BrokerRule) []admin.BrokerRuleStatus {
 	all := make([]admin.BrokerRuleStatus, len(rules))
 	for i, rule := range rules {

@@ -9,7 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// changeEffect describes a change by comparing the current cluster with the result of the change's dry run.
+// changeEffect tells the operator what a change to the cluster's members or replicas will do. It compares the current cluster
+// (before) with the result of the change's dry run (after).
 type changeEffect struct {
 	change memberChange
 	before admin.Cluster
@@ -73,8 +74,8 @@ func (e changeEffect) warnings() (warnings []string) {
 	return append(warnings, e.change.warnings(e.before)...)
 }
 
-// losses returns the effects that the operator has to confirm. Effects of an earlier run are left out, so that repeating a
-// command does not ask again.
+// losses returns the harmful effects that the operator has to confirm. It omits the effects that an earlier run of the same
+// command has already caused, such as a member that is already leaving, so that repeating the command does not ask again.
 func (e changeEffect) losses() (losses []string) {
 	if slices.ContainsFunc(e.before.Nodes, e.removesOrMoves) {
 		// A lower failure tolerance needs no entry, because the text above the prompt already shows it.

@@ -321,6 +321,7 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		if !g.PlacedOn(name) && !slices.Contains(g.Voters, name) {
 			continue
 		}
+		// Count the healthy voters on other nodes. replicaState returns "" for a healthy voter.
 		others := 0
 		for _, r := range g.Replicas {
 			if r.Node != name && replicaState(r) == "" {

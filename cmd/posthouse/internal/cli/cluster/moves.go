@@ -105,8 +105,9 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	return lines
 }
 
-// unreported describes the finished moves that view.Groups does not show yet. If the polled member does not store a shard, it
-// learns the shard's new voters a moment late. The command waits for that, or it would print too low a failure tolerance.
+// unreported describes the moves that have finished, but whose result view.Groups does not show yet. The view comes from one
+// member, which learns a shard's new voters a moment late if it does not store that shard. The command waits for the view to
+// catch up, because it would otherwise understate how many member failures the cluster tolerates.
 func (p *moveProgress) unreported(view admin.Cluster) (lines []string) {
 	for _, m := range p.planned {
 		if slices.ContainsFunc(view.Moves, func(left admin.ReplicaMove) bool { return left.Shard == m.Shard }) {

@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// pending returns a line for each part of the change that the view shows as unfinished. It returns an error if a later change has
-// undone this change.
+// pending returns the progress lines that the command prints while it waits for a change of the member list. There is a line for
+// each part of the change that view, the cluster's current status, shows as unfinished. pending returns an error if a later
+// change has undone this change.
 func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	for _, name := range m.arriving() {
 		member, ok := view.Member(name)
@@ -50,7 +51,8 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	return lines, nil
 }
 
-// handoversLeft returns how many groups a drained member still leads, not counting groups that no other voter can take over.
+// handoversLeft returns how many Raft groups a drained member (one that is giving up its clients and leaderships) still leads. It
+// does not count groups that no other voter can take over.
 func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int {
 	left := member.LeaderCount
 	for _, g := range view.Groups {

@@ -17,9 +17,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// recoveryResult is the output of cluster recover. It describes the best surviving copy of each Raft group, and the state of the
-// other members. Copies come from this node's data directory, or from exports (the files that cluster export-shards writes on
-// other members). newRecoveryResult also runs the check methods, which decide whether the recovery is refused.
+// recoveryResult is the output of cluster recover, the command that rebuilds a cluster after the data of a quorum is lost. It
+// describes the best surviving copy of each Raft group (meta and the shards), and the state of the other members. Copies come
+// from this node's data directory, or from exports (the files that cluster export-shards writes on other members).
+// newRecoveryResult also runs the check methods, which decide whether the recovery is refused.
 type recoveryResult struct {
 	Cluster     string                   `json:"cluster"`
 	Node        string                   `json:"node"`
@@ -41,9 +42,15 @@ type recoveryCommand struct {
 	Command string `json:"command"`
 }
 
+// recoveryGroup describes the best surviving copy of one Raft group. State is one of:
+//   - current: the copy is known to have every committed log entry.
+//   - intact: the copy is undamaged, but may lack recent entries.
+//   - incomplete: the group was still being copied to the node, or was being removed from it.
+//   - stale: the group had moved to other nodes, and this copy may be a leftover.
+//   - missing, damaged: there is no usable copy.
 type recoveryGroup struct {
 	Name      string    `json:"name"`
-	State     string    `json:"state"`            // current, intact, incomplete, stale, missing or damaged
+	State     string    `json:"state"`
 	Node      string    `json:"copyOf,omitempty"` // the node whose copy the recovery uses
 	Holders   []string  `json:"storedOn"`
 	LastIndex uint64    `json:"lastIndex"`
@@ -89,6 +96,7 @@ func newRecoveryResult(n offline.Node, p node.RecoveryPreview, flags recoveryFla
 	}
 	// The checks that suggest a flag to accept a loss come last, so that the operator first imports every survivor's data.
 	r.Refused = cmp.Or(p.RefusalReason, r.checkFlags(flags))
+	// Merged means that the recovery depends on several nodes' data: there are imports, or not every member stores every group.
 	if r.Refused == "" && p.Merged {
 		r.Refused = r.checkExports(p)
 	}

@@ -104,7 +104,8 @@ func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
 // If no member that stays is running yet, the watcher keeps polling the node at --api, to learn the new members' addresses.
 func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
 	for _, m := range view.Nodes {
-		// Also avoid a member that was already leaving, because this change may let its removal finish.
+		// Also avoid a member that an earlier command began to remove. This change may let that removal finish, which stops the
+		// member.
 		if len(leaving) > 0 && m.State == admin.MemberLeaving {
 			leaving = append(slices.Clip(leaving), m.Name)
 		}

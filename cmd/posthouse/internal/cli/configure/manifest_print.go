@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// outcome is the output of diff and apply.
+// outcome is the output of the commands diff and apply. Losses describes what applying the manifest drops or destroys.
 type outcome struct {
 	*admin.ApplyResult
 	Losses []string `json:"losses"`

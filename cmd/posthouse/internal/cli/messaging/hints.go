@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// hintConnectTime is how long the admin API gets at least to accept a connection, counted from startHints. It is short
+	// hintConnectTime is how long after startHints a hint still waits for the admin API to accept the connection. It is short
 	// because hints are optional.
 	hintConnectTime = 50 * time.Millisecond
 	// hintTimeout limits the wait for a hint once the admin API has accepted the connection.

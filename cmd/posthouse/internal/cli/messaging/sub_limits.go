@@ -12,6 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
+// This file converts a subscription's limits for package client, and for the example programs that --print writes (printSnippet).
+
+// property is one limit as an AMQP link property, such as posthouse:max-messages.
 type property struct {
 	Key    string
 	Number int64

@@ -16,6 +16,8 @@ type column struct {
 	minWidth int  // the narrowest width after truncation; 0 means never truncate
 }
 
+// lines formats the heading and the rows. While the table is wider than width, it narrows the widest column that is still above
+// its minWidth. It escapes the cells of rows in place.
 func (t fittedTable) lines(width int, rows [][]string) []string {
 	heading := make([]string, len(t))
 	columns := make([][]string, len(t))

@@ -36,7 +36,8 @@ func newQueue(env *command.Env) *cobra.Command {
 // queueWords rewrites the help of a subscription command for the equivalent queue command.
 var queueWords = strings.NewReplacer(
 	"subscription or queue", "queue",
-	// Exempt this phrase from the next rule, because a queue's address can also have real subscriptions.
+	// Replace this phrase with itself, so that the next rule does not change it. The phrase means the real subscriptions that a
+	// queue's address can also have.
 	"other subscription", "other subscription",
 	"subscription", "queue",
 	"subscriber", "consumer",

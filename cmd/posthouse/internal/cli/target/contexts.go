@@ -18,7 +18,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
-// ContextsFile is the user's saved contexts.
+// ContextsFile holds the user's saved contexts. As in kubectl, a context is a named set of connection settings, such as URLs and
+// credentials.
 type ContextsFile struct {
 	Current  string              `yaml:"current,omitempty"`
 	Contexts map[string]Settings `yaml:"contexts"`

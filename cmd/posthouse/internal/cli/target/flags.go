@@ -1,7 +1,8 @@
 package target
 
 // A command takes its node and its login from three sources, in this order of precedence: the flags, the environment and a
-// context. A context that --context names counts as a flag, and so comes before the environment.
+// context (a named set of saved connection settings, as in kubectl). If the user selects the context with --context, the context
+// comes before the environment.
 //
 // The sources are not merged field by field, because that would combine settings that do not belong together:
 //
@@ -101,7 +102,8 @@ type Settings struct {
 	User     string `yaml:"user,omitempty" json:"user,omitempty"`
 	Password Secret `yaml:"password,omitempty" json:"-"`
 	Token    Secret `yaml:"token,omitempty" json:"-"`
-	// TokenFile is set instead of Token for an issuer's token (a JWT), which is short-lived and must be reread.
+	// TokenFile is set instead of Token for an issuer's token: a JWT from an identity provider, as opposed to an API token. Such
+	// a token is short-lived, so the file must be reread.
 	TokenFile      string `yaml:"token-file,omitempty" json:"tokenFile,omitempty"`
 	AllowPlaintext bool   `yaml:"allow-plaintext,omitempty" json:"allowPlaintext,omitempty"`
 
@@ -242,6 +244,8 @@ func (f *Flags) Resolve(p *Protocol) (*Target, error) {
 		return nil, exit.Usagef("--tls-ca has no effect without TLS: begin %s with %s://", p.flag, p.secure)
 	}
 	isForeign := func(u *url.URL) bool { return !slices.Contains(strings.Split(saved.address(p), ","), u.String()) }
+	// The command goes to an address that the context does not list. Withhold the context's login, unless the context's CA
+	// verifies the node.
 	if server != saved && slices.ContainsFunc(urls, isForeign) {
 		if !sameContents(t.CA, saved.CA) {
 			t.withheld, *saved = saved.context, Settings{}

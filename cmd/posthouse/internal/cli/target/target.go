@@ -24,8 +24,9 @@ type Target struct {
 	URL           *url.URL   // the node in use, which OpenAdmin chooses from nodes
 	TLS           bool
 	CA, Cert, Key string // PEM files
-	// hasOwnCA lets PeerURL send the login to any node that Target.CA has signed. It is true if the user has configured a CA. If
-	// a context applies, that must be the context's CA. The system's CAs do not count, because they also sign unrelated hosts.
+	// hasOwnCA is true if the user has configured a CA. If a context (see below) applies, only that context's CA counts. PeerURL
+	// may then send the login to any node whose certificate the CA has signed. The system's CAs do not count, because they also
+	// sign unrelated hosts.
 	hasOwnCA       bool
 	tlsConfig      *tls.Config // set by Select
 	User, Password string
@@ -34,7 +35,8 @@ type Target struct {
 	tokenFile      string // set if Token must be read again for each use
 	AllowPlaintext bool
 
-	// The following fields are names of contexts, and are empty if they do not apply.
+	// A context is a saved set of addresses with a login, as in kubectl. Each of the following fields names a context, or is
+	// empty.
 	Context       string // the context that supplied URL
 	SecretContext string // the context that supplied Password or Token
 	withheld      string // the selected context, if its login must not be sent to URL
@@ -81,7 +83,8 @@ func (f *Flags) AdminTargetFor(node *Target) *Target {
 		return nil
 	}
 	if t.withheld != "" && node.withheld == "" {
-		// The AMQP login may come from the context, whose login must not be sent to this admin API's address.
+		// The context's login is allowed for the AMQP address, but not for this admin API's address. The login of node may be the
+		// context's, so it must not be reused.
 		return nil
 	}
 	t.User, t.Password, t.Token, t.tokenFile = node.User, node.Password, node.Token, node.tokenFile
