@@ -12,7 +12,7 @@ import (
 )
 
 // spaceGuard keeps a replica that is low on disk space from blocking the group, and lets the replica recover without an operator.
-// A disk counts as full when fewer than Store.FullSpace bytes are free.
+// A disk counts as full when fewer than Store.FullSpace bytes are free, or when writes are waiting for space.
 //
 //  1. While the other replicas form a quorum, the replica refuses entries and snapshots that would leave less than half of
 //     Store.FullSpace free, and so falls behind. A replica that filled its disk completely could not even store the entries that

@@ -21,9 +21,9 @@ type Restored struct {
 	Index uint64
 }
 
-// Import installs a Raft snapshot: it replaces a group's state with a copy (an Export) that arrives in chunks. Put stages each
-// chunk, which means writing the chunk to disk beside the current state. Finish then atomically replaces the state with the
-// staged data. An Import is not safe for concurrent use.
+// Import installs a Raft snapshot or a backup: it replaces a group's state with a copy (an Export) that arrives in chunks. Put
+// stages each chunk, which means writing the chunk to disk beside the current state. Finish then atomically replaces the state
+// with the staged data. An Import is not safe for concurrent use.
 //
 // Chunks are written directly into Pebble tables, so each byte is written once. A table is closed when it reaches 32 MiB. An
 // interrupted import resumes after the last closed table, unless the Store was closed meanwhile; see staging.go.

@@ -12,7 +12,7 @@ import (
 //	group | stateUser | key                 the caller's keys, as passed to a Batch
 //	group | stateSummary | index            a summary: which of the caller's keys point into the log entry at index
 //	group | stateSummary | index | suffix   a supplement: further such keys, which a later entry has added
-//	group | statePayload | index | offset   a payload that was imported with a snapshot, or moved out of the log's files
+//	group | statePayload | index | offset   a payload that was imported (see Import), or moved out of the log's files
 //
 // The caller is the state machine that uses the Store. The value of a caller's key can point to a payload, which is a range of
 // bytes in a log entry, such as a message. Summaries let the Store find the payloads that are still needed; see references.go.

@@ -11,8 +11,8 @@ import (
 // reappear after a crash, contiguous with the rest of the log.
 //
 // A segment file whose entries have all been removed is called retired. The collector (collect.go) deletes the file later, once
-// the group's State (its replicated key-value data) has applied the entries, and none of the State's keys points to a payload (a
-// range of bytes) in the file.
+// the group's State (its replicated key-value data) has applied the entries, and the payloads (the bytes that the State's keys
+// point to) in the file are either no longer needed or have been moved into the state database.
 func (l *Log) TruncateBefore(i uint64) error {
 	done, err := l.writable()
 	if err != nil {

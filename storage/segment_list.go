@@ -39,8 +39,8 @@ func (l *Log) segmentPath(number uint64) string { return l.path(segmentSuffix(nu
 // rewrite the file, so Open reads the last segment to find the end of the log.
 //
 // A segment is sealed once its file is complete and takes no more appends. It is retired once all its entries have been truncated
-// from the front of the log. A retired segment stays in the list, because the state database does not copy message payloads, and
-// may still point to them in the file.
+// from the front of the log. A retired segment stays in the list, because the state database normally does not copy message
+// payloads, and may still point to them in the file.
 type segmentList struct {
 	first    uint64     // the first index of the log, or 0 if the log is empty
 	created  uint64     // the highest segment number that has been used

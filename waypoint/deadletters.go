@@ -67,7 +67,7 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 		return nil
 	case !m.hasLease():
 		// Without a lease, this node may have missed a change of the roles. Allowing and denying could both be wrong, and neither
-		// can be undone. So return an error other than move.ErrDenied, which means that the check cannot be made yet.
+		// can be undone. So report that the check cannot be made yet, with an error other than move.ErrDenied.
 		return errNoLease
 	}
 	permissions := guard.User(user)

@@ -9,7 +9,7 @@ import (
 
 // This file combines the disk reports of a shard's replicas into one answer for the shard: how much space is free, and whether
 // the shard is low on space. A write needs only a majority of the voters, so the answers describe the best majority, and not the
-// fullest disk. With three voters, one full disk does not make the shard low on space.
+// fullest disk. With three live voters, one full disk does not make the shard low on space.
 
 // disks returns a function that lists the latest reports of a shard's members, which include the state of their disks. The
 // function also works for a shard that this node does not store.

@@ -25,8 +25,7 @@ func (s *shardReplica) pressure() rpc.Pressure {
 //   - The level of the worst disk among the healthiest majority of the voters, because a commit needs only a majority. Only live
 //     voters are considered.
 //   - Low, if the leader's own disk is full. Publishers are then throttled until the leader has transferred leadership.
-//   - Warn, if any live replica is short of space. That replica falls behind if necessary, but does not slow publishers, because
-//     one faulty node must not stop the cluster (guarantee G8).
+//   - Warn, if any live replica is short of space. That replica falls behind if necessary, but does not slow publishers (G8).
 //
 // For example, three voters at the levels ok, low and full give the level low. Voters at ok, ok and full give warn, or low if the
 // full disk is the leader's.

@@ -31,7 +31,8 @@ func (r *Receiver) SetStreamHead(size uint64) {
 // connection interleaves many large messages, because each message is buffered up to the threshold.
 const pressureStreamThreshold = 1 << 20
 
-// bufferingHeadroom is the free memory, in percent of the Budget, below which no user's unfinished messages are read ahead.
+// bufferingHeadroom is the free memory, in percent of the Budget, below which memory counts as short for every user (see
+// isShortOfMemoryLocked).
 //
 // Budget.UnderPressure alone is not enough. It throttles heavy users, but exempts light users (who each hold less than a
 // sixteenth of the limit) until memory is nearly exhausted. Several light users with large unfinished messages could together use

@@ -19,8 +19,8 @@ const (
 )
 
 // When a request that changes users, roles, tokens or router grants returns, the change is in force at every interior (non-edge)
-// router that has a lease, which means that the router is in contact with the cluster. Edge routers apply the change moments
-// later, and partitioned routers when they reconnect.
+// router that has a lease, which means that the router has recently been in contact with the cluster. Edge routers apply the
+// change moments later, and partitioned routers when they reconnect.
 
 // Identity describes the caller of a request.
 type Identity struct {

@@ -28,7 +28,7 @@ type SetPolicyRequest struct {
 
 // SetPolicy replaces the whole policy, except for the broker rules. It applies a [PolicyManifest], and deletes the policy rules
 // that req.Policy does not list. The call returns when the new policy is in force at every node that has a lease, which means
-// that the node is in contact with the cluster.
+// that the node has recently been in contact with the cluster.
 //
 // If req.Policy.Version is set and a different version is in force, SetPolicy fails with [ErrConflict]. To avoid overwriting a
 // concurrent change, modify the result of [Client.Policy], which includes the version.

@@ -12,8 +12,8 @@ import (
 
 // An operator's change to the Roster (the replicated member list) only plans the work. This file decides how the leader of
 // RosterGroup carries the plan out, one Roster version at a time. A move transfers one group's replica from the node Move.From to
-// the node Move.To, or only removes the replica if To is "". Moves wait in Roster.Planned, and run in Roster.Moving; plan.go
-// gives an example.
+// the node Move.To. It only adds a replica if From is "", and only removes one if To is "". Moves wait in Roster.Planned, and run
+// in Roster.Moving; plan.go gives an example.
 
 // NeedsReconcile reports whether Reconcile may change r. The check is cheap, because an idle leader makes it several times a
 // second. groups holds the IDs of all groups. Only the Self and Zone fields of nodes are read.

@@ -39,7 +39,7 @@ type Stall struct {
 	For     time.Duration // time without progress
 	NoRoute bool          `json:",omitempty"` // nothing can be sent to Node at all
 	// Recovered marks a stall that has just ended. Such a stall still counts against a prospective leader, because the stalls
-	// caused by one fault end at different times. Otherwise a faulty follower whose stalls end first would look healthier than
+	// caused by one fault end at different times. Otherwise a faulty follower whose stalls end first could look healthier than
 	// the leader, and be made leader.
 	Recovered bool `json:",omitempty"`
 }

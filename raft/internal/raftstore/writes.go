@@ -15,8 +15,9 @@ package raftstore
 //     entries must be synced by then.
 //
 // Replacing rule 2 with a wait in the state machine's Apply would not work, because the peers would already have seen the commit
-// index. If the leader then crashed before the sync, its log would end below that index, and the peers would conclude that its
-// data directory had been reverted to an older copy (see membership/rollback.go).
+// index. Followers could apply an entry that no quorum has on disk. And if the leader crashed before the sync, its log would end
+// below that index, so the peers would conclude that its data directory had been reverted to an older copy (see
+// membership/rollback.go).
 
 import (
 	"math"

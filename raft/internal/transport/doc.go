@@ -1,8 +1,8 @@
 // Package transport carries the RPCs of hashicorp/raft between the replicas of one group, on streams of package stream.
 //
 //   - Every incoming RPC passes Replica.Admit, and then goes to Raft's main goroutine. The library's fast path, which handles
-//     heartbeats outside that goroutine, is disabled. There is one exception: while the main goroutine is busy writing the
-//     follower's log, Transport.submit answers the leader's heartbeats itself, so that a slow disk does not depose the leader.
+//     heartbeats outside that goroutine, is disabled. Only while the main goroutine is busy writing the follower's log does
+//     Transport.submit answer the leader's heartbeats itself, so that a slow disk does not depose the leader.
 //   - The transport may delay a request (pacer.go) or an error (backoff.go), but never fakes a peer's response. Raft sees only a
 //     slower network, so safety does not depend on either delay.
 //   - Raft's main goroutine never waits for the network: a request is read completely before being passed to Raft (conn.go), and

@@ -12,7 +12,8 @@ import (
 // GapReport informs a subscriber of messages that the subscription has dropped.
 //
 // The report also counts the partition loss: publishes that never reached the subscription, because their router was partitioned
-// (had no quorum). That count has the cause model.CausePartitioned, and is an upper bound.
+// (could not reach a quorum). That count has the cause model.CausePartitioned, and is an upper bound, because the subscription
+// might not have selected those messages.
 type GapReport struct {
 	// Gap.Total includes the partition loss.
 	model.Gap

@@ -13,7 +13,7 @@ import (
 
 // followEdit records the store's report of the subscription's addresses and sharing, and rechecks the user's permissions if the
 // addresses have changed. address lists the current addresses; if it is empty, the addresses are unchanged. stored lists the
-// addresses of the messages in the backlog, which may include addresses that an edit has removed.
+// current and former addresses while messages from before an edit remain, and is otherwise empty.
 func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
 	d.mu.Lock()
 	d.shared = properties[wire.PropShared] == true

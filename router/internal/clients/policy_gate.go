@@ -19,7 +19,7 @@ const (
 )
 
 // policyGate keeps new connections waiting until a starting router has heard from its cluster. Otherwise the router would treat
-// queues as topics, not cap the limits that clients request, and not know the users.
+// queues as topics, not apply the policy's caps, and not know the users.
 //
 // Whole connections wait, rather than single links, so that a client's attaches and first messages stay in order.
 type policyGate struct {

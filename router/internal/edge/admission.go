@@ -121,8 +121,10 @@ var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 // subscribers. Local clients get their copies immediately, but a rejected message must not reach any client. So before the first
 // local copy for an address, the edge asks whether the interior router would reject publishes to that address.
 //
-// While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other publish goes
-// only to local clients, unless the address's policy forbids that (isolated: refuse).
+// While the edge is disconnected, a publish that needs an interior router (see NeedsInterior), such as one to an address that may
+// be durable, waits and is then rejected. The exception is an address that localAnycast serves. Any other publish goes only to
+// local clients, unless the address's policy forbids that (isolated: refuse). store.Admission.Partitioned says what happens if a
+// topic has no local subscriber.
 func (u *Uplink) Admit(address string) store.Admission {
 	// Here store.Durable means only that the message is passed to Uplink.Publish, not that it is stored.
 	h := u.partition.status(address)

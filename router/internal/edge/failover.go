@@ -16,7 +16,7 @@ import (
 )
 
 // An edge router reaches the network through one connection to an interior router. This file chooses that router, and switches to
-// another when the connection fails or a better router is available. An uplink is the address of one such router.
+// another when the connection fails or a better router is available. Options.Uplinks lists the routers to choose from.
 //
 // An edge dials Options.Uplinks in order of preference, dialStagger (300 ms) apart, and uses the first interior router that
 // responds. Every 7.5 to 22.5 s, the edge then looks for a better router (see Uplink.candidates). A planned switch has these

@@ -219,9 +219,9 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 }
 
 // confirmTakeover reports whether to retry an attach that was refused because it would displace another link. The interior router
-// always refuses the first attempt, because the attach may be stale: its client may have given up and reconnected elsewhere, and
-// the attach would evict that client's new link (G16). If the client is still connected to this edge, the attach is not stale,
-// and the retry names the link to displace.
+// refuses unless the attach names that link (earlierLink), because the attach may be stale: its client may have given up and
+// reconnected elsewhere, and the attach would evict that client's new link (G16). If the client is still connected to this edge,
+// the attach is not stale, and the retry names the link to displace.
 func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 	if err == nil {
 		return false

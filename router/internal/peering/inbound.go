@@ -13,8 +13,7 @@ import (
 // inbound handles a connection that another router has dialed. It receives control messages, packets for the replicated store
 // (the waypoint), and clients' messages that bypass the store (direct messages).
 //
-// A router that is not trusted as a member cannot dial this router directly. Its connection arrives through a tunnel instead; see
-// package tunnel.
+// The connection of an untrusted router must arrive inside a tunnel, even if that router is a neighbor; see package tunnel.
 type inbound struct {
 	endpoint.BaseHandler
 	peers    *Peers

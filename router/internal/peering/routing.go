@@ -65,8 +65,8 @@ func (r *routing) next(node string) (neighbor string, ok bool) {
 // Sync processes all posted events. The caller must hold no lock.
 //
 // Sync keeps a reply from being lost. If a client subscribes to a reply address and then sends a request, the responder's router
-// must learn of the subscription before the request arrives. So the client's router calls Sync before it answers the attach,
-// which sends the routing update. A router that receives the update calls Sync before it handles later messages.
+// must learn of the subscription before the request arrives. So the client's router calls Sync, which sends the routing update,
+// before it answers the attach. A router that receives the update calls Sync before it handles later messages.
 func (ps *Peers) Sync() { ps.routing.step(time.Now(), false) }
 
 // post queues an event.

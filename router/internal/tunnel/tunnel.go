@@ -321,7 +321,7 @@ func (c *Manager) cheapestTunnel(neighbor string) *tunnel {
 			continue
 		}
 		// The list is ordered oldest first, so the first open tunnel leads to the router that connected first. A tunnel with
-		// another incarnation leads to a different router of the same name, so skip that tunnel even if it is cheaper.
+		// another incarnation leads to a different process with the same name, so skip that tunnel even if it is cheaper.
 		if best == nil || (k.incarnation == best.incarnation && k.cost < best.cost) {
 			best = k
 		}

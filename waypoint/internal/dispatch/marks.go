@@ -1,8 +1,8 @@
 package dispatch
 
 // scanMarks saves the scan (the cursor's pass through the backlog, in order of seq) from calling Backlog.History for every
-// message. That call tells whether a message is already settled or was sent before, and is needed only for a message that has no
-// Entry and may not be new. scanMarks records up to which seq such messages can occur.
+// message. That call tells whether a message is already settled or was sent before, and is normally needed only for a message
+// that has no Entry and may not be new. scanMarks records up to which seq such messages can occur.
 //
 // Usually the scan is beyond both seqs below, so every message is new. But if Cursor.Rescan moves the scan back from seq 500 to
 // 99, both seqs rise to at least 500. The scan then checks the History of messages 100 to 500, to skip the settled messages.

@@ -35,7 +35,7 @@ type cursor struct {
 	// Copies of the subscription's replicated state (shard.Cursor).
 	limits        model.Limits
 	status        shard.SubscriptionStatus
-	gen           uint64       // the generation of the newest link; each attach gets a higher number
+	gen           uint64       // the generation of the newest link; if exclusive, a higher generation takes over
 	holder        shard.Holder // the router whose link has generation gen
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
 	highWaterMark uint64       // the committed seq up to which messages may be sent

@@ -60,8 +60,8 @@ func (tt *feedTable) open(id uint64) *feed {
 }
 
 // applied invalidates cached messages that cmd has made stale. For a replay, a command can prepend older messages to a feed, in a
-// range of seqs that the feed had already deleted. The cache may still hold the deleted messages of that range, and the prepended
-// messages or their running totals (of messages and bytes) may differ from the cached ones.
+// range of seqs before the feed's current start. The cache may still hold messages that were trimmed from that range, and the
+// prepended messages or their running totals (of messages and bytes) may differ from the cached ones.
 func (tt *feedTable) applied(cmd *shard.Command) {
 	for _, op := range cmd.Prepend {
 		if recent := tt.recent(op.Feed); recent != nil {

@@ -13,9 +13,9 @@ import (
 )
 
 // idleQueues finds the queues of this shard that have been idle for longer than their expires-after limit, and reports them to
-// meta, the Raft group that creates and deletes queues. Meta first stops the routers from publishing to the queue, so that no
-// accepted message is lost. Meta then asks the shard to delete the queue's cursor (the shard's state for the queue) if the queue
-// is still idle.
+// meta, the Raft group that creates and deletes queues. Meta then asks the shard to delete the queue's cursor (the shard's state
+// for the queue) if the queue is still idle. No accepted message is lost: meta first stops the routers from publishing to a
+// declared queue, and the shard refuses late publishes to an auto-created queue (see beginRetiring in package meta).
 //
 // A queue is idle if it has no backlog and no holders (routers that may have consumers or unsettled deliveries of the queue).
 // Every idleScanInterval, tick examines the queues that have changed, and reports the expired ones.

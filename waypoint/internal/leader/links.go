@@ -240,8 +240,8 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		}
 		s := l.session
 		c := lm.openCursor(l.sub)
-		// Before meta removes a subscription as unused, it sets status.Fence, so that no link up to that generation can attach
-		// again; see control.checkLinks.
+		// Before meta removes a subscription as unused, it has the shard set status.Fence, so that no link up to that generation
+		// can attach again; see control.checkLinks.
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:

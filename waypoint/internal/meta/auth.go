@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Meta stores the users, roles and router grants (which list the users that a router may know) as one document, which the admin
-// API edits by compare-and-set. A change starts a new epoch, which is a new version of the state that routers copy from meta.
-// Routers therefore persist and acknowledge the change as they do a change of policy.
+// Meta stores the users, roles and router grants (the users and addresses that a router may serve) as one document, which the
+// admin API edits by compare-and-set. A change starts a new epoch, which is a new version of the state that routers copy from
+// meta. Routers therefore persist and acknowledge the change as they do a change of policy.
 
 // authState returns the current users, roles and grants, both decoded and encoded. The caller must not modify either result.
 func (m *Machine) authState() (*auth.State, []byte) {

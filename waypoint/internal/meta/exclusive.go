@@ -12,9 +12,9 @@ import (
 )
 
 // An exclusive queue is stored like any other queue, but Identity.Claim names the connection that owns the queue. That
-// connection's router refuses other consumers, and deletes the queue when the connection ends. If the router dies instead, its
-// lease expires and the queue is "abandoned". This file has the code with which meta removes abandoned queues, and checks
-// requests for exclusive queues.
+// connection's router refuses other consumers, and deletes the queue when the connection ends. Meta deletes the queue only if the
+// queue is "abandoned": its router has no lease, because the router has stopped or is cut off from meta. This file removes
+// abandoned queues, and checks requests for exclusive queues.
 
 const (
 	// claimGrace is how long an exclusive queue outlives the lease of its router, so that a brief partition loses nothing.

@@ -16,8 +16,8 @@ import (
 // beginRetiring returns the first operation in retiring a queue.
 //
 //   - A declared queue (the policy gives its address the type queue) loses its interest, so routers withhold publishes.
-//   - An auto-created queue (created by a client's link) keeps its interest, because routers would otherwise treat the address as
-//     a topic. Instead, the shard refuses any publish that arrives after the shard has ended the cursor.
+//   - An auto-created queue (the policy gives its address no type) keeps its interest, because routers would otherwise treat the
+//     address as a topic. Instead, the shard refuses any publish that arrives after the shard has ended the cursor.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
 		return &pb.MetaRetireQueue{Id: s.ID}

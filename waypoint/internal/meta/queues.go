@@ -98,8 +98,8 @@ func queueIdentity(address string) *pb.Identity {
 }
 
 // open finds or creates the queue at an address, and responds when the queue is known to every router that holds a lease from
-// meta (that is, every router in contact with the cluster). created is the ID of the subscription that this request has created,
-// and awaited is the ID that the request last waited for. Either may be 0.
+// meta. created is the ID of the subscription that this request has created, and awaited is the ID that the request last waited
+// for. Either may be 0.
 func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, awaited uint64) {
 	if q.answered {
 		return
@@ -380,7 +380,7 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 }
 
 // retireIdle starts to retire the queues that a shard reports as unused: each is removed unless it turns out to be in use again.
-// Routers stop publishing to a queue before the removal, so no accepted message is lost.
+// No accepted message is lost; see beginRetiring.
 func (qs *queueService) retireIdle(q *request, in *pb.ReportIdleRequest) {
 	for _, id := range in.Subs {
 		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {

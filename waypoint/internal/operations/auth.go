@@ -18,8 +18,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// readAuth fetches the auth state (all users, roles, tokens and router grants) from the leader of meta, the Raft group that holds
-// the cluster's metadata. The caller owns the result.
+// readAuth fetches the auth state (the users, roles, issuers, router grants and brokers) from the leader of meta, the Raft group
+// that holds the cluster's metadata. The caller owns the result.
 func readAuth(ctx context.Context, leaders rpc.Caller) (*auth.State, error) {
 	resp, err := rpc.Call[*pb.AuthUpdate](ctx, leaders, rpc.MetaGroup, &pb.GetAuthRequest{})
 	if err != nil {

@@ -84,8 +84,8 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 	return a.change(ctx, create)
 }
 
-// PreviewSubscription is a dry run of CreateSubscription. It reports the broker rules (which move messages from an external
-// broker into Posthouse) that could make a backlog drop messages once the new subscription exists. It fails if the request is
+// PreviewSubscription is a dry run of CreateSubscription. It reports the broker rules (which move messages between an external
+// broker and Posthouse) that could make a backlog drop messages once the new subscription exists. It fails if the request is
 // invalid, conflicts with an existing subscription, or exceeds the policy's caps.
 func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (preview admin.SubscriptionPreview, err error) {

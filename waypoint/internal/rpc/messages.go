@@ -149,7 +149,8 @@ type PublishException struct {
 	Refusal   *pb.Refusal // nil if the message was unmatched
 }
 
-// Unmatched reports whether no subscription matched the message. The router then treats it like any message that is not stored.
+// Unmatched reports whether no subscription matched the message. As for a direct message, the non-durable
+// subscribers then decide the outcome.
 func (e PublishException) Unmatched() bool { return e.Refusal == nil }
 
 // UploadPart carries part of the tail of a large message (client to leader). The parts of an upload are contiguous and in order;

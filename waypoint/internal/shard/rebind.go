@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A Rebind lets an operator change a subscription's view (its address and selector) for later messages, and keep the backlog.
+// A Rebind changes a subscription's view (its address and selector) for later messages, and keeps the backlog.
 //
 // The shard stores one log of messages, called a feed, for each view. Subscriptions with the same view share the feed, and each
 // has a cursor in it. A cursor records its acknowledged and dropped messages in terms of the feed's running totals (messages and

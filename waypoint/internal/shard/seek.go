@@ -8,9 +8,9 @@ import (
 
 // A seek lets a subscriber replay or skip messages. It moves the subscription's cursor to a target position in the feed, which is
 // the message log that the cursor reads. Every message after the target enters the backlog, even if it was acknowledged or
-// dropped before. The cursor's counters of acknowledged and dropped messages restart from zero, and any backlog before the target
-// then counts as dropped. The copies of dropped messages that Redeliver has appended to the feed follow their own rules; see
-// copies.go.
+// dropped before. The seek starts a new generation of the cursor: the counters of acknowledged and dropped messages restart from
+// zero, and any backlog before the target then counts as dropped. The copies of dropped messages that Redeliver has appended to
+// the feed follow their own rules; see copies.go.
 //
 // A delivery is identified by the message's seq (sequence number) and by the number of earlier delivery attempts. A seek adds an
 // attempt to every message that may have been delivered. As a result, every leader ignores outcomes from before the seek, and no

@@ -15,8 +15,8 @@ import (
 // number when first sent. Only the leader knows how much work an entry causes. When a publisher has used up its share of the
 // leader's work, the leader refuses the publisher's entries with model.ReasonDeferred (leader/work/work.go). The client then
 // moves all of that publisher's entries to a deferralBuffer, from which the entries reenter the stream a few at a time, under new
-// numbers. The publisher sees only a delay. The leader uses the same mechanism to make a broker rule, which publishes messages
-// from an external broker, wait for room in a full backlog (leader/ingest/broker.go).
+// numbers. The publisher sees only a delay. The leader uses the same mechanism to make a broker rule that publishes messages
+// from an external broker wait for room in a full backlog (leader/ingest/broker.go).
 //
 // For example, of 500 deferred entries, at first only 32 may be in the stream at a time. This window grows by 1 for every 8
 // results, and is halved if the publisher is deferred again. With the default bounds, Admit blocks the publisher while more than

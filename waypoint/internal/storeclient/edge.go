@@ -123,7 +123,8 @@ func (e *EdgeState) save() {
 // become gap reports, which tell durable subscribers that they have missed messages.
 //
 // The address is written to disk before its first publish is counted, so that the loss is reported even after a crash. While that
-// write is pending, the result is false: the publish is not counted, and must wait for the function passed to OnChange.
+// write is pending, the result is false: the publish is not counted, and must wait for the function passed to OnChange. If the
+// write takes longer than lossFileTimeout, publishes proceed without it.
 func (e *EdgeState) CountPartitioned(address string) bool {
 	e.loss.begin(0, 0, time.Now())
 	return e.loss.pass(address)

@@ -79,7 +79,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnwanted && r.Subscription != "":
-		// This description and the next are worded for a broker rule, which moves messages here from an external broker. A
+		// This description and the next are worded for a broker rule that moves messages here from an external broker. A
 		// forwarding rule (between two Posthouse clusters) can get the same refusal, but supplies its own text.
 		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
 			"or add a subscription or a receiver that takes it", r.Subscription)

@@ -51,7 +51,7 @@ func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasCha
 
 // send sends the link's pending messages to the leader: attach, outcomes, detach, requests for the rest (tail) of large messages,
 // and credit. recovery is the ID of the shard's last disaster recovery. If that ID has changed since the link first attached,
-// send ends the link instead, because the shard may reuse sequence numbers. Only the shard's goroutine calls send.
+// send ends the link instead (see attachState.checkRecovery). Only the shard's goroutine calls send.
 func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
 	if s.phase == opening || s.phase == finished {

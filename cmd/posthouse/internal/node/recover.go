@@ -16,7 +16,7 @@ import (
 )
 
 // Recovery rebuilds a cluster that has lost its quorum for good. It makes the data directory of a surviving node, which must not
-// be running, the only member of a new cluster. Call Preview, then Run. To include the data of other surviving members, first
+// be running, the only voter of a new cluster. Call Preview, then Run. To include the data of other surviving members, first
 // call Export on each of them, and pass the files in Imports.
 type Recovery struct {
 	Config  *config.Config

@@ -5,7 +5,7 @@ import "sync"
 // A Delivery is several times larger than a small message, so allocating a Delivery for each message would produce most of a busy
 // router's garbage. Deliveries are therefore pooled, but only if the message passed through without waiting anywhere.
 //
-// Pins are a reference count, and the last Unpin returns the Delivery to the pool:
+// Pins are a reference count, and the last Unpin returns the Delivery to the pool if the delivery has finished:
 //   - The goroutine that read the message holds the first pin. That goroutine unpins only if it has itself passed the message to
 //     the receivers, and the message is not stored.
 //   - Each unsettled copy (the message as sent to one receiver) pins the delivery until the copy's final outcome.

@@ -43,9 +43,9 @@
 //
 // # Life of a message
 //
-// 1. [Publisher.Delivered] validates the message on the connection's reader goroutine, and finds the route. 2. The route asks for
-// admission. On Wait the message is blocked, and [Manager.Run] retries the message. 3. route.send rejects the message, or passes
-// it to the address table and, if the admission is Durable, to the store. 4. message.Settle sends the outcome. The credit
-// normally returns with the outcome. A paced message keeps its credit longer, while it waits for a subscriber, which slows the
-// sender down.
+//  1. [Publisher.Delivered] validates the message on the connection's reader goroutine, and finds the route.
+//  2. The route asks for admission. On Wait the message is blocked, and [Manager.Run] retries the message.
+//  3. route.send rejects the message, or passes it to the address table and, if the admission is Durable, to the store.
+//  4. message.Settle sends the outcome. The credit normally returns with the outcome. A paced message keeps its credit longer,
+//     while it waits for a subscriber, which slows the sender down.
 package publisher

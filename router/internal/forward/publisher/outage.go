@@ -187,8 +187,8 @@ func (r *route) prepareForOutage() {
 		mgr.uplink.RequestStatus(r.address.Name)
 	case mgr.store.PartitionedFor() > 0 && r.isStored():
 		// An outage is in progress, so give the link a single credit. That credit lets one message wait here. A router without a
-		// quorum closes a publisher's connection, so that the client can try another node, only if such a message is waiting (see
-		// WaitsForRecovery).
+		// quorum closes a connection, so that the client can try another node, only if something on that connection is waiting
+		// (see WaitsForRecovery).
 		r.p.link.PauseCredit()
 	}
 }

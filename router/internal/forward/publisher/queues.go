@@ -49,8 +49,8 @@ func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, err, b)
 }
 
-// admitToQueue returns the admission (the store's decision whether to store, delay or reject) of a message that needs a queue.
-// The store creates a missing queue on behalf of the publisher. p.mu is held.
+// admitToQueue returns the admission of a message that needs a queue: the store's decision whether the message is stored, must
+// wait, or is rejected. The store creates a missing queue on behalf of the publisher. p.mu is held.
 func (r *route) admitToQueue(m *message) store.Admission {
 	request := store.QueueRequest{Address: r.address.Name, User: m.user, AutoCreate: m.toQueue() && !m.noCreate}
 	a := r.p.manager.admitQueue(request)

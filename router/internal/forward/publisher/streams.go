@@ -52,8 +52,8 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 }
 
 // freeEdgeMemory keeps one user's unfinished streams from stalling all users of an edge router (guarantee G15). These users share
-// the edge's one connection to this router, which stops reading the connection while its memory budget is exhausted. If that
-// lasts for two ticks in a row, the user with the most unfinished streams keeps only one, and the links of the rest are detached.
+// the edge's one connection, which this router stops reading while the connection's memory budget is exhausted. If that lasts for
+// two ticks in a row, the user with the most unfinished streams keeps only one, and the links of the rest are detached.
 // freeEdgeMemory is called once per tick.
 func (s *incomingStreams) freeEdgeMemory() {
 	type edgeUser struct {

@@ -45,7 +45,7 @@ type Subscriber struct {
 	opts     Options
 	mode     amqp.SenderSettleMode
 	wildcard bool // the client has subscribed to a pattern, so each copy names its address
-	// The pattern begins with a wildcard, so publishers are never slowed down for this client.
+	// The pattern begins with a wildcard, so the client takes no part in pacing: it neither holds a message's credit nor frees it.
 	exemptFromPacing bool
 	takesBundles     bool
 	activity         Activity

@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Share keeps the user who stores the most from filling the disk when space is low (guarantee G15). It is immutable.
+// Share keeps the user who stores more than half of the bytes from filling the disk when space is low (guarantee G15). It is
+// immutable.
 //
 // The first defense is a disk limit, a temporary max-bytes that holds a large backlog at its current size (see Limits). Only the
 // largest backlogs get a disk limit, so the user could still fill the disk by creating new backlogs. The leader therefore refuses

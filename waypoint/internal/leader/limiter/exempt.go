@@ -12,8 +12,8 @@ import (
 //   - the messages in flight, and
 //   - as many further messages as the consumers have credit for, within each consumer's window (max-in-flight).
 //
-// The credit of every consumer counts, because when a message is stored, the leader does not yet know which consumers may take
-// that message. In total, a consumer exempts at most one window.
+// The credit of every active consumer counts, because when a message is stored, the leader does not yet know which consumers may
+// take that message. In total, a consumer exempts at most one window.
 //
 // For example, max-messages is 100, and the only consumer has 30 messages in flight and credit for 20 more. Then 50 messages are
 // exempt, and the backlog overflows above 150. If the credit is 5,000 instead, the default window of 1,000 leaves room for 970

@@ -103,7 +103,8 @@ func (t *Target) earliest() uint64 {
 
 // completeAfter returns the lowest seq after which the cursor would miss no message. That is later than Target.earliest if the
 // history goes further back for some of the cursor's addresses than for others. For example, a history of orders.* that was
-// created at seq 500 has inherited orders.eu back to seq 100. The cursor can move back to 100, but completeAfter is 500.
+// created at seq 500 has inherited orders.eu back to seq 100. A cursor on orders.* can move back to 100, but its completeAfter
+// is 500.
 func (t *Target) completeAfter() uint64 {
 	return max(t.earliest(), min(t.whole.Floor, t.backlogStart()))
 }
