@@ -9,11 +9,13 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// GapReport informs a subscriber of messages that the subscription has dropped. The count for model.CausePartitioned is an upper
-// bound.
+// GapReport informs a subscriber of messages that the subscription has dropped.
+//
+// The report also counts the partition loss: publishes that never reached the subscription, because their router was partitioned
+// (could not reach a quorum). That count has the cause model.CausePartitioned, and is an upper bound, because the subscription
+// might not have selected those messages.
 type GapReport struct {
-	// Gap.Total includes the partition loss, which is the number of publishes that bypassed the subscription at partitioned
-	// routers.
+	// Gap.Total includes the partition loss.
 	model.Gap
 	// Mark says which drops the report covers, so that ReportedGaps can avoid repeating them.
 	Mark    GapMark
