@@ -36,8 +36,7 @@ type attachState struct {
 }
 
 // checkRecovery reports whether the link may attach, given the ID of the shard's last recovery. A link must not outlive a
-// recovery, because a recovered shard may reuse sequence numbers. An outcome for an old delivery could then settle the wrong
-// message.
+// recovery, because a recovery returns the shard to an earlier state, in which the link's deliveries may not exist.
 func (a *attachState) checkRecovery(id uint64) bool {
 	if !a.sent {
 		a.recovery = id
