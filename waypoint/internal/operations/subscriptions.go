@@ -228,6 +228,11 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	ref := metaRef(req.SubscriptionRef)
 	s, err := a.find(ctx, ref)
 	a.translate(ctx, &err)
+	if selectsByNameOnly := req.Owner == "" && req.ID == 0; err == nil && req.Now && selectsByNameOnly {
+		if err := a.checkNoDeletedNamesake(ctx, req.Name, &s); err != nil {
+			return admin.Subscription{}, err
+		}
+	}
 	if err == nil {
 		err = a.checkFeedsNoRule(ctx, &s)
 	} else if req.Now && errors.Is(err, admin.ErrNotFound) {
@@ -265,6 +270,26 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 		s.RestorableUntil = deleted.RestorableUntil
 	}
 	return s, nil
+}
+
+// checkNoDeletedNamesake refuses a name that selects the subscription live if another owner has a deleted subscription with that
+// name. A permanent delete applies to deleted subscriptions too, so the caller could mean either.
+func (a *Admin) checkNoDeletedNamesake(ctx context.Context, name string, live *admin.Subscription) error {
+	deleted, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true, Deleted: true})
+	if err != nil {
+		return err
+	}
+	choices := []string{fmt.Sprintf("owner %q, ID %d (live)", live.Owner, live.ID)}
+	for _, d := range deleted {
+		if d.Name == name && d.Owner != live.Owner {
+			choices = append(choices, fmt.Sprintf("owner %q, ID %d (deleted)", d.Owner, d.Id))
+		}
+	}
+	if len(choices) == 1 {
+		return nil
+	}
+	return admin.Errorf(admin.ErrConflict, "subscriptions of several owners are named %q; select one with --owner or --id (API: owner or id): %s",
+		name, strings.Join(choices, "; "))
 }
 
 // deleteFound deletes a subscription that the caller has just found, and that req names by ID.

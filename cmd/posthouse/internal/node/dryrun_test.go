@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/url"
+	"regexp"
 	"strconv"
 	"strings"
 	"testing"
@@ -290,6 +291,38 @@ func TestPermanentDeleteOfAnAmbiguousNameDeletesNothing(t *testing.T) {
 	}
 	if code := n.call("POST", billing+"/undelete?owner=alice", "", nil); code != 200 {
 		t.Errorf("undelete alice's subscription: status %d", code)
+	}
+}
+
+// An operator who means to finish off alice's deleted subscription must not delete bob's live one.
+func TestPermanentDeleteRefusesALiveAndADeletedSubscriptionOfDifferentOwners(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	const billing = admin.PathSubscriptions + "/billing"
+	for _, owner := range []string{"alice", "bob"} {
+		body := fmt.Sprintf(`{"name": "billing", "address": "orders", "owner": %q}`, owner)
+		if code := n.call("POST", admin.PathSubscriptions, body, nil); code >= 300 {
+			t.Fatalf("create a subscription for %s: status %d", owner, code)
+		}
+	}
+	if code := n.call("DELETE", billing+"?owner=alice", "", nil); code != 200 {
+		t.Fatalf("delete alice's subscription: status %d", code)
+	}
+
+	choices := regexp.MustCompile(`owner "bob", ID \d+ \(live\); owner "alice", ID \d+ \(deleted\)`)
+	for _, query := range []string{"?now=true&dry-run=true", "?now=true"} {
+		var refusal map[string]any
+		if code := n.call("DELETE", billing+query, "", &refusal); code != 409 || !choices.MatchString(fmt.Sprint(refusal)) {
+			t.Fatalf("%s: status %d, %v; want 409 with both choices", query, code, refusal)
+		}
+	}
+
+	// Once alice's subscription is gone for good, the name alone selects bob's.
+	for _, step := range []struct{ query, owner string }{{"?now=true&owner=alice", "alice"}, {"?now=true", "bob"}} {
+		var s admin.Subscription
+		if code := n.call("DELETE", billing+step.query, "", &s); code != 200 || s.Owner != step.owner {
+			t.Fatalf("%s: status %d and owner %q, want 200 and %q", step.query, code, s.Owner, step.owner)
+		}
 	}
 }
 
