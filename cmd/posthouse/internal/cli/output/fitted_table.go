@@ -16,9 +16,11 @@ type Column struct {
 	Name     string
 	Right    bool // right-aligned
 	MinWidth int  // the narrowest width after truncation; 0 means never truncate
+	Distinct bool // a cell stays whole if its abbreviation would look like the cell of a different value
 }
 
-// Lines returns the heading and the rows, with the cells escaped. Lines exceed width only if no column can shrink any further.
+// Lines returns the heading and the rows, with the cells escaped. Lines exceed width only if no column can shrink any further,
+// or if a cell of a Distinct column stays whole.
 func (t FittedTable) Lines(width int, rows [][]string) []string {
 	columns := make([][]string, len(t))
 	widths, sum := make([]int, len(t)), 2*(len(t)-1)
@@ -45,7 +47,11 @@ func (t FittedTable) Lines(width int, rows [][]string) []string {
 	}
 	out := make([]string, len(rows)+1)
 	for i := range t {
-		for row, cell := range fitColumn(columns[i], widths[i]) {
+		cells := fitColumn(columns[i], widths[i])
+		if t[i].Distinct {
+			restoreCollisions(cells, columns[i])
+		}
+		for row, cell := range cells {
 			out[row] += pad(cell, widths[i], t[i].Right) + "  "
 		}
 	}
@@ -71,6 +77,22 @@ func fitColumn(column []string, width int) (cells []string) {
 		cells = append(cells, abbreviate(text, room, lookalikes[Truncate(text, room)+remark])+remark)
 	}
 	return cells
+}
+
+// restoreCollisions puts the whole value back into each cell whose text stands for more than one value.
+func restoreCollisions(cells, values []string) {
+	valueOf, collides := map[string]string{}, map[string]bool{}
+	for i, cell := range cells {
+		if other, seen := valueOf[cell]; seen && other != values[i] {
+			collides[cell] = true
+		}
+		valueOf[cell] = values[i]
+	}
+	for i, cell := range cells {
+		if collides[cell] {
+			cells[i] = values[i]
+		}
+	}
 }
 
 // cutRemark splits off a final remark in parentheses, such as the owner in "billing (bob)", so that only the text before the
