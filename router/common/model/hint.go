@@ -1,18 +1,40 @@
 package model
 
-import "regexp"
+import (
+	"regexp"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
 
 // literalArgument matches the values that both a shell and the CLI take literally.
 var literalArgument = regexp.MustCompile(`^\w[\w./:@-]*$`)
 
-// HintArgument returns value for use in a suggested command, or placeholder if value contains anything but ASCII letters, digits
-// and harmless punctuation. This prevents shell injection: clients choose subscription names, and operators paste suggested
-// commands into a shell, so a name such as "a; reboot" must never appear in a command.
+// maxQuotedBytes limits a quoted argument, so that it fits on one line of a terminal, and so that an error text that contains it
+// stays short enough not to be truncated between the quotes.
+const maxQuotedBytes = 40
+
+// HintArgument returns value for use in a suggested command. A value with anything but ASCII letters, digits and harmless
+// punctuation is put in single quotes, or replaced by placeholder if quoting is not safe. This prevents shell injection: clients
+// choose subscription names, and operators paste suggested commands into a shell, so a name such as "a; reboot" must never appear
+// unquoted in a command. Callers must not split the result, or put it in other quotes.
 func HintArgument(value, placeholder string) string {
-	if literalArgument.MatchString(value) {
+	switch {
+	case literalArgument.MatchString(value):
 		return value
+	case value == "" || len(value) > maxQuotedBytes:
+		return placeholder
+	case value[0] == '-': // The CLI would take the value for a flag, even in quotes.
+		return placeholder
+	case !utf8.ValidString(value) || strings.ContainsFunc(value, isUnsafeInQuotes):
+		return placeholder
 	}
-	return placeholder
+	return "'" + value + "'"
+}
+
+// isUnsafeInQuotes reports whether r could end the quotes or the backticks around a hint, or would be escaped when printed.
+func isUnsafeInQuotes(r rune) bool {
+	return !unicode.IsPrint(r) || strings.ContainsRune("'\"\\`", r)
 }
 
 // HintCommand returns a suggested command for one subscription or queue, such as "posthouse subscription resume billing --owner

@@ -34,7 +34,9 @@ func TestQueueInALeaderlessShardIsStillAQueue(t *testing.T) {
 }
 
 func TestResumeHintHasTheNameOnlyIfItIsSafeInAShell(t *testing.T) {
-	for name, want := range map[string]string{"app/billing-eu": "app/billing-eu", "a; reboot": "NAME", "$(reboot)": "NAME", "--help": "NAME"} {
+	for name, want := range map[string]string{
+		"app/billing-eu": "app/billing-eu", "a; reboot": "'a; reboot'", "$(reboot)": "'$(reboot)'", "a'; reboot": "NAME", "--help": "NAME",
+	} {
 		if got := stallCommand(&pb.SubscriptionInfo{Name: name}, &pb.Stall{Reason: rpc.StallSuspended}); got != "posthouse subscription resume "+want {
 			t.Errorf("%q: got %q", name, got)
 		}
@@ -45,7 +47,8 @@ func TestRemediesSelectExactlyOneSubscriptionOrQueue(t *testing.T) {
 	for _, tc := range []struct{ owner, reason, want string }{
 		{"alice", rpc.StallSuspended, "posthouse subscription resume billing --owner alice"},
 		{"alice", rpc.StallPoison, "posthouse subscription skip billing --owner alice SEQ"},
-		{"a; reboot", rpc.StallSuspended, "posthouse subscription resume billing --owner OWNER"},
+		{"a; reboot", rpc.StallSuspended, "posthouse subscription resume billing --owner 'a; reboot'"},
+		{"a'; reboot", rpc.StallSuspended, "posthouse subscription resume billing --owner OWNER"},
 		{admin.QueueOwner, rpc.StallSuspended, "posthouse queue resume billing"},
 	} {
 		if got := stallCommand(&pb.SubscriptionInfo{Name: "billing", Owner: tc.owner}, &pb.Stall{Reason: tc.reason}); got != tc.want {

@@ -192,3 +192,13 @@ func TestWrappingKeepsAShardWithItsNumber(t *testing.T) {
 		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	}
 }
+
+func TestTopDoesNotWrapInsideAQuotedArgument(t *testing.T) {
+	const name = "'a  ; reboot ; b'"
+	for width := 20; width <= 80; width++ {
+		lines := wrapWords("a stray ' quote; run `posthouse subscription resume "+name+" --owner 'c d'`", width)
+		if text := strings.Join(lines, "\n"); !strings.Contains(text, name) || !strings.Contains(text, "'c d'`") {
+			t.Fatalf("at width %d:\n%s", width, text)
+		}
+	}
+}

@@ -70,8 +70,9 @@ func conditionLines(width int, conditions []admin.Condition) (out []string) {
 	return out
 }
 
-// unbreakable matches a word. The name of a shard, such as "shard 2", counts as one word.
-var unbreakable = regexp.MustCompile(`(?:shard \d|\S)+`)
+// unbreakable matches a word. The name of a shard, such as "shard 2", counts as one word. So does a quoted argument of a
+// suggested command (see model.HintArgument), because a line that began between the quotes would be dangerous to paste.
+var unbreakable = regexp.MustCompile("'[^'`]*'\\S*|" + `(?:shard \d|\S)+`)
 
 // wrapWords breaks text into lines of at most width characters, and indents all lines but the first. Words are never split.
 func wrapWords(text string, width int) (lines []string) {

@@ -215,7 +215,7 @@ func TestShowHidesTheLimitsThatHaveTheirDefaults(t *testing.T) {
 }
 
 func TestSuggestedCommandsLeaveOutNamesThatAShellWouldInterpret(t *testing.T) {
-	const hostile = "x;reboot"
+	const hostile = "x';reboot"
 	var out strings.Builder
 	printDetails(&out, admin.Subscription{Name: hostile, State: "active", DroppedThrough: 9, Overflowing: &admin.OverflowState{},
 		Limits: model.Limits{Overflow: model.OverflowSuspend}}, false)
