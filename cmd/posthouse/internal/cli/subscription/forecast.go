@@ -21,18 +21,18 @@ func atRisk(all []admin.Subscription) []admin.Subscription {
 	return all
 }
 
-func printRisk(w io.Writer, all []admin.Subscription) {
+func printRisk(w io.Writer, all []admin.Subscription, width int) {
 	if len(all) == 0 {
 		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
 		return
 	}
-	t := output.NewTable(w, "NAME", "OWNER", "LIMIT", "REACHED", "BACKLOG", "IN/S", "OUT/S", "LIMIT DROPS")
+	t := newListTable("NAME", "OWNER", "LIMIT", "REACHED", "BACKLOG", "IN/S", "OUT/S", "LIMIT DROPS")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, s.Forecast.Limit, output.TimeToLimitText(s), human.Count(s.Messages),
+		t.row(s.Name, s.Owner, s.Forecast.Limit, output.TimeToLimitText(s), human.Count(s.Messages),
 			human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages), human.Count(output.LimitDrops(s).Messages))
 	}
-	t.Flush()
+	t.print(w, width)
 }
 
 // idle returns the subscriptions that have had no subscriber for at least minIdle, longest first.
@@ -42,16 +42,16 @@ func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admi
 	return all
 }
 
-func printIdle(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "OWNER", "IDLE FOR", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "LIMIT DROPS")
+func printIdle(w io.Writer, all []admin.Subscription, width int) {
+	t := newListTable("NAME", "OWNER", "IDLE FOR", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "LIMIT DROPS")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, output.Ago(*s.IdleSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
+		t.row(s.Name, s.Owner, output.Ago(*s.IdleSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
 			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.Bytes))),
 			ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
 			human.Count(output.LimitDrops(s).Messages))
 	}
-	t.Flush()
+	t.print(w, width)
 }
 
 func timeText(at *time.Time) string {

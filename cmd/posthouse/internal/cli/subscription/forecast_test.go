@@ -1,6 +1,7 @@
 package subscription
 
 import (
+	"math"
 	"strings"
 	"testing"
 	"time"
@@ -32,13 +33,13 @@ func TestRiskAndIdleFiltersListTheMostUrgentFirst(t *testing.T) {
 		return names
 	}
 	var b strings.Builder
-	printRisk(&b, atRisk(all()))
+	printRisk(&b, atRisk(all()), math.MaxInt)
 	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m ") ||
 		!strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
 		t.Errorf("%s\n%s", got, b.String())
 	}
 	b.Reset()
-	printIdle(&b, idle(all(), 24*time.Hour, now))
+	printIdle(&b, idle(all(), 24*time.Hour, now), math.MaxInt)
 	if got := strings.Join(shown(b.String()), " "); got != "never full" {
 		t.Errorf("%s\n%s", got, b.String())
 	}

@@ -97,7 +97,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"rm dry": {Args: []string{"rm", "billing", "--dry-run"},
 			Want: []string{"would remove billing on ", "1,234 messages (3MiB); no subscriber is attached"}},
 		"rm now dry": {Args: []string{"rm", "gone", "--now", "--dry-run"},
-			Want: []string{"would remove billing on orders, with a backlog of 5 messages"}},
+			Want: []string{"would remove billing on orders (owner bob), with a backlog of 5 messages"}},
 		"rm now":        {Args: []string{"rm", "billing", "--now", "--yes"}, Want: []string{"removed billing"}},
 		"purge unasked": {Args: []string{"purge", "billing"}, Code: exit.Usage, Want: []string{"--yes"}},
 	} {

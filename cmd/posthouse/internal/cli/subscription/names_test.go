@@ -33,3 +33,27 @@ func TestRemovingAQueueNamesItOnce(t *testing.T) {
 	api := clitest.FakeNode(t, http.StatusOK, clitest.RespondWith(admin.Subscription{Name: "lone", Address: "lone", Queue: true}))
 	clitest.Of(Commands).Step(t, "subscription rm lone --yes --api "+api, 0, "removed queue lone; its backlog was 0 messages\n")
 }
+
+func TestListNeverShowsDifferentNamesAsTheSameText(t *testing.T) {
+	var all []admin.Subscription
+	for _, region := range []string{"eu", "us"} {
+		for _, name := range []string{
+			"notification-" + region + "-production-email-dispatcher-worker", "notification-" + region + "-production-sms-dispatcher-worker",
+			"invoices-export-worker", "invoice-mailer-export-worker",
+		} {
+			all = append(all, admin.Subscription{Name: name, Owner: "billing-service-production-" + region, Address: "orders"})
+		}
+	}
+	for width := 60; width <= 120; width++ {
+		var out strings.Builder
+		printSubscriptions(&out, all, width)
+		nameOf := map[string]string{}
+		for i, row := range strings.Split(strings.TrimSpace(out.String()), "\n")[1:] {
+			cell := strings.Fields(row)[0]
+			if other, seen := nameOf[cell]; seen && other != all[i].Name {
+				t.Fatalf("at width %d, %s stands for both %s and %s", width, cell, other, all[i].Name)
+			}
+			nameOf[cell] = all[i].Name
+		}
+	}
+}

@@ -80,6 +80,9 @@ func newQueueList(env *command.Env) *cobra.Command {
 		Short:   "List queues with their messages and consumers",
 		Long: `List queues with their backlogs and consumers. A queue that the policy declares is listed only after its first use.
 
+On a terminal, long names are shortened to fit, unless two different ones would then look the same. To see them whole, pipe
+the output or pass --output json.
+
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
 STATUS shows the main reason why the queue is blocked. If it is not blocked, STATUS shows the number of consumers,
 or "no-consumer" if there are none.`,
@@ -93,7 +96,7 @@ or "no-consumer" if there are none.`,
 			queues := slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue && !s.Bound })
 			defer warnOfMissingShards(cmd.ErrOrStderr(), queues)
 			defer warnOfDurablePatterns(cmd.ErrOrStderr(), queues)
-			return output.Print(env.Out, queues, printQueues)
+			return printList(env, queues, printQueues)
 		},
 	}
 }
@@ -108,13 +111,13 @@ func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 	}
 }
 
-func printQueues(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "QUEUE", "BACKLOG", "SIZE", "USED", "IN FLIGHT", "CONSUMERS", "DROPPED", "STATUS")
+func printQueues(w io.Writer, all []admin.Subscription, width int) {
+	t := newListTable("QUEUE", "BACKLOG", "SIZE", "USED", "IN FLIGHT", "CONSUMERS", "DROPPED", "STATUS")
 	for _, s := range all {
-		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, output.UsedText(&s)),
+		t.row(s.Name, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, output.UsedText(&s)),
 			ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers), ifKnown(&s, lossText(&s)), output.StatusText(&s))
 	}
-	t.Flush()
+	t.print(w, width)
 }
 
 func newQueueRemove(env *command.Env) *cobra.Command {

@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
@@ -28,7 +27,10 @@ retention limits.
 
 --now deletes the subscription permanently, even if it has already been removed. A queue cannot be restored, so you must
 pass --now to remove a queue that has a backlog. The command asks for confirmation before it removes anything that cannot be
-restored.`,
+restored.
+
+If several users have a subscription with this name, select one with --owner or --id. With --now, removed subscriptions
+count too.`,
 		Example: `  posthouse subscription rm billing --dry-run
   posthouse subscription rm billing
   posthouse subscription rm billing --now --yes`,
@@ -40,7 +42,7 @@ restored.`,
 		request := admin.DeleteSubscriptionRequest{SubscriptionRef: sel.ref(args[0]), Now: now, DryRun: true}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
-			what := fmt.Sprintf("%s, with a backlog of %s%s", title(&s), backlogText(&s), attachedText(&s))
+			what := fmt.Sprintf("%s, with a backlog of %s%s", titleWithOwner(&s), backlogText(&s), attachedText(&s))
 			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
 			if now || s.RestorableUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
@@ -66,9 +68,17 @@ restored.`,
 		if s.Error != "" {
 			size = backlogText(&s)
 		}
-		return env.Out.Printf(s, "removed %s; its backlog was %s%s\n", title(&s), size, undo)
+		return env.Out.Printf(s, "removed %s; its backlog was %s%s\n", titleWithOwner(&s), size, undo)
 	}
 	return cmd
+}
+
+// titleWithOwner is like title, but also names the owner of a subscription that is not a queue.
+func titleWithOwner(s *admin.Subscription) string {
+	if s.Queue {
+		return title(s)
+	}
+	return title(s) + " (owner " + human.Escape(s.Owner) + ")"
 }
 
 // recountDeletion returns a function for command.Preview.Recount that repeats the dry run of a deletion.
@@ -124,10 +134,10 @@ command restores the one that was removed last, unless you pass --id.`,
 }
 
 // printDeleted lists the subscriptions that can be restored.
-func printDeleted(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "ID", "OWNER", "BACKLOG", "RESTORABLE UNTIL", "REASON")
+func printDeleted(w io.Writer, all []admin.Subscription, width int) {
+	t := newListTable("NAME", "ID", "OWNER", "BACKLOG", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
-		t.Row(s.Name, s.ID, s.Owner, ifKnown(&s, human.Count(s.Messages)), timeText(s.RestorableUntil), s.Reason)
+		t.row(s.Name, s.ID, s.Owner, ifKnown(&s, human.Count(s.Messages)), timeText(s.RestorableUntil), s.Reason)
 	}
-	t.Flush()
+	t.print(w, width)
 }

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"slices"
 	"sort"
 	"strings"
@@ -86,7 +85,8 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees only the
 subscriptions that the user owns, and the queues that the user may receive from.
 
-On a terminal, long names, owners and addresses are shortened to fit. To see them whole, pipe the output or pass --output json.
+On a terminal, long names, owners and addresses are shortened to fit, unless two different ones would then look the same. To
+see them whole, pipe the output or pass --output json.
 
 ADDRESS shows "(queue)" for a queue, because the name of a queue is its address.
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
@@ -116,18 +116,13 @@ or "no-consumer" if there are none.`,
 			defer warnOfMissingShards(cmd.ErrOrStderr(), slices.Clone(all))
 			switch {
 			case deleted:
-				return output.Print(env.Out, all, printDeleted)
+				return printList(env, all, printDeleted)
 			case risk:
-				return output.Print(env.Out, atRisk(all), printRisk)
+				return printList(env, atRisk(all), printRisk)
 			case idleFlag != "":
-				return output.Print(env.Out, idle(all, minIdle, time.Now()), printIdle)
+				return printList(env, idle(all, minIdle, time.Now()), printIdle)
 			}
-			if output.Terminal(env.Out.Stdout) != nil {
-				return output.Print(env.Out, all, func(w io.Writer, all []admin.Subscription) {
-					printFitted(w, all, output.Width(env.Out.Stdout))
-				})
-			}
-			return output.Print(env.Out, all, printSubscriptions)
+			return printList(env, all, printSubscriptions)
 		},
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
@@ -138,20 +133,13 @@ or "no-consumer" if there are none.`,
 
 // printSubscriptions prints the table of subscription ls. Like the other tables of this package, it has only the columns that fit
 // in 100 characters.
-func printSubscriptions(w io.Writer, all []admin.Subscription) { printFitted(w, all, math.MaxInt) }
-
-// printFitted is like printSubscriptions, but shortens names, owners and addresses to fit width.
-func printFitted(w io.Writer, all []admin.Subscription, width int) {
-	t := output.FittedTable{{Name: "NAME", MinWidth: 12}, {Name: "OWNER", MinWidth: 9}, {Name: "ADDRESS", MinWidth: 10},
-		{Name: "BACKLOG"}, {Name: "SIZE"}, {Name: "USED"}, {Name: "DROPPED"}, {Name: "STATUS"}}
-	rows := make([][]string, len(all))
-	for i, s := range all {
-		for _, cell := range []any{s.Name, s.Owner, addressText(&s), ifKnown(&s, human.Count(s.Messages)),
-			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), output.StatusText(&s)} {
-			rows[i] = append(rows[i], cmp.Or(fmt.Sprint(cell), "-"))
-		}
+func printSubscriptions(w io.Writer, all []admin.Subscription, width int) {
+	t := newListTable("NAME", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "USED", "DROPPED", "STATUS")
+	for _, s := range all {
+		t.row(s.Name, s.Owner, addressText(&s), ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
+			ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), output.StatusText(&s))
 	}
-	fmt.Fprintln(w, strings.Join(t.Lines(width, rows), "\n"))
+	t.print(w, width)
 }
 
 // addressText returns the cell for ADDRESS. To keep the table narrow, it does not repeat a queue's name, which is also its

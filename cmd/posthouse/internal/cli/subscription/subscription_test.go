@@ -3,6 +3,7 @@ package subscription
 import (
 	"encoding/json"
 	"io"
+	"math"
 	"regexp"
 	"slices"
 	"strings"
@@ -67,9 +68,9 @@ func TestListsFit100ColumnsAndHaveDistinctHeadings(t *testing.T) {
 			In: admin.Rate{Messages: 12_345}, Out: admin.Rate{Messages: 12_345}},
 		IdleSince: &yesterday, RestorableUntil: &yesterday, Reason: "removed by an operator",
 	}
-	for _, printList := range []func(io.Writer, []admin.Subscription){printSubscriptions, printRisk, printIdle, printDeleted, printQueues} {
+	for _, printList := range []func(io.Writer, []admin.Subscription, int){printSubscriptions, printRisk, printIdle, printDeleted, printQueues} {
 		var out strings.Builder
-		printList(&out, []admin.Subscription{s})
+		printList(&out, []admin.Subscription{s}, math.MaxInt)
 		lines := strings.Split(out.String(), "\n")
 		if slices.ContainsFunc(lines, func(line string) bool { return len(line) > 100 }) {
 			t.Errorf("a line is wider than 100 columns:\n%s", &out)
@@ -84,7 +85,7 @@ func TestListsFit100ColumnsAndHaveDistinctHeadings(t *testing.T) {
 func TestListPrintsTheNameOfAQueueOnce(t *testing.T) {
 	const name = "notifications.email.outbound.retry"
 	var out strings.Builder
-	printSubscriptions(&out, []admin.Subscription{{Name: name, Address: name, Owner: admin.QueueOwner, Queue: true, State: "active"}})
+	printSubscriptions(&out, []admin.Subscription{{Name: name, Address: name, Owner: admin.QueueOwner, Queue: true, State: "active"}}, math.MaxInt)
 	row := strings.Split(out.String(), "\n")[1]
 	if strings.Count(row, name) != 1 || len(row) > 100 {
 		t.Errorf("want the name once, within 100 columns:\n%s", &out)
@@ -162,7 +163,7 @@ func TestSubscriptionCommands(t *testing.T) {
 		"create": {Args: []string{"create", "billing", "orders", "--max-bytes", "1GiB"},
 			Want: []string{"billing on orders", "warning: max-bytes is none"}},
 		"rm": {Args: []string{"rm", "billing", "--owner", "bob"},
-			Want: []string{"removed billing on orders; its backlog was 123,456 messages"}},
+			Want: []string{"removed billing on orders (owner anonymous); its backlog was 123,456 messages"}},
 		"missing": {Args: []string{"show", "nobody"}, Code: exit.Failed, Want: []string{"no subscription of that name"}},
 	} {
 		t.Run(name, func(t *testing.T) { test.Check(t, posthouse, "subscription", "--api", url) })

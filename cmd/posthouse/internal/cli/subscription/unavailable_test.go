@@ -1,6 +1,7 @@
 package subscription
 
 import (
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -12,8 +13,8 @@ func TestBacklogInAMissingShardDoesNotLookEmpty(t *testing.T) {
 	s := admin.Subscription{Name: "jobs", Shard: 4, Error: "timeout", BlockedReasons: []admin.BlockedReason{{Reason: "no-quorum"}}}
 	all := []admin.Subscription{s, s}
 	var out strings.Builder
-	printSubscriptions(&out, all)
-	printQueues(&out, all)
+	printSubscriptions(&out, all, math.MaxInt)
+	printQueues(&out, all, math.MaxInt)
 	if cells := strings.Fields(out.String()); slices.Contains(cells, "0") || slices.Contains(cells, "0B") {
 		t.Errorf("the tables have statistics:\n%s", &out)
 	}
