@@ -43,13 +43,13 @@ type ReplicaAssessment struct {
 	Source    int       // 0 if the copy is in this directory; otherwise the number of the import, counting from 1
 	LastIndex uint64    // 0 if there is no copy
 	LastWrite time.Time // when the leader wrote the entry at LastIndex; zero if unknown
-	// Committed is the highest index that another member is known to have committed, and CommittedBy names that member. Later
-	// entries may exist too.
+	// Committed is the highest index that another member is known to have committed, and CommittedBy names that member. This is a
+	// lower bound, because the group may have committed later entries too.
 	Committed   uint64
 	CommittedBy string
 	Voter       bool  // false if the replica was still being copied from another node
 	Damage      error // what the replica has lost, or nil
-	Stale       bool  // the group had moved away from the replica's node
+	Stale       bool  // the copy may be outdated, because the group has since moved to other nodes
 	Confirmed   bool  // the copy has every committed entry, because a majority of the voters have nothing newer
 
 	Holders   []string // the members that stored the group
@@ -124,8 +124,8 @@ func mergeRefusalReason(survivors membership.Inventories, responses []*membershi
 		// The members would refuse to join a cluster that was recovered from a removed node; see internal/membership/lineage.go.
 		return fmt.Sprintf("node %s was removed from the cluster; export its shards, and recover a current member", own.Node())
 	}
-	// All members with data must be stopped. Even a member that leads no group can complete a quorum later, and then accept
-	// messages that no export contains.
+	// Refuse while any member with data is running. Even a member that leads no group now can later form a quorum with other
+	// members, and then accept messages that no export contains.
 	var running []string
 	for _, s := range responses {
 		hasEntries := slices.ContainsFunc(s.Groups, func(gs membership.GroupStatus) bool { return max(gs.Last, gs.Applied) > 0 })
@@ -235,8 +235,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 			withData = append(withData, name)
 		}
 	}
-	// Report the most specific refusal reason. This directory counts towards a quorum only if a node could start from it as it
-	// is.
+	// Set the most specific refusal reason. For the case that checks quorums, usable says whether this directory's replicas
+	// count. They do only if a node could start from the directory without a recovery.
 	usable := !a.Interrupted && a.Excluded == ""
 	switch {
 	case len(removedBy) > 0:
@@ -258,8 +258,9 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 	}
 }
 
-// hasQuorum reports whether the intact replicas of the responding members form a quorum. If usable is set, the replica in this
-// directory counts too. The list of voters is taken from the replica with the longest log.
+// hasQuorum reports whether the intact replicas of the responding members form a quorum of r's group. If usable is set, the
+// replica in this directory counts too, provided that it is intact. The list of voters is taken from the replica with the longest
+// log.
 func (r ReplicaAssessment) hasQuorum(usable bool, responses []*membership.NodeStatus) bool {
 	var intact, voters []string
 	var last uint64

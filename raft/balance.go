@@ -131,15 +131,16 @@ func (b *balancer) check() {
 		b.urgent = rebalanceChecks
 	}
 	inst := g.instance()
-	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // A damaged leader hands over by itself; see damage.go.
+	// A damaged leader hands over by itself; see damage.go.
+	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() {
 		b.since = nil
 		return
 	}
 	stalls := g.stallReports()
 	voters, fit := b.findFitVoters(inst, stalls)
 	if inst.replaceStalledLeader(stalls, voters, fit) || !g.Leadership().Leader {
-		// The leader has tried to hand over, or does not accept proposals at present. Restart every candidate's wait for
-		// BalanceStable.
+		// Either this leader is stalled and has just tried to hand over, or it does not accept proposals at present. Clear
+		// b.since, so that each candidate must again be stable for BalanceStable.
 		b.since = nil
 		return
 	}
@@ -150,23 +151,27 @@ func (b *balancer) check() {
 		eligible[node] = true
 	}
 	stable := g.cfg.BalanceStable
-	// A leader is missing from b.since if it cannot serve: it is isolated, or its disk is full and another voter could lead.
+	// findFitVoters leaves this leader out of b.since if it is isolated, or if its disk is full and another voter could lead. In
+	// that case serves is false, and the transfer is logged as a warning below.
 	_, serves := b.since[self]
 	if home := roster.Leaders[g.id]; eligible[self] && home != "" && !slices.Contains(voters, home) {
 		return // the assigned leader is not a voter yet, so any transfer would have to be repeated later
 	}
 	if eligible[self] && g.sender.Sending() {
 		if b.urgent > 0 {
-			b.urgent = rebalanceChecks // the request to rebalance takes effect after the snapshot transfer
+			b.urgent = rebalanceChecks // keep the operator's request from expiring during the snapshot transfer
 		}
-		return // A new leader would hand the leadership back, because only this node can resume the snapshot transfer.
+		// This leader is sending a snapshot to a follower, so keep the leadership. Only this node can resume that snapshot
+		// transfer, so a new leader would hand the leadership back.
+		return
 	}
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. In both cases, do not wait for a stable successor.
 		stable = 0
 	} else if g.status.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
-		// Keep the leadership if the last handover was recent. Also keep it if this node is eligible although it should not lead.
-		// That happens only if no other candidate should lead either (see preferredNodes), so a transfer would gain nothing.
+		// Keep the leadership if the last handover was recent. Also keep it if this node is a last resort (shouldLead is false,
+		// as for a drained node). Such a node is eligible only if all other candidates are last resorts too (see preferredNodes),
+		// so a transfer would gain nothing.
 		return
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)

@@ -89,7 +89,7 @@ func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 }
 
 // lead makes this replica the source of elapsed time. It returns the time of the last command; all later commands get a higher
-// time. A group without commands starts at the given wall-clock time.
+// time. If the group has no commands yet, elapsed time starts at wall, the wall-clock time in Unix milliseconds.
 func (c *elapsedClock) lead(wall int64) (last int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -122,14 +122,16 @@ type groupClock struct {
 	elapsed  elapsedClock
 	timeline atomic.Pointer[clustertime.Timeline] // the timeline of the last applied clock entry
 	writing  atomic.Bool                          // a clock entry is in flight
-	// opening delays the announcement of a new epoch (a period of leadership by this replica) until any time without a leader has
-	// been recorded as a jump.
+	// opening is set at the start of an epoch (a period of leadership by this replica), until any downtime before the epoch has
+	// been recorded as a jump. Meanwhile Group.announce hides the epoch, so that the leader does not treat messages that expired
+	// during the downtime as fresh.
 	opening atomic.Bool
 
 	mu     sync.Mutex // serializes check
 	epoch  uint64     // the epoch that the next two fields belong to
 	agreed int64      // the latest elapsed time at which the wall clocks matched the timeline
-	// The downtime before this epoch has been recorded, so any further jump means that the wall clocks were really changed.
+	// watching is set once a check in this epoch has found no new jump, which means that any downtime before the epoch has been
+	// recorded. A later jump is then a real change of the wall clocks, and is marked as clustertime.Jump.Observed.
 	watching bool
 }
 
@@ -201,8 +203,8 @@ func (c *groupClock) check() {
 		// A difference within the tolerance is drift, and needs no entry.
 		c.elapsed.slew(jump)
 	}
-	// c.agreed marks the earliest time at which the next jump can have happened. If the voters' clocks disagree, a jump may
-	// already have begun, so leave the mark where it is.
+	// The next jump will be recorded as having happened after c.agreed (Jump.After). Advance c.agreed only while the voters'
+	// clocks agree. If they disagree, some clocks may already have jumped.
 	if notPassed-reached <= clustertime.Tolerance {
 		c.agreed = now
 	}

@@ -54,7 +54,8 @@ type comparison struct {
 // minorityReplicas returns the replicas whose hash lacks a majority.
 //
 // A replica that differed in the previous verdict gets only half a vote. Otherwise, with one of three replicas down, it would tie
-// with the correct replica, and both would be marked as different. If it has no hash this time, it stays marked.
+// with the correct replica, and both would be marked as different. A replica that differed before and has no hash in this round
+// stays in the result.
 func minorityReplicas(hashes map[string]string, differedBefore []string) (differs []string) {
 	votes, total := map[string]int{}, 0
 	for replica, hash := range hashes {
@@ -186,7 +187,8 @@ func (c *comparer) check() {
 
 	request := g.node.roster.current().Compare
 	hasSchedule := g.cfg.CompareInterval > 0
-	// Like the scrub, a round also runs after each start of a node, because the files may have changed while the node was down.
+	// If scheduled rounds are enabled, a round also runs after a node restarts, because its files may have changed while the node
+	// was down.
 	followsStart := seen.restarted && hasSchedule
 	needsRepeat := (seen.interrupted || followsStart) && age >= hashStartTimeout
 	isScheduled := hasSchedule && age >= g.cfg.CompareInterval
@@ -212,7 +214,7 @@ type roundSurvey struct {
 	fullDisk    bool              // some replica's disk is full
 	hashing     bool              // some replica is hashing
 	awaitsHash  bool              // some replica has not reported a hash
-	interrupted bool              // some replica has passed the round's entry without getting a hash
+	interrupted bool              // some replica has applied the round's entry, but is not hashing and has supplied no hash
 	restarted   bool              // some replica has restarted since it supplied its hash
 }
 
@@ -243,7 +245,8 @@ func surveyRound(round comparison, reports []Report) roundSurvey {
 	return s
 }
 
-// withVerdict returns a round with its verdict, and logs a change of the verdict.
+// withVerdict returns round with the hashes and the verdict filled in. The verdict omits replicas that are no longer among the
+// members. withVerdict logs the verdict if it differs from the previous one.
 func (c *comparer) withVerdict(round comparison, hashes map[string]string, members []Report) comparison {
 	g := c.group
 	hasLeft := func(replica string) bool {

@@ -51,11 +51,12 @@ type Config struct {
 	// VerifyName, if not nil, returns an error unless the peer of an accepted connection is entitled to the node name that the
 	// peer claims. Without VerifyName, a removed node could pose as a member. See also ErrUnlisted.
 	VerifyName func(c net.Conn, node string) error
-	// Admit, if not nil, is called for each accepted connection that comes from a member and begins with a valid handshake.
-	// Listener should limit the number of open connections for which Admit has not been called yet.
+	// Admit, if not nil, is called for each accepted connection that comes from a member and begins with a valid handshake. Until
+	// that call, the connection may be from anyone, so Listener should limit how many such connections are open.
 	Admit func(net.Conn)
-	// Authenticated means that Listener and Admit verify the names of nodes, so that incoming requests can be trusted. A
-	// recovered cluster can then fence this node even if this node cannot connect to that cluster.
+	// Authenticated means that incoming connections prove the caller's node name (see VerifyName), so that their requests can be
+	// trusted. If the cluster was recovered without this node, a status request from the recovered cluster is then enough to
+	// fence this node. Otherwise this node must first confirm the request by polling the sender, which it may be unable to reach.
 	Authenticated bool
 	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
 	Dial func(ctx context.Context, to Peer) (net.Conn, error)
@@ -84,8 +85,8 @@ type Config struct {
 	TrailingMin   uint64 // minimum entries kept behind the latest snapshot; default 64
 	TrailingMax   uint64 // maximum entries kept behind the latest snapshot; default 8192
 
-	// TransferRate limits the speed of a snapshot transfer, in bytes per second. The rate at which the log grows is added to the
-	// limit. The default is 64 MiB.
+	// TransferRate limits the speed of a snapshot transfer, in bytes per second. The default is 64 MiB. The sender raises the
+	// limit by the rate at which the log grows, so that the limit cannot make the transfer slower than the new writes.
 	TransferRate int64
 	// TransferIdle is the idle timeout after which a snapshot transfer resumes on a new stream. The default is 10 s.
 	TransferIdle time.Duration

@@ -129,7 +129,8 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	defer cancel()
 	p := stream.Preamble{Kind: stream.KindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
-		// A removed or fenced node sends no formation, so that the peer does not mistake it for an unlisted caller.
+		// Send the formation only if this node is neither removed nor fenced. Otherwise the peer would mistake this node for an
+		// unlisted caller: a cluster member that is missing from the peer's Roster.
 		p.Formation = n.record().Membership.Formation
 	}
 	return n.dialAddress(ctx, to, p)
@@ -150,7 +151,8 @@ func (n *Node) exchange(c net.Conn, request *membership.NodeStatus) (*membership
 	return &s, nil
 }
 
-// serveControl responds to status requests from the data directory that was named in the handshake.
+// serveControl responds to the status requests on an accepted control stream. from is the data directory that the caller has
+// named in the handshake. A request that claims to come from another directory ends the stream.
 func (n *Node) serveControl(c net.Conn, from string) {
 	st, err := n.control.Add(c, true)
 	if err != nil {
@@ -203,8 +205,9 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 			s.Refused = n.unlistedCallers.handleCall(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
-		// Assess and OccupiedPeers send probes on behalf of a node that is not running. Such a node has no incarnation (the
-		// number that identifies one start of a node) to verify, and a probe must have no effect on this node.
+		// A probe is a request that Assess or OccupiedPeers sends before a recovery or restore, on behalf of a node that is not
+		// running. Such a node has no incarnation (the number that identifies one start of a node) to verify, and a probe must
+		// have no effect on this node. So skip the checks below.
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
@@ -218,8 +221,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	return s
 }
 
-// pollIfChanged polls the sender of a request at once if the request shows a change. The poll is needed because this node trusts
-// only responses.
+// pollIfChanged is called with the status s from a peer's request. This node trusts only responses, so it does not record s. But
+// if s differs from the peer's last response (hasChanged), this node polls the peer at once instead of at the next interval.
 func (n *Node) pollIfChanged(s *membership.NodeStatus) {
 	last := n.peers.Get(membership.NodeOf(s.Self)).Last
 	if last == nil || hasChanged(last, s) {
@@ -247,8 +250,9 @@ func (n *Node) status() *membership.NodeStatus {
 		s.Groups = append(s.Groups, g.report())
 		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
 	}
-	// Read the Roster version after the groups' terms. Otherwise the status could pair a new term with an outdated version, and a
-	// leader could wrongly conclude that its own Roster is current; see membership.GroupView.confirmed.
+	// Read the Roster version only after the loop above has read the groups' terms (Group.report). Otherwise the status could
+	// pair a new term with an outdated version, and the leader of that term could wrongly conclude that its own Roster is
+	// current; see membership.GroupView.confirmed.
 	s.RosterVersion = n.record().Roster.Version
 	s.Clock = n.cfg.Clock().UnixMilli()
 	return s

@@ -113,7 +113,8 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 		return nil, err
 	}
 	if len(groups) > 0 {
-		if err := groups[0].state.Flush(ctx); err != nil { // All groups share one database, so this flush covers every local export.
+		// All groups share one database, so this flush covers every local export.
+		if err := groups[0].state.Flush(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -129,11 +130,12 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 type groupCut struct {
 	group  *Group
 	leader *cutClient // nil before connect
-	remote bool       // the leader provides the export, and export.Close closes the connection
+	remote bool       // export is read from the leader's replica; export.Close then closes the connection to the leader
 	export pendingExport
 }
 
-// pendingExport is an Export that may not have started yet. Until await has succeeded, only Close may be called.
+// pendingExport is an Export of an armed replica, which may not have reached the leader's position yet. await waits for that.
+// Until await has succeeded, Close is the only method of Export that may be called.
 type pendingExport interface {
 	Export
 	await(ctx context.Context) error
@@ -269,8 +271,9 @@ func (p *cutPoints) serve(conn net.Conn) {
 		return
 	}
 	release()
-	// Verify that this replica has led throughout, because a deposed leader could have returned a stale position. The check comes
-	// after the release, so that no command waits for the check.
+	// Verify that this replica has led throughout the hold. If it was deposed without noticing, a new leader may have committed
+	// commands after the position that was returned above. The check comes after release(), so that no command waits for the
+	// check.
 	if caller.respond(cutResponse{}, p.verifyEpoch(leadership)) && export != nil {
 		caller.serveExport(g.ctx, export)
 	}

@@ -67,7 +67,7 @@ type leadershipWatch struct {
 	inst       *instance
 	term       uint64 // the term in which this replica leads, or 0
 	preparing  bool
-	backingOff bool // the last preparation failed; retry at the next tick
+	backingOff bool // prepare has failed, so poll does not retry until the timer in watchLeadership fires
 	ready      chan prepared
 	wg         sync.WaitGroup
 
@@ -75,7 +75,8 @@ type leadershipWatch struct {
 	changedAt time.Time // when leadershipWatch.leader last changed
 	lostAt    time.Time // the last contact with the previous leader; zero if there was none
 
-	// When Raft's election timer fires at the latest, counted from the last time that updateElectionTimeout restarted it.
+	// timerEnds is the latest time at which Raft's election timer will fire after its last restart by updateElectionTimeout. That
+	// method skips a restart that would postpone this time, because the timer might otherwise never fire.
 	timerEnds time.Time
 }
 
@@ -166,7 +167,9 @@ func (w *leadershipWatch) begin(p prepared) {
 	_, pos, _ := g.fsm.current()
 	var n uint64
 	if pos.term == p.term {
-		n = pos.n // continue the numbering of an earlier epoch in this term
+		// Commands are numbered within a term. This term has already had an epoch, which a failed command may have ended, so
+		// continue after the last applied command.
+		n = pos.n
 	}
 	if epoch := g.clock.beginEpoch(p.term, n); epoch != 0 {
 		g.logger.Debug("became leader", "term", p.term, "epoch", epoch)
@@ -197,8 +200,9 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
 	if g.clock.opening.Load() {
-		// The group may have been down, and its clock does not yet include that downtime. Hide the epoch until the clock has
-		// recorded the downtime, or the leader would treat messages that expired meanwhile as fresh.
+		// The group may have been down, and its clock does not yet include that downtime. Announce that this replica does not
+		// lead until the clock has recorded the downtime. Otherwise the application would start to serve, and would deliver
+		// messages that have expired during the downtime.
 		l.Leader = false
 		l.Epoch = 0
 	}

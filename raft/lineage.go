@@ -61,8 +61,8 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 		// The peer belongs to no formation yet, so nothing conflicts. Accept the status, which Node.form needs to form a cluster.
 		return nil
 	case theirs.Pending && !s.Excluded:
-		// The peer's recovery may still be abandoned, so this node must neither join the peer nor yield to it. After a recovery
-		// is abandoned, the peer is both Pending and Excluded, which the later cases handle.
+		// The peer was recovered and is still pending. Its recovery may yet be abandoned, so this node must neither join the peer
+		// nor yield to it. A peer whose recovery was abandoned stays Pending but is also Excluded, and the later cases handle it.
 		return errPending
 	case !own.Member() && s.Excluded:
 		// This node has no formation yet, and must not join one on the word of an excluded peer.
@@ -110,8 +110,9 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 		// This node is superseded, and is missing from the winning formation's Roster or is leaving.
 		n.exclude(fenceReason(own, s))
 	}
-	// A superseded node without data needs the winner's Roster to decide whether to join. Status requests carry no Roster, so the
-	// decision may have to wait until this node polls the peer.
+	// The peer is in another formation, so the caller must ignore its status. No case above matches if this node is superseded,
+	// has no data, and s is a status request, which carries no Roster. This node then decides whether to join when it next polls
+	// the peer, and gets the Roster in the response.
 	return errOtherFormation
 }
 
@@ -120,8 +121,9 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 func (l lineage) rejectsFormation(theirs membership.Membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.Fork(rec.Membership)
-	// ReplacedIn compares log indexes, which are comparable only within one formation. So it applies only if the peer's formation
-	// was recovered from this node's formation.
+	// s is the directory that the peer's recovery ran on, and formation is the formation that the directory belonged to.
+	// ReplacedIn compares log indexes, which are comparable only within one formation. So it applies only if that formation is
+	// this node's current formation.
 	return ok && (s.RemovedIn(rec.Roster) || (formation == rec.Membership.Formation && s.ReplacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
@@ -175,8 +177,9 @@ func (l lineage) confirm() error {
 	})
 }
 
-// contacted handles a status request from a member of another formation. The request carries the sender's status. Anyone could
-// forge that status on an unauthenticated connection, so there the request can only trigger a poll of the sender's address.
+// contacted handles a status request from a member of another formation. The request carries the sender's status. If connections
+// between nodes are authenticated, contacted acts on that status. Otherwise anyone could have forged the status, so the request
+// can only make this node poll the sender's address.
 func (l lineage) contacted(request *membership.NodeStatus) {
 	n := l.node
 	if n.cfg.Authenticated {
@@ -188,7 +191,8 @@ func (l lineage) contacted(request *membership.NodeStatus) {
 	}
 }
 
-// claimed reports whether the Roster in a status has a member with this node's name and address.
+// claimed reports whether the Roster in the peer's status s has a member with this node's name and address, that is, whether the
+// peer's formation considers this node its member.
 func (l lineage) claimed(s *membership.NodeStatus) bool {
 	if s.Roster == nil {
 		return false
@@ -252,7 +256,8 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 // has a leader.
 //
 // On a pending node, awaitPeers then confirms the recovery, but not while either of these holds:
-//   - The node is being polled by a member of a predecessor that the node does not list (see unlisted_caller.go).
+//   - A member of a predecessor is polling this node, and this node does not list that member. The member was added later, so
+//     the recovered directory is outdated (see unlisted_caller.go).
 //   - A peer serves in a cluster that has formed from empty directories.
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())

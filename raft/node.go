@@ -54,8 +54,8 @@ type Node struct {
 	journal    *journal.Journal
 
 	mu         sync.Mutex
-	rec        journal.Record // the journal's last synced record
-	observed   map[string]membership.Observations
+	rec        journal.Record                     // the journal's last synced record
+	observed   map[string]membership.Observations // by peer directory, its reported terms and commit indexes (rollback.go)
 	groups     map[uint32]*Group
 	problem    string   // why this node cannot join the cluster, as last logged
 	unlisted   bool     // the cluster exists, but has not added this node yet
@@ -146,13 +146,15 @@ func (n *Node) start() {
 	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.reconcile) })
 }
 
-// routeAndAdmit wraps Node.route, which chooses the handler for an incoming connection. It calls Config.VerifyName first, and
-// Config.Admit just before the handler runs. Admit is called only for the connections of members.
+// routeAndAdmit wraps Node.route, which chooses the handler for an incoming connection. It first checks the caller's name with
+// Config.VerifyName. If the caller is a member, the returned handler begins by calling Config.Admit, which tells the listener
+// that the connection is no longer from an unknown caller.
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, membership.NodeOf(p.From)); err != nil {
-			// Even a refused poll can reveal that this node's data is empty or outdated; see unlisted_caller.go. Check that here,
-			// because Node.respond never sees a refused connection.
+			// A status poll from a node that this node does not list can reveal that this node's data is empty or outdated; see
+			// unlisted_caller.go. Node.respond never sees a refused connection, so call handleCall here. If handleCall finds such
+			// a problem, its explanation becomes the reason for the refusal.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
 				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.unlistedCallers.handleCall(p.From, p.Formation), err.Error()))
@@ -196,7 +198,8 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	n.mu.Lock()
 	n.groups[id] = g
 	n.mu.Unlock()
-	if err := context.Cause(n.excluded); err != nil && g.Err() == nil { // a concurrent Node.exclude may have missed g
+	// If this node is excluded, fail the new group too. A Node.exclude that ran before g was in n.groups has not stopped g.
+	if err := context.Cause(n.excluded); err != nil && g.Err() == nil {
 		g.fail(err)
 	}
 	g.start()
@@ -280,8 +283,8 @@ func (n *Node) Close(ctx context.Context) error {
 		return nil
 	case <-ctx.Done():
 	}
-	// The end of ctx only aborts the handover. Keep waiting for the groups to stop, unless a write is waiting for disk space,
-	// which could take forever.
+	// ctx has ended, which makes n.stop give up handing over leadership, but n.stop still closes the groups. Keep waiting for
+	// that, unless a write is waiting for disk space, which could take forever.
 	ticker := time.NewTicker(closeInterval)
 	defer ticker.Stop()
 	for {

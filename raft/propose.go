@@ -41,8 +41,8 @@ type proposer struct {
 	epoch     uint64 // the current epoch, or 0
 	lastEpoch uint64 // the most recent epoch, even if it has ended
 	term      uint64 // the Raft term of the epoch
-	n         uint64 // commands submitted in that term
-	paused    int    // nothing is submitted while this is positive
+	n         uint64 // the number of the last command submitted in that term (envelope.n)
+	paused    int    // calls of pause minus calls of resume; nothing is submitted while this is positive
 	closed    bool
 }
 
@@ -135,8 +135,8 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 		if p.closed && p.sent == len(p.queue) {
 			return nil, envelope{}, false
 		}
-		// A command that is settled but was never submitted has failed because its epoch ended, and must not reach Raft. The
-		// commands behind it wait until proposer.complete has removed it.
+		// If the next command, queue[p.sent], is already settled, then endEpoch has failed it, and it must not reach Raft. The
+		// commands behind it, which belong to a later epoch, wait until proposer.complete has removed it.
 		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.maxInFlight() && !p.queue[p.sent].settled {
 			x := p.queue[p.sent]
 			p.sent++
@@ -197,8 +197,9 @@ func (p *proposer) complete() {
 	}
 }
 
-// beginEpoch starts accepting commands and returns the new epoch, or 0 if the proposer is closed. n is the number of commands
-// that the term already has. No earlier command may be in flight.
+// beginEpoch starts accepting commands and returns the new epoch, or 0 if the proposer is closed. Commands are numbered within a
+// Raft term, which can have several epochs. n is the number of the term's last applied command, or 0, and the new epoch continues
+// with n+1. No earlier command may be in flight.
 func (p *proposer) beginEpoch(term, n uint64) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -42,8 +42,8 @@ import (
 // a recovery 100 days after bumpOrigin starts at term 864,000,000. Raft raises the counter less than once per tick on average, so
 // the clock stays ahead, even of an earlier recovery or restore of the same data.
 //
-// With a correct clock, the tick count exceeds both the old value and minIncrease. Otherwise the clock is wrong, and the new
-// value is the old value plus minIncrease.
+// With a correct clock, the tick count exceeds both the old value and minIncrease. If it does not, the clock is taken to be
+// behind, and the new value is the old value plus minIncrease.
 type counterBump struct {
 	tick        time.Duration
 	minIncrease uint64
@@ -132,7 +132,8 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 			return fmt.Errorf("repair the state: %w", err)
 		}
 	}
-	// Move Repair's commands from the logs into the snapshots.
+	// Repair has appended commands to the logs and applied them. Empty the logs again, and move each snapshot record up to the
+	// last applied command (step 5).
 	for _, g := range r.groups {
 		if err := r.resetLogAt(ctx, g, g.state.Applied()); err != nil {
 			return err
@@ -223,8 +224,9 @@ func (r *recovery) mark() error {
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
 	return n.updateRecord(func(rec *journal.Record) {
-		// Survivor describes the directory as it was before the recovery. A repeated attempt must not overwrite it, because the
-		// first attempt may already have replaced the Raft configuration.
+		// Survivor describes the directory as it was before the recovery, including the index of its latest Raft configuration.
+		// If Recovering is already set, an earlier attempt was interrupted, and may have replaced that configuration in step 3.
+		// Keep the Survivor that the earlier attempt saved.
 		if !rec.Recovering {
 			rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
 		}
@@ -236,8 +238,8 @@ func (r *recovery) mark() error {
 		own.Roster = r.survivors.Roster()
 		rec.Inventory = &own
 		if own.Roster.Version > rec.Roster.Version {
-			// Take over another member's newer Roster (member list). That Roster may have a higher feature level (the version of
-			// the stored format), which the imported groups may need.
+			// An imported directory has a newer Roster (member list) than this directory, so adopt that Roster. It may have a
+			// higher feature level (the version of the stored format), which the imported groups may need.
 			rec.Roster = own.Roster
 		}
 	})
@@ -360,9 +362,9 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	g := r.groups[i]
 	now := r.node.cfg.Clock()
 	_, pos, _ := g.fsm.current()
-	// Build the envelope (the command's term, number and time) as a leader of the new term would. A term's commands are numbered
-	// from 1, and the fsm skips a command whose number is out of sequence. A term's first command gets a later time than the
-	// command before it.
+	// Build the envelope (the command's term, number and time) as a leader of the new term would, because the fsm skips a command
+	// whose number is out of sequence. The group's first repair command gets number 1, and a time 1 ms after the previous command
+	// (or after now, if there is none). Further repair commands get the next numbers and the same time.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
 		e.n = pos.n + 1

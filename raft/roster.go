@@ -124,7 +124,8 @@ func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeS
 	return membership.SameFormation(append([]*membership.NodeStatus{n.status()}, peers...))
 }
 
-// zoneReports returns the statuses of the live peers, plus a minimal status for this node that has only Self and Zone.
+// zoneReports returns the statuses of the live peers, plus a minimal status for this node that has only Self and Zone. The result
+// is for membership.NeedsReconcile, which runs often and reads only these two fields.
 func (n *Node) zoneReports() []*membership.NodeStatus {
 	return append(n.peers.Statuses(), &membership.NodeStatus{Self: n.self, Zone: n.cfg.Zone})
 }
@@ -217,7 +218,8 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	if err := n.requireFeatureLevel(r); err != nil {
 		return err
 	}
-	// Seen and Observed serve to detect a peer that runs on an old copy of its data. Delete their entries for removed nodes.
+	// The journal's Seen and Observed maps record what this node last knew of each peer's data directory, in order to detect a
+	// peer that returns with an old copy of its data. Delete the entries of the nodes that r has removed.
 	gone := func(directory string) bool {
 		return !membership.IsStillMember(r, rec.Roster, membership.NodeOf(directory))
 	}
@@ -232,7 +234,9 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	n.forgetObservations(gone)
 	rs.publish()
 	rs.logChange(rec.Roster, r)
-	n.peers.PollAll() // The requests show the new Roster version, so the peers poll this node at once and get the Roster.
+	// Spread the new Roster. Each poll request carries this node's Roster version, so a peer with an older version polls this
+	// node at once, and gets the Roster in the response.
+	n.peers.PollAll()
 	return nil
 }
 
@@ -310,8 +314,8 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	if epoch == 0 {
 		return false, ErrNotLeader
 	}
-	// The next version must build on the latest committed version, which the replica may have applied but the journal may still
-	// lack.
+	// The local replica may have applied a Roster that has not reached the journal yet. Adopt that Roster first, because the next
+	// version is derived from the journal, and must build on the latest committed version.
 	if err := rs.adoptCommitted(); err != nil {
 		return false, err
 	}

@@ -39,8 +39,8 @@ var ErrUnlisted = errors.New("not in this node's member list")
 // cluster. Errors from a connection that Config.Dial returned may wrap ErrNotAdded.
 var ErrNotAdded = peerset.ErrNotAdded
 
-// unlistedCallExpiry is how long an unlisted caller still counts as calling after its last call. The expiry applies only once
-// this node has formed a cluster.
+// unlistedCallExpiry is how long an unlisted caller still counts as calling after its last call. An empty node ignores the
+// expiry: once it has been called, it does not form a cluster alone (see mayFormCluster).
 const unlistedCallExpiry = 10 * time.Second
 
 // unlistedCallers records the latest call from an unlisted caller.
@@ -80,8 +80,9 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 		return "its data directory is a copy from before the cluster grew; move that away, and start it with a " +
 			"cluster.nodes that lists the members"
 	case own.Pending && !removed && slices.Contains(own.Predecessors, formation):
-		// The original cluster added the caller after this directory's last Roster, so the recovery used outdated data.
-		// The recorded call keeps this node pending; see mayConfirm.
+		// This node was recovered, and the caller belongs to the cluster from before the recovery. That cluster added the caller
+		// after this directory's last Roster, so the recovery used outdated data. The recorded call keeps this node pending; see
+		// mayConfirm.
 		w.record(name)
 		return errPending.Error()
 	case own.Generation > 0 || own.State == membership.StateRestored:
@@ -109,7 +110,8 @@ func (w *unlistedCallers) record(name string) (first bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	first = time.Since(w.lastCall) > unlistedCallExpiry
-	// Keep one name for a while. The name appears in a logged problem, so callers that alternate would flood the log.
+	// The caller's name appears in a problem that this node logs. If two callers took turns, the text would keep changing and
+	// flood the log. So ignore other callers until the recorded caller has been silent for half of unlistedCallExpiry.
 	if name == w.name || time.Since(w.lastCall) > unlistedCallExpiry/2 {
 		w.name = name
 		w.lastCall = time.Now()
@@ -130,8 +132,8 @@ func (w *unlistedCallers) mayFormCluster() (bool, error) {
 		// A node with configured peers needs their agreement anyway, and a node without a listener cannot be called.
 		return true, nil
 	}
-	// A call blocks formation even after unlistedCallExpiry, because the existing cluster still has its data when its members
-	// stop calling.
+	// A call keeps this node from forming a cluster even after unlistedCallExpiry. The callers may merely be down, and their
+	// cluster and its data still exist.
 	if name, _ := w.latest(); name != "" {
 		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
 			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)

@@ -41,8 +41,8 @@ const (
 	// sparseRounds is how many rounds a segment must stay sparse before its payloads are moved. A consumer that is working
 	// through a backlog empties the segment sooner, which saves the move.
 	sparseRounds = 5
-	// maxDeletedRanges limits State.deletedRanges, the ranges that the collector has yet to count. When the limit is reached,
-	// every extent is checked again.
+	// maxDeletedRanges limits State.deletedRanges, the deleted key ranges whose references the collector has yet to count. When
+	// the limit is reached, every extent is checked again.
 	maxDeletedRanges = 1 << 16
 	// minRangeDeletion is the least number of consecutive keys for which a range deletion is used. Range deletions slow down
 	// reads.
@@ -61,8 +61,8 @@ type extent struct {
 	sparseFor int   // number of rounds in which the segment was sparse
 }
 
-// remaining returns the size of the live payloads in bytes. Between checks the result is an estimate, which assumes that the
-// payloads shrink in proportion to the references.
+// remaining returns the size of the live payloads in bytes. Between checks the result is an estimate: if references with half of
+// the weight have been deleted since the last check, half of liveSize is assumed to remain.
 func (e *extent) remaining() int64 {
 	return int64(float64(e.live-e.deleted) / float64(max(e.live, 1)) * float64(e.liveSize))
 }
@@ -182,8 +182,9 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 	}
 	for _, r := range ranges {
 		i := 0
-		// Read the deleted references in the previous snapshot, where they still exist. Their pointers ascend, so try the
-		// previous reference's extent first, and stop once a pointer is beyond the last extent.
+		// Read the deleted references in the previous snapshot, where they still exist, and find the extent that each one points
+		// into. Within r, the pointers' entry indexes ascend. So i keeps the extent of the previous reference as the first guess,
+		// and the scan stops once a pointer is beyond the last extent.
 		c.st.scan(before, r.Start, r.End, func(_, value []byte) (bool, error) {
 			p, _, err := CutPointer(value)
 			if e := &c.extents[i]; p.Index < e.first || p.Index > e.last {
@@ -204,7 +205,8 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 }
 
 // recheck forces a check of the extents that overlap the given entries, which have gained references through Batch.CopyReference.
-// A copy that is made and deleted between two rounds appears in no snapshot, so countDeletions cannot count it.
+// A copy that is made and deleted between two rounds appears in no snapshot, so countDeletions cannot count it. recheck marks all
+// references of such an extent as deleted, which makes checkDue pick the extent.
 func (c *collector) recheck(entries numberRange) {
 	for i := range c.extents {
 		if e := &c.extents[i]; e.first <= entries.last && e.last >= entries.first {
@@ -249,8 +251,8 @@ func (c *collector) checkDue() bool {
 	i := slices.IndexFunc(c.extents, func(e extent) bool { return e.deleted >= e.live })
 	if i < 0 {
 		i = slices.IndexFunc(c.extents, func(e extent) bool {
-			// The state database frees payloads individually, so a check pays off once a quarter of the references are gone. A
-			// segment is freed only as a whole.
+			// In the state database, a check deletes each dead payload, so it pays off once a quarter of the references' weight
+			// is gone. A segment is freed only as a whole, so it is checked only when its live payloads should be moved.
 			worthSweeping := e.segment == 0 && e.deleted > e.live/4
 			return worthSweeping || c.shouldMove(&e)
 		})
@@ -299,7 +301,8 @@ func (c *collector) checkNext(limit uint64) bool {
 }
 
 // check measures an extent, deletes the dead summaries and payloads, and moves the payloads of a sparse segment. It reports
-// whether any payload is live. If limitSize is set, check shortens the extent to about Config.SegmentBytes of payloads.
+// whether any payload is live. limitSize is set for a new extent in the state database, whose size no segment bounds. check then
+// lowers e.last, so that the extent has about Config.SegmentBytes of payloads at most.
 func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	st := c.st
 	b := st.s.stateDB.NewBatch()
@@ -352,10 +355,10 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
 		summaries.visit(key, live)
-		// A supplement is an additional summary, for the references that Batch.CopyReference has added to one series (keys that
-		// differ only in their last eight bytes). Once no reference of that series points into the window, the supplement is
-		// useless, even if the entry is still live. Delete only this key, because a range deletion could hit a supplement that
-		// was written after the window was read.
+		// The key may be a supplement: an additional summary, for the references that Batch.CopyReference has added to one series
+		// (keys that differ only in their last eight bytes). Once no reference of that series points into the window, the
+		// supplement is useless, but summaries.visit has kept it if the entry is still live. Delete the supplement as a single
+		// key, because a range deletion could hit another supplement that was written after the window was read.
 		isSupplement := len(key) > summaryKeyLen+8
 		if live && isSupplement && w.emptySeries[string(key[summaryKeyLen+8:])] {
 			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))
@@ -432,7 +435,7 @@ func (st *State) commitLocal(b *pebble.Batch) {
 type keyDeleter struct {
 	s     *Store
 	b     *pebble.Batch
-	run   [][]byte // run holds the consecutive dead keys that are not yet deleted. A long run keeps only its first keys and its last key.
+	run   [][]byte // consecutive dead keys that are not yet deleted; a long run keeps only its first keys and its last key
 	total int
 }
 

@@ -57,8 +57,8 @@ func (g *guard) retry(path string, op func() error) error {
 	for {
 		err := op()
 		if isNoDescriptor(err) && g.armed.Load() {
-			// Wait, because closing connections may soon free descriptors. Until Open has finished, the error is returned without
-			// a wait.
+			// The process is out of file descriptors. Wait, because connections that close may soon free some. While the Store is
+			// still opening (armed is false), the error is returned without a wait.
 			const pause = 20 * time.Millisecond
 			if waited >= descriptorWait {
 				g.failed(path, err)
@@ -181,7 +181,8 @@ func (g *guard) manifestSynced(path string, size int64) {
 	g.manifests[dir] = m
 }
 
-// manifestInstalled records that the marker file in dir durably names g.nextManifest.
+// manifestInstalled records that Pebble has switched to the new manifest, g.nextManifest: the marker file in dir now durably
+// names that manifest. From now on, the watermark of dir refers to the new manifest.
 func (g *guard) manifestInstalled(dir string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -259,8 +260,8 @@ func (f *guardFile) Sync() error { return f.sync(f.File.Sync) }
 
 func (f *guardFile) SyncData() error {
 	if f.class != disk.Segment && f.class != disk.Small {
-		// Leave this sync out of Store.SyncTimes, because the sync of a large table says little about the time that a commit
-		// takes.
+		// Store.SyncTimes estimates how long a commit takes, so it measures only the syncs of Raft log segments and of small
+		// files such as votes. Leave other files out, because the sync of a large Pebble table says little about a commit.
 		return f.sync(f.File.SyncData)
 	}
 	return f.sync(func() error { return f.g.syncs.measure(f.File.SyncData) })

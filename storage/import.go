@@ -288,8 +288,9 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	if err := ctx.Err(); err != nil {
 		return context.Cause(ctx)
 	}
-	// The imported state may have a lower applied index than the old state. Lower the watermark (the stored lower bound on that
-	// index) first, or a crash could leave the state below its watermark, which counts as damage.
+	// Open reports damage if the state's applied index is below the watermark, a lower bound that is stored separately. The
+	// imported state may have a lower applied index than the old state, so lower the watermark first. Otherwise a crash just
+	// after the ingestion would make the new state look damaged.
 	st.watermarkLimit.Store(applied)
 	st.s.fail("cannot write watermarks", st.s.updateWatermarks())
 	disk.Point(st.s.cfg.FS, "import.before")
@@ -297,8 +298,9 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	span := pebble.KeyRange{Start: lower, End: upper}
 	_, err := st.s.stateDB.IngestAndExcise(context.WithoutCancel(ctx), tables, nil, nil, span)
 	if err != nil {
-		// Ingestion is atomic, so either the old or the new state is in place. Read the durable metadata to find out which. The
-		// answer is reliable, because a failed write to Pebble's manifest would have terminated the process.
+		// Although Pebble has reported an error, the ingestion may have taken effect. It is atomic, so either the old or the new
+		// state is in place, and the durable metadata shows which. That answer is reliable, because a failed write to Pebble's
+		// manifest would have terminated the process.
 		m, e := st.durableMeta()
 		// The import can restart only if the old state is certainly still in place. Otherwise the error is fatal.
 		unchanged := e == nil && (!m.hasRestored || m.restored.ID != restored.ID)

@@ -53,7 +53,7 @@ type Log struct {
 	last, lastTerm uint64    // 0 if the log is empty
 	watermarkLimit watermark // the highest watermark that may be written for this log
 	recent         recentEntries
-	unwritten      []Entry   // the entries of StartAppend, until they are written to the last segment
+	unwritten      []Entry   // entries that StartAppend has made visible, but has not yet written to the last segment
 	hard           hardState // term, vote and generation; written with vmu held instead of wmu
 	damage         error     // set if synced entries or votes were lost; written with wmu and vmu held
 	payloadDamage  error     // set if a retired segment is damaged; the entries, term and vote are intact
@@ -287,7 +287,8 @@ func (l *Log) makeVisible(entries []Entry, offset int64) {
 	}
 }
 
-// finishAppend allows the watermark to cover the whole log. All entries must be synced.
+// finishAppend raises watermarkLimit to the last entry, so that the next write of the watermarks covers the whole log. All
+// entries must be synced. start is when the append began, for the latency metric.
 func (l *Log) finishAppend(start time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -323,7 +324,8 @@ func (l *Log) startSegment(first uint64) {
 	l.writer = &segmentWriter{number: g.number, file: f, seed: l.checksumSeed(g.number), tail: tail, tailSeed: l.checksumSeed(0)}
 	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
 	l.mu.Lock()
-	// A log that was emptied can restart at an index that its retired segments already contain. Cut off the overlap.
+	// A log that was emptied can restart at an index that its retired segments already contain. Remove the old entries from index
+	// first on, so that no index is in two segments. cut also removes a last segment that is empty.
 	removed := l.list.cut(first)
 	l.list.segments = append(l.list.segments, g)
 	l.list.created = g.number

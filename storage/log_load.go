@@ -78,8 +78,8 @@ func (l *Log) load(files map[string]bool) error {
 	onlyGeneration := m == (watermark{generation: m.generation, applied: m.applied}) // m has no entry and no term
 	switch {
 	case m.generation < l.hard.generation:
-		// The watermark is from before a Reseed, and says nothing about this log. That happens if the watermark file has lost the
-		// newer of its two versions. Use the log's present end instead.
+		// The watermark is from before a Reseed, and says nothing about this log. That happens if the watermark file, which holds
+		// two versions of its content, has lost the newer version. Use the log's present end instead.
 		m = l.watermarkLimit
 	case m.generation > l.hard.generation && onlyGeneration:
 		// A crash has interrupted Reseed, which first writes an empty watermark with the new generation, and updates the votes
@@ -87,8 +87,9 @@ func (l *Log) load(files map[string]bool) error {
 		l.watermarkLimit = watermark{generation: m.generation}
 		return l.startGeneration(m.generation, false)
 	case damage.Err == nil:
-		// The files are readable, but a damaged end of the log looks like a harmless torn write. To tell them apart, check that
-		// the log reaches the last entry that is known to be synced.
+		// The files are readable, but the log may have lost entries at its end, because damage there looks like a harmless write
+		// that a crash has torn. So check that the log reaches the last entry that is known to be synced. The tail watermark
+		// (raiseToTail) may know of a later entry than m does.
 		m = l.raiseToTail(m)
 		damage.Path, damage.Err = l.checkWatermark(m)
 	}
@@ -102,7 +103,7 @@ func (l *Log) load(files map[string]bool) error {
 		return nil
 	}
 	// Remove the files that the segment list does not name. Such files remain after a crash while a segment was being added or
-	// deleted.
+	// deleted. First take the files that must stay out of the map.
 	delete(files, disk.SegmentList)
 	delete(files, disk.Tail)
 	delete(files, disk.Damaged)
@@ -143,9 +144,9 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
-		// If an earlier run recorded damage in a retired segment, intactFrom is the index from which the log is intact, and
-		// otherwise 0. The segment list on disk may predate the truncation that retired the segment. Repeat that truncation, so
-		// that the damaged segment does not become part of the log again.
+		// An earlier run may have recorded damage in a retired segment. intactFrom is then the index from which the log is
+		// intact; without such a record it is 0. The segment list on disk may predate the truncation that retired the segment.
+		// Repeat that truncation, so that the damaged segment does not become part of the log again.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {

@@ -86,7 +86,8 @@ func (l *Log) TruncateFrom(i uint64) error {
 			return err
 		}
 	}
-	// Do not cut below the log's first index, because the State may point into the earlier entries.
+	// If i is below the log's first index, cut at the first index instead. TruncateBefore has already removed the earlier entries
+	// from the log, but the State may still point to their payloads in the segment files.
 	l.truncateTail(max(i, l.list.first), last)
 	return nil
 }
@@ -110,7 +111,8 @@ func (l *Log) truncateTail(i uint64, last Entry) {
 	l.writeList(removed)
 }
 
-// close persists the first index, so that the next Open does not read truncated entries, and closes the last segment.
+// close writes the segment list if TruncateBefore has changed the first index since the last write, so that the next Open does
+// not read truncated entries. It then closes the last segment's file.
 func (l *Log) close() error {
 	// The files of a damaged log are never changed, because they may be the best remaining copy.
 	if l.damage == nil && l.listedFirst != l.list.first {
@@ -135,8 +137,8 @@ func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	m := l.watermarkLimit
-	// Include the current Raft term, unless a Reseed is in progress. Reseed raises the watermark's generation before l.hard's,
-	// and is about to discard the term in l.hard.
+	// The watermark also records the current Raft term (m.current). Omit the term while a Reseed is in progress, because Reseed
+	// is about to discard it. The generations differ during that time, because Reseed raises the watermark's generation first.
 	if m.generation == l.hard.generation {
 		m.current = max(m.current, l.hard.term)
 	}

@@ -99,8 +99,9 @@ func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
 	var payload [1][]byte
 	_, err := r.read([]Pointer{p}, payload[:])
 	if _, listed := st.log.segmentOf(p.Index); err != nil && !listed {
-		// The collector may have deleted the segment during this attempt. The collector moves the live payloads first, so another
-		// attempt finds a live payload in the state database.
+		// The read has failed, and the log now lists no segment for the entry, so the collector may have deleted the segment
+		// during the read. The collector moves the live payloads first, so another attempt finds a live payload in the state
+		// database.
 		r.close()
 		_, err = r.read([]Pointer{p}, payload[:])
 	}
@@ -157,8 +158,8 @@ func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error
 	} else if err == nil {
 		n, err = r.readMoved(p, out)
 	}
-	// Missing or invalid data may only mean that the payload was just moved or deleted, so the caller retries with retryPayload.
-	// An I/O error has no such explanation, and is fatal.
+	// Missing or invalid data (isDamage) may only mean that the payload was just moved or deleted, so return the error, and the
+	// caller retries with retryPayload. An I/O error has no such explanation, and is fatal.
 	if err != nil && !isDamage(err) {
 		r.st.s.fatal("cannot read log", err)
 	}
@@ -167,8 +168,9 @@ func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error
 
 // open opens the segment that holds the payloads of the entry at index. If no segment does, r.file is nil afterwards.
 func (r *payloadReader) open(index uint64) (err error) {
-	// If the state was imported from a Raft snapshot, do not read the entries up to restored.Index from segments. This replica
-	// never applied its own copies of those entries, which may even be uncommitted.
+	// If the state was imported from a Raft snapshot, the payloads of the entries up to restored.Index are in the state database.
+	// A segment may also have entries with those indexes, but they must not be read: this replica never applied them, and they
+	// may even be uncommitted.
 	restored, _ := r.st.Restored()
 	if r.file != nil && index > restored.Index && index >= r.segment.first && index <= r.segment.last {
 		return nil // the open segment has the entry

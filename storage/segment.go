@@ -32,8 +32,8 @@ import (
 // entries) excludes them. Nothing is ever appended after such entries, so they cannot reappear.
 //
 // The checksum covers the rest of the record and a checksumSeed, which identifies the data directory, the group and the segment's
-// number. So a record in the wrong file fails its checksum, and a record in the wrong position has the wrong index. The table
-// needs no checksum, because a read at a wrong offset fails the checksum of the data.
+// number. So a record in the wrong file fails its checksum, and a record in the wrong position has the wrong index. The offset
+// table needs no checksum, because a damaged offset leads to bytes that fail these checks.
 const (
 	segmentMagic    = "PHSEG001"
 	recordHeaderLen = 4 + 8 + 8 + 8 + 1 + 1 + 4 + 4
@@ -244,7 +244,8 @@ type segmentWriter struct {
 	buffer    []byte // reused by writeRecords
 }
 
-// maxCopiedData is the size up to which copying an entry's data is cheaper than a separate system call.
+// maxCopiedData limits how far writeRecords fills its buffer with entries' data. Up to this size, copying an entry's data into
+// the buffer is cheaper than writing the data with a separate system call.
 const maxCopiedData = 32 << 10
 
 // writeRecords appends the records of one Append.

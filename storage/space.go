@@ -178,8 +178,8 @@ func (sp *spaceMonitor) wait(path string) bool {
 		freed := sp.reserve
 		sp.reserve = 0
 		if time.Since(sp.created) > maxReserveBackoff {
-			// The backoff guards against a new reserve file that fills the disk. This file is old, or comes from an earlier
-			// process, so its creation did not fill the disk. Reset the backoff.
+			// The backoff is for the case that creating the reserve file is what fills the disk. This file was created more than
+			// maxReserveBackoff ago, or by an earlier process, so the disk has filled up for another reason. Reset the backoff.
 			sp.backoff = 0
 		}
 		err := sp.fs.Remove(sp.reservePath())
@@ -252,7 +252,8 @@ func (sp *spaceMonitor) poll() {
 	usage, err := sp.fs.GetDiskUsage(sp.cfg.Dir)
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
-	// A file system that cannot report its usage yields a Total of 0, which means unknown.
+	// vfs.ErrUnsupported is not a failed poll. It comes from a file system that cannot report its usage, and leaves Space.Total
+	// at 0, which means unknown.
 	if err != nil && !errors.Is(err, vfs.ErrUnsupported) {
 		// Keep the last known values, so that a failed poll does not make a full disk look empty.
 		if !sp.pollFailed {
@@ -271,8 +272,9 @@ func (sp *spaceMonitor) poll() {
 		Reserve: sp.reserve, Waiting: sp.full,
 	}
 	sp.publishLocked(next)
-	// The disk has just been full, and a new reserve file must not take back the space that the writers need. Normally the file
-	// does not fit yet. If it seems to fit, the reported free space is unreliable, for example because of a quota, so back off.
+	// A write has recently hit ENOSPC, and no writer is blocked now. A new reserve file must not take back the space that was
+	// released for the writers. Normally the reported free space is still too low for the file, which prevents that. If the file
+	// seems to fit already, the reported free space is unreliable, for example because of a quota, so delay the creation.
 	if sp.hitFull && !sp.full {
 		sp.hitFull = false
 		if sp.reserveFits(next) {

@@ -56,8 +56,12 @@ type Jump struct {
 // A Reversal records that pending jumps were canceled. The clocks have then jumped twice, and either jump may be the wrong one.
 // Until Confirm drops the Reversal, the timeline assumes whichever case expires fewer messages.
 type Reversal struct {
-	Offset int64 `json:"offset"` // Absolute expiry times are converted with at most this offset, even if Timeline.Offset is higher.
-	// The earliest Jump.After of the canceled jumps. A new jump that may restore those jumps is dated back to this time.
+	// Offset is the offset with which absolute expiry times were checked before the cancellation (Timeline.Offset plus
+	// ExpirySkew). While the Reversal exists, ExpirySkew keeps that offset from rising. So if a backward jump is canceled, the
+	// clocks' return to the later time expires nothing yet.
+	Offset int64 `json:"offset"`
+	// After is the earliest Jump.After of the canceled jumps. If the clocks jump again while the Reversal exists, they may just
+	// be repeating a canceled jump, so WithJump dates the new jump back to this time.
 	After int64 `json:"after"`
 	Seen  int64 `json:"seen"` // the elapsed time of the latest cancellation
 }
@@ -183,8 +187,8 @@ func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().
 func (t *Timeline) WithJump(j Jump) *Timeline {
 	next := t.clone()
 	if next.Reversal != nil {
-		// j may restore a jump that was just canceled. Date j back to that jump, so that j does not age anything stored since
-		// then.
+		// A jump was canceled recently, and j may be the same jump again, if the cancellation was the error. Date j back to the
+		// canceled jump, so that j does not age anything stored since then.
 		j.After = min(j.After, next.Reversal.After)
 	}
 	for n := len(next.Pending); n > 0 && abs(j.Size) > Tolerance; n-- {
@@ -255,8 +259,9 @@ func (t *Timeline) confirm(j Jump) {
 		passed = 0
 		t.SetBack = 0
 	case j.Size >= t.SetBack/2:
-		// The jump probably corrects clocks that were set back earlier, so up to SetBack of it does not count as time passing. A
-		// jump smaller than half of SetBack skips this case, because it is more likely downtime.
+		// A forward jump of at least half of SetBack probably corrects clocks that were set back earlier, so only the part beyond
+		// SetBack counts as time passing. If SetBack is 0, that is the whole jump. A smaller jump is more likely downtime, so it
+		// matches no case and counts in full.
 		undone := min(j.Size, t.SetBack)
 		passed = j.Size - undone
 		t.SetBack -= undone

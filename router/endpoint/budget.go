@@ -49,9 +49,9 @@ type Budget struct {
 
 	// These fields coordinate the user's readers that wait for memory. One connection at a time has the turn, and may finish a
 	// partly received message (budget_wait.go).
-	waiting    atomic.Int32
-	advanced   atomic.Bool // a multi-frame message has grown since the last waitList.poll
-	advancedAt time.Time   // when a reader last made progress; guarded by waitList.mu
+	waiting    atomic.Int32 // number of the user's readers that are paused
+	advanced   atomic.Bool  // a multi-frame message has grown since the last waitList.poll
+	advancedAt time.Time    // when a reader last made progress; guarded by waitList.mu
 	turn       atomic.Pointer[Conn]
 	turnUsed   atomic.Bool // the connection with the turn has read a frame since the last poll
 	turnUsedAt time.Time   // when the turn was last granted or used; guarded by waitList.mu
@@ -66,7 +66,8 @@ type budgetPool struct {
 	waiters  waitList
 	partials partialSet
 
-	// Bytes of extra window granted to all sessions under Config.WidenWindow. They do not count as used.
+	// lentToWindows is the total number of bytes by which Config.WidenWindow has widened the sessions' incoming windows. These
+	// bytes are not included in the field used.
 	lentToWindows atomic.Int64
 }
 
@@ -78,7 +79,8 @@ func NewBudget(limit int64) *Budget {
 }
 
 // For returns the Budget that draws on the same memory as b and charges the given user. A caller that charges the result must
-// keep the pointer, and call Release on that pointer instead of calling For again.
+// keep the pointer, and call Release on that pointer instead of calling For again. The pool refers to a user's Budget only
+// weakly, so the Budget and its count would otherwise be garbage collected.
 func (b *Budget) For(user string) *Budget {
 	if !account.IsUser(user) {
 		return b.root
@@ -159,7 +161,8 @@ func (b *Budget) Borrow(n int64) bool {
 	return true
 }
 
-// use adds n bytes to the total usage, without charging a user.
+// use adds n bytes to the total usage, without charging a user. use and addHeld are separate for shared memory, such as a read
+// buffer that several messages point into. Such memory counts once in the total, but is charged to each holder.
 func (b *Budget) use(n int64) {
 	if b != nil {
 		b.used.Add(n)

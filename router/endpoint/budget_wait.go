@@ -49,8 +49,8 @@ const (
 	// budgetWaitTimeout is how long all of a user's readers must go without progress to count as stalled.
 	budgetWaitTimeout = 2 * time.Second
 	// deadlockTimeout is how long a user's readers must be stalled before partialSet.evict may detach any link that has an
-	// unfinished message, even a link whose sender this package is itself throttling. The timeout exceeds the time that the store
-	// needs for a leader failover.
+	// unfinished message. That includes a link whose message is unfinished because this package is throttling the peer. The
+	// timeout exceeds the time that the store needs for a leader failover.
 	deadlockTimeout = 10 * time.Second
 )
 
@@ -102,8 +102,9 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	return hasTurn, !hasTurn
 }
 
-// frameRead records that an admitted frame was read, so that the user's waiting readers can detect progress. If the connection
-// has the turn, the turn ends at the last frame of a message, or at any frame that continues a Stream.
+// frameRead records that an admitted frame was read. A frame of a multi-frame message counts as progress, so that the user's
+// waiting readers do not count as stalled (see wakeIfDue). If the connection has the turn, the turn ends at the last frame of a
+// message, or at any frame that continues a Stream.
 func (b *Budget) frameRead(f *nextFrame) {
 	if b == nil || (b.waiting.Load() == 0 && b.turn.Load() == nil) {
 		return
@@ -189,7 +190,9 @@ func (l *waitList) poll() {
 	}
 }
 
-// wakeIfDue ends the wait if the frame is admitted or the user is stalled. The caller holds waitList.mu.
+// wakeIfDue ends the wait, and returns true, if the frame is admitted or the wait has timed out (see Budget.wait). If the frame
+// needs the turn, and the turn is free or has gone unused for turnTimeout, the frame's connection gets the turn. The caller holds
+// waitList.mu.
 func (w *waiter) wakeIfDue(now time.Time) bool {
 	b, conn := w.budget, w.frame.receiver.Conn()
 	if b.turnUsed.Swap(false) {
@@ -210,8 +213,8 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 	}
 	stalled := min(now.Sub(w.since), now.Sub(b.advancedAt))
 	if w.frame.heldBack {
-		// Ignore the progress of the user's other frames. They need less free memory than a held-back frame, so they can advance
-		// even while the consumer is stuck.
+		// A held-back frame times out even if the user's other frames make progress. Those frames need less free memory, so they
+		// can advance even while the consumer that the held-back frame waits for is stuck.
 		stalled = now.Sub(w.since)
 	}
 	reportedRecently := now.Sub(conn.stallReportedAt) < budgetWaitTimeout
@@ -293,8 +296,10 @@ func (rd *reader) awaitMemory() {
 	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.closing.stop, c.interrupt) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		// The wait has timed out. The flow or disposition that would free memory may be behind the waiting frame. If so, the
-		// reader can reach that frame only by refusing the deliveries in front of it.
+		// The wait has timed out. If the peer also consumes messages, the flow or disposition that would free memory may be
+		// behind the waiting frame. The reader can reach that frame only by refusing the deliveries in front of it. Unless the
+		// waiting frame is held back, refuse only if the connection's outgoing deliveries hold memory that could be freed: some
+		// are queued, or their records add up to at least recordChargeStep.
 		if rd.next.heldBack {
 			// Refuse only on this link, because the Budget still has room for links that are not held back.
 			rd.next.receiver.refusing = true

@@ -29,9 +29,9 @@ type Config struct {
 	// default is 4096.
 	MaxLinks int
 	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet detached. A
-	// further refusal ends the session, which stops a peer that keeps attaching without reading. The names of refused links count
-	// toward MaxAttachBytes, with an extra allowance of MaxRefusedLinks KiB. The default is 64. If Conn.LimitBuffers was called,
-	// the number of refused links is limited only by the memory that they use.
+	// further refusal ends the session, which stops a peer that keeps attaching without reading. The default is 64. After
+	// Conn.LimitBuffers the count is not limited, because the user's account then pays for the memory of refused links. In both
+	// cases, the names of refused links count toward MaxAttachBytes, which they may exceed by MaxRefusedLinks KiB.
 	MaxRefusedLinks int
 	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live sessions and
 	// links. Each frame counts as the larger of its encoded and decoded size. If a frame exceeds this limit or the limit of the
@@ -140,7 +140,8 @@ type Credentials struct {
 // An error that wraps [ErrTemporary] closes the connection without a SASL outcome, so that the client reconnects. Any other error
 // is reported with the SASL code "auth".
 type Authentication struct {
-	// Anonymous enables the ANONYMOUS mechanism for clients without an identity. See also External.
+	// Anonymous enables the ANONYMOUS mechanism for clients without an identity. A client with a certificate may be offered
+	// ANONYMOUS even if Anonymous is false; see External.
 	Anonymous bool
 	// AllowNoSASL admits clients that skip the SASL layer. Such clients are treated as anonymous.
 	AllowNoSASL bool
@@ -160,8 +161,9 @@ type Authentication struct {
 	// EXTERNAL is offered only if External is set and the client presented a certificate. ANONYMOUS is then offered too,
 	// and gives the same identity.
 	External func(chains [][]*x509.Certificate) (identity string, err error)
-	// IsKnown, if set, reports whether Authentication.External has an identity for a certificate. If not, the ANONYMOUS mechanism
-	// ignores the certificate.
+	// IsKnown, if set, reports whether Authentication.External has an identity for a certificate. If IsKnown returns false and
+	// Anonymous is set, a client that presents the certificate and chooses ANONYMOUS is logged in anonymously, rather than by the
+	// certificate.
 	IsKnown func(chains [][]*x509.Certificate) bool
 	// OnCertificate, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. OnCertificate
 	// is called before Finish, and only if there is a certificate.

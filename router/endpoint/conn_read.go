@@ -34,9 +34,9 @@ type reader struct {
 	readDeadline       time.Time
 	deadlineSet        bool
 	opened             bool     // the peer's open has arrived
-	discardInput       bool     // set after a framing error, a flood, or a close while waiting for a buffer
+	discardInput       bool     // ignore further input, after a framing error, a flood, or a close during awaitBuffer
 	pause              bool     // the next frame cannot be processed yet
-	refusing           bool     // refuse deliveries instead of pausing for memory
+	refusing           bool     // a wait for memory has timed out, so refuse the deliveries that do not fit (awaitMemory)
 	pausedSession      *Session // the session whose Streams must catch up before reading resumes, or nil
 	pendingLink        *link    // the link whose unanswered attach has paused the reader; guarded by Conn.mu
 	flood              floodLimiter
@@ -47,7 +47,7 @@ type reader struct {
 	next          nextFrame
 	waitingLink   *Receiver // nil if no frame is waiting; guarded by Conn.mu
 	waitingSince  time.Time
-	firstWaitedAt time.Time // like waitingSince, but kept across the frames of a message
+	firstWaitedAt time.Time // when the frame's message first had to wait; the waitList serves the oldest first
 
 	bytes   uint64 // bytes read but not yet added to Conn.stats
 	reads   uint64 // number of socket reads so far, for Delivery.Read
@@ -55,7 +55,7 @@ type reader struct {
 
 	handling   []event
 	tapScratch []*Tap
-	maxEvents  int // longest event queue since the last trim, which frees an oversized queue
+	maxEvents  int // the most events queued since the last trim; trim frees event slices that are much larger
 	delivery   Delivery
 	outcome    Outcome
 
@@ -241,7 +241,8 @@ func (rd *reader) fill() bool {
 	rd.w += n
 	rd.bytes += uint64(n)
 	if n > 0 && c.cfg.Internal {
-		// Count any byte as activity, because on a slow network one large frame can take longer than the idle timeout.
+		// On a connection between nodes, count any byte as activity, because on a slow network one large frame can take longer
+		// than the idle timeout.
 		rd.lastFrame = time.Now()
 	}
 	if err == nil || n > 0 {
@@ -306,7 +307,8 @@ func (rd *reader) prepareBuffer() bool {
 // heartbeats, suggest an idle connection. The connection may still be busy sending, so recently used objects are kept.
 const trimInterval = 16
 
-// trim frees cached objects. Recently used objects are kept, unless all is true.
+// trim frees the event slices if they are much larger than recently needed, and the delivery records that are cached for reuse.
+// Recently used records are kept, unless all is true.
 func (rd *reader) trim(all bool) {
 	c := rd.c
 	c.mu.Lock()

@@ -28,8 +28,8 @@ type Delivery struct {
 	// before the Handler was called for the first of them.
 	Read uint64
 	// More reports that another delivery of the same link follows at once, so the Handler can batch its work. Only deliveries of
-	// other links can come in between. More is set only if all these deliveries, including this one, are pre-settled and
-	// complete, and have no State.
+	// other links can come in between. More is set only if this delivery, the link's next delivery and any deliveries in between
+	// are all pre-settled and complete, and have no State.
 	More bool
 }
 
@@ -82,8 +82,8 @@ type Outgoing struct {
 	// HoldSettle applies when the peer sends an outcome without settling (rcv-settle-mode second). If HoldSettle is set, the
 	// engine reports a non-final Outcome and waits for [Sender.Settle]. Otherwise the engine settles immediately.
 	HoldSettle bool
-	// Messages is for a delivery that carries several messages. If not 0, the delivery adds this number instead of 1 to the count
-	// in Handler.Dropped.
+	// Messages is the number of messages that the application has bundled into this delivery; 0 means 1. If the link ends and
+	// Handler.Dropped reports the delivery as dropped, the delivery counts as this many.
 	Messages uint8
 	// Cookie is an application value that is returned in each Outcome.
 	Cookie any

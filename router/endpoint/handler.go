@@ -26,14 +26,15 @@ type Handler interface {
 	// ended. Either way, the handler must replenish the link's credit. The engine itself finishes or aborts the outgoing
 	// deliveries that forward the Stream. An aborted incoming delivery counts as settled, so its Ref is stale.
 	StreamEnded(r *Receiver, st *Stream, complete bool)
-	// PendingWork announces that the peer has added work to the transaction txnID (4.4). The work may never reach the Handler,
-	// which must then not commit the transaction. PendingWork is called in two cases:
+	// PendingWork is called when the peer adds work (a message or an outcome) to the transaction txnID (4.4), and that work may
+	// never reach the Handler. If the work does not arrive, the transaction is incomplete, and the Handler must not commit it.
+	// There are two cases:
 	//   - A delivery with a transactional state begins. Delivered follows, unless the message is aborted or discarded.
 	//   - A transactional outcome arrives for a delivery that is no longer unsettled. No further call follows.
 	PendingWork(c *Conn, txnID []byte)
-	// SenderState is called when the sender updates the state of an unsettled incoming delivery. If settled is true, ref is
-	// stale. That is the normal end of a delivery in rcv-settle-mode second; in mode first it means that the sender stopped
-	// waiting for the outcome.
+	// SenderState is called when the sender updates the state of an unsettled incoming delivery. If settled is true, the delivery
+	// has ended and ref is stale. In rcv-settle-mode second, the sender normally settles first, so this is the usual end of a
+	// delivery. In rcv-settle-mode first, it means that the sender stopped waiting for the outcome.
 	SenderState(r *Receiver, ref DeliveryRef, state amqp.DeliveryState, settled bool)
 	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of a delivery that is unsettled or
 	// has Outgoing.Track set is followed by exactly one Outcome with Final set, whatever happens to the link. The exception is a

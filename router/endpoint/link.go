@@ -77,7 +77,7 @@ type link struct {
 	detachClosed bool
 	detachErr    *amqp.Error
 	peerClosed   bool // closed flag of the peer's detach
-	notified     bool // Handler.Detached is queued or done, or must not be called
+	notified     bool // Handler.Detached is queued or done, or is suppressed because the Handler never saw the link
 	dirty        bool // queued in Session.dirtyLinks, because it has control frames to write
 	refused      bool // refused because of a resource limit; counted in sessionTable.refusedLinks
 

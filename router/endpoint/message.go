@@ -15,8 +15,8 @@ type Message struct {
 	chunk  *chunk // the connection's read buffer that data points into, or nil
 	budget *Budget
 	charge int64
-	// Notified when the Message is freed. Only two kinds of Message have an owner: a borrowed Message, whose buf is nil, and a
-	// part of a Feed, whose buf is set.
+	// owner, if not nil, is released when the Message is freed. Only two kinds of Message have an owner, and releaseN tells them
+	// apart by buf. A Message from NewBorrowedMessage has a nil buf. A Message that holds bytes read by a Feed has its own buf.
 	owner Releaser
 
 	holders holders
@@ -94,7 +94,9 @@ func (m *Message) releaseN(n int32) {
 	default:
 		pool.Put(&Message{buf: m.buf})
 	}
-	// m is not pooled, but stale pointers in reused slices may keep m in memory. They must not keep a large buffer in memory too.
+	// m itself does not return to a pool, but a stale pointer in a reused slice may keep m from being garbage collected. Clear
+	// m.buf, so that such a pointer does not keep a large buffer alive too. This is also why a buffer above 1 MiB is pooled in a
+	// new Message.
 	m.buf = nil
 }
 
@@ -153,7 +155,8 @@ func (m *Message) CopyPart(part []byte) *Message { return CopyMessage(part, m.bu
 // NewGrowingMessage returns an empty Message for Append, with one reference. The buffer is charged to budget, which may be nil.
 func NewGrowingMessage(budget *Budget) *Message { return allocMessage(1<<10, budget) }
 
-// Append adds header and payload to a Message that only the caller references. It returns m, or a larger replacement.
+// Append appends header and then payload to m, which only the caller may reference. If the buffer is too small, Append releases m
+// and returns a larger copy, so the caller must continue with the result.
 func (m *Message) Append(header, payload []byte) *Message {
 	m = m.grow(len(header)+len(payload), maxPooled)
 	m.data = append(append(m.data, header...), payload...)
@@ -168,8 +171,8 @@ func sliceMessage(payload []byte, ch *chunk, budget *Budget) *Message {
 	return m
 }
 
-// extend appends payload to an unshared message and returns m or a larger replacement. Growth depends on bytes received, never on
-// a length that the peer claims.
+// extend appends payload to m, which only the caller may reference, and returns m or a larger replacement (see grow). The buffer
+// grows only as bytes arrive, so a peer cannot cause a large allocation just by claiming a large length.
 func (m *Message) extend(payload []byte, maxSize uint64) *Message {
 	m = m.grow(len(payload), maxSize)
 	m.data = append(m.data, payload...)
@@ -234,9 +237,9 @@ func (ch *chunk) canSlice(payload []byte) bool {
 	return len(payload) >= minSliceSize && len(payload) >= len(ch.b)/4
 }
 
-// retainForMessage adds a message's reference. The total usage (Budget.Used) counts the whole chunk once, while any message
-// references the chunk. The user's share (Budget.Held) counts the whole chunk for each message, because any single message keeps
-// the chunk in memory.
+// retainForMessage adds a reference for a message that points into the chunk, and charges the chunk to budget in two ways. The
+// total usage (Budget.Used) counts the whole chunk once, while any message references the chunk. The user's share (Budget.Held)
+// counts the whole chunk for each message, because any single message keeps the chunk in memory.
 func (ch *chunk) retainForMessage(budget *Budget) {
 	budget.addHeld(int64(len(ch.b)))
 	ch.refs.Add(1)

@@ -12,15 +12,15 @@ import (
 type Receiver struct {
 	link
 
-	// stretch is scratch state for Conn.markMore, which numbers the runs of consecutive pre-settled deliveries in order to find
-	// the links that have several deliveries in one run. It is the number of the last run that included this link. Only the
-	// connection's reader goroutine uses it.
+	// stretch lets Conn.markMore set Delivery.More, which tells the Handler that another delivery of this link follows. markMore
+	// numbers the runs of consecutive pre-settled deliveries, and stores here the number of the run in which it last saw this
+	// link. Only the connection's reader goroutine uses the field.
 	stretch uint64
 
 	count           uint32 // delivery-count (2.6.7)
-	limit           uint32 // desired delivery-limit: count plus credit
+	limit           uint32 // count plus credit, called the delivery-limit; the next flow announces it
 	announced       uint32 // delivery-limit in the last flow sent
-	maxAnnounced    uint32 // highest delivery-limit ever sent
+	maxAnnounced    uint32 // highest delivery-limit ever sent; deliveries up to it are accepted even if limit has shrunk
 	withheld        uint32 // credit to deduct from future grants
 	meter           creditMeter
 	paused          bool // the peer is limited to one unsettled delivery (PauseCredit)
@@ -31,7 +31,7 @@ type Receiver struct {
 	streamHead      uint64              // bytes that the Handler needs in one piece (SetStreamHead); 0 if not set
 	checkStreams    bool                // check that each Stream is a well-formed message
 	joinStreams     bool                // deliver a Stream in one piece if it ends within Config.StreamReadAhead
-	errantAfter     uint64              // once Session.transfers exceeds this, the peer must have seen our detach
+	errantAfter     uint64              // transfers beyond this Session.transfers were sent after the peer saw our detach
 
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
@@ -59,7 +59,7 @@ type partial struct {
 	in         *inDelivery // the record of the unsettled delivery; nil if settled
 	message    *Message
 	ahead      *Stream // holds the payload of a large message that the Handler has not seen yet
-	stream     *Stream // replaces partial.ahead once the Stream is passed to the Handler
+	stream     *Stream // the Stream moves here from ahead when the Handler gets it
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int
@@ -118,7 +118,8 @@ func (r *Receiver) Accept(response amqp.Attach, credit uint32) bool {
 	// The peer may send transfers right behind its attach, so allow the initial credit before our flow announces it.
 	r.maxAnnounced = r.limit
 	r.announceCreditLocked(true)
-	if r.properties != nil && !r.needFlow { // Properties that were set before Accept need a flow even if there is no credit to announce.
+	// Properties that were set before Accept need a flow even if there is no credit to announce.
+	if r.properties != nil && !r.needFlow {
 		r.needFlow = true
 		r.markDirtyLocked()
 	}
@@ -285,8 +286,8 @@ func (r *Receiver) initCountLocked(count uint32) {
 	r.announceCreditLocked(true)
 }
 
-// announceCreditLocked schedules a flow if the credit has shrunk, or has at least doubled, compared with the credit that the peer
-// knows of. If force is set, any change causes a flow.
+// announceCreditLocked schedules a flow if the link's credit is less than, or at least twice, the credit that the peer has left
+// from the last flow. If force is set, any change causes a flow.
 func (r *Receiver) announceCreditLocked(force bool) {
 	if r.remote == nil || r.pending || r.limit == r.announced {
 		return
@@ -310,8 +311,9 @@ func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 			r.announced = r.count
 		}
 		if serialLess(r.maxAnnounced, r.count) {
-			// Keep maxAnnounced from falling behind count. The numbers wrap around, so a sender that advanced its count far
-			// enough would otherwise make maxAnnounced look ahead again, and gain credit.
+			// The sender may transfer while maxAnnounced is ahead of count, and these 32-bit numbers wrap around. If maxAnnounced
+			// stayed behind, a sender could advance its count so far that maxAnnounced looked ahead again, and so gain credit
+			// that was never granted.
 			r.maxAnnounced = r.count
 		}
 		r.meterLocked()

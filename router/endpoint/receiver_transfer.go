@@ -34,9 +34,10 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
 		frame.heldBack = frame.first && l.rcv.holdsReaderBack()
 		frame.pausable = frame.heldBack && c.pausableLocked()
-		// While this link's earlier messages wait for a consumer (Receiver.HoldBack), the reader may have waited too long for
-		// memory, and begun to refuse the link's new messages. Keep refusing them until HoldBack ends. Otherwise the link would
-		// use up any free memory and stall the reader again.
+		// l.rcv.refusing is set if the reader has waited too long for memory while this link's earlier messages were waiting for
+		// a consumer (Receiver.HoldBack). The link's new messages that find no memory are then refused instead of pausing the
+		// reader. The flag stays set until HoldBack ends, even if some memory becomes free. Otherwise the link would use up that
+		// memory and stall the reader again.
 		l.rcv.refusing = l.rcv.refusing && l.rcv.holdsReaderBack()
 		refuses := c.rd.refusing || (frame.heldBack && l.rcv.refusing)
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
@@ -78,8 +79,9 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory bool) {
 	detached := r.needDetach || r.detachSent
 	if r.failed && r.detachSent && r.session.transfers > r.errantAfter {
-		// The peer is still sending although it has seen our detach with an error, so end the session (2.6.5). We know that the
-		// peer has seen the detach, because we granted the window for this transfer only afterwards.
+		// We have detached the link with an error, and the peer is still sending although it has seen that detach, so end the
+		// session (2.6.5). A transfer beyond r.errantAfter proves that the peer has seen the detach, because we granted the
+		// session window for that transfer only after sending the detach.
 		r.session.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "transfer on link %.64q, which was detached with an error", r.name))
 		return
 	}
@@ -105,7 +107,8 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	if t.Aborted {
 		// 2.7.5: an aborted delivery is discarded and implicitly settled.
 		r.abortLocked()
-		// Lift PauseCredit here. Grant normally does so, but the Handler will not call Grant for an aborted delivery.
+		// If the Handler has limited the link to one unsettled delivery (PauseCredit), lift that limit. Normally the Handler's
+		// next Grant does so, but the Handler does not call Grant for an aborted delivery.
 		r.setPausedLocked(false)
 		return
 	}

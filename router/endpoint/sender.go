@@ -14,7 +14,7 @@ type Sender struct {
 	link
 
 	count      uint32 // delivery-count (2.6.7); advances when a delivery is completely written
-	credit     uint32 // link credit, relative to count
+	credit     uint32 // link credit; includes the credit that the queued deliveries will use
 	flows      uint32 // number of flows received; wraps
 	draining   bool   // the peer requested a drain
 	drained    bool   // Drained was called; send the drain response when the queue is empty
@@ -33,7 +33,8 @@ type Sender struct {
 	ready         bool // in the writer's queue of senders that have a transfer (sendQueue.ready)
 	blocked       bool // waiting for the peer's session window, in Session.blocked
 
-	oldestSince time.Duration // oldestSince is when unsettled.first became the oldest unsettled delivery, as an offset from clockStart.
+	// oldestSince is when unsettled.first became the oldest unsettled delivery, as an offset from clockStart.
+	oldestSince time.Duration
 
 	receivedProperties map[amqp.Symbol]any // the latest properties in the peer's flows; owned by the reader
 
@@ -95,8 +96,9 @@ func (s *Sender) Draining() bool {
 // Drained completes a drain by returning the unused credit once the queued deliveries are written. The application must call
 // Drained when there is nothing more to send.
 //
-// Drained does nothing if the peer is not draining, or if a full send queue kept the application from using the credit. In the
-// second case Handler.Credit is called later, with Draining still true.
+// Drained does nothing if the peer is not draining. It also does nothing if the application stopped sending because the send
+// queue was full while credit remained, since the application may then have more messages. In that case Handler.Credit is called
+// when the queue has room, with Draining still true.
 func (s *Sender) Drained(b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -194,8 +196,8 @@ func (s *Sender) MaxMessageSize() uint64 {
 	return s.remote.MaxMessageSize
 }
 
-// presettleLocked reports whether a delivery is sent settled. The caller's request counts only in snd-settle-mode
-// mixed.
+// presettleLocked reports whether a delivery is sent settled. requested is the application's choice (Outgoing.Settled), which
+// applies only if the link's snd-settle-mode is mixed.
 func (s *Sender) presettleLocked(requested bool) bool {
 	switch s.local.SndSettleMode {
 	case amqp.SenderSettled:
@@ -270,7 +272,8 @@ func (s *Sender) sendLocked(o *Outgoing, b *Batch) (SendRef, error) {
 			c.out.unblocked = append(c.out.unblocked, o.Tap.stream.source)
 			c.signalWriterLocked(b)
 		}
-		size = len(o.Prefix) // Count only the prefix as queued, because the rest of the payload stays in the Stream that o.Tap reads.
+		// Count only the prefix as queued, because the rest of the payload stays in the Stream that o.Tap reads.
+		size = len(o.Prefix)
 	}
 	s.adoptLocked(d, o)
 	d.takePayloadLocked(o)
@@ -364,9 +367,9 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 		return
 	}
 	if f.LinkCredit.Set {
-		// The peer's link-credit is relative to the peer's delivery-count, so subtract the deliveries that the peer has not seen
-		// yet (2.6.7). A peer that has not seen our attach omits the count, which then means 0. Compute in 64 bits because some
-		// peers grant the full 32-bit range.
+		// The peer computed link-credit from its own delivery-count, so subtract the deliveries that we have sent and that the
+		// peer had not yet seen (2.6.7). A peer that has not seen our attach omits the delivery-count, which then means 0.
+		// Compute in 64 bits because some peers grant the full 32-bit range.
 		peerCount := f.DeliveryCount.Or(0)
 		credit := int64(f.LinkCredit.Value) - int64(serialDistance(peerCount, s.count))
 		if s.withinDeliveryLocked() && peerCount == s.count+1 {

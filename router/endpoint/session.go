@@ -34,9 +34,9 @@ type Session struct {
 
 	endedLocally bool // End was called
 
-	held               holding
-	peakLinks          int
-	dispositionRecords int // the Budget's charge for inDispositions, in units of recordSize
+	held               holding // what the session has charged to the user's account
+	peakLinks          int     // the most links so far; byName never shrinks, so this many entries stay charged
+	dispositionRecords int     // the memory of inDispositions that is charged to the Budget, in units of recordSize
 
 	// Incoming flow control (2.5.6).
 	incomingWindow
@@ -44,14 +44,14 @@ type Session struct {
 	transfers          uint64 // transfer frames received
 	transfersAtFlow    uint64 // Session.transfers when the peer's last flow arrived
 	nextOutgoingAtFlow uint32 // nextOutgoing when the peer's last flow arrived
-	received           bool   // lastID is valid
+	received           bool   // a delivery has started on this session, so lastID is valid
 	lastID             uint32 // delivery-id of the last delivery started
 
 	// Outgoing flow control.
 	nextOutgoing uint32
 	remoteWindow uint32
-	nextID       uint32 // delivery-id of the next delivery
-	blocked      []*Sender
+	nextID       uint32    // delivery-id of the next delivery
+	blocked      []*Sender // the senders that wait because remoteWindow is 0
 
 	inUnsettled     idTable[inDelivery]
 	outUnsettled    idTable[outDelivery]
@@ -235,7 +235,9 @@ func (s *Session) receiveEndLocked(err *amqp.Error) {
 	s.endRcvd = true
 	s.endErr = s.unsentErrorLocked()
 	s.conn.sessions.byRemoteChannel[s.remoteChannel] = nil
-	if s.notified { // The session failed earlier on this side, and Handler.Ended has been given that error.
+	// If the session has already failed on this side, Handler.Ended was called with that error, and the peer's error is not
+	// reported.
+	if s.notified {
 		err = nil
 		s.endHandled = true
 	}

@@ -25,8 +25,8 @@ import (
 // connections; the other fields are guarded by Conn.mu.
 type incomingWindow struct {
 	window      uint32 // transfers that the peer may still send according to the last flow
-	slack       uint32 // further transfers that are tolerated, because some peers ignore the window
-	renewAt     uint32 // remaining window at which to send a flow
+	slack       uint32 // further transfers that are tolerated after window reaches 0, because some peers ignore the window
+	renewAt     uint32 // when window has fallen to this value, a flow is sent to renew the window
 	avgPayload  uint64 // moving average of the payload bytes per frame
 	sampleBytes uint64 // payload bytes in the current sample, from which avgPayload is next updated
 	sampleStart uint64 // Session.transfers at the start of the current sample
@@ -90,8 +90,9 @@ func (s *Session) Throttle(on bool) {
 	}
 }
 
-// adjustLagCount updates two counters when a Tap falls too far behind (increment) or catches up. n counts such Taps in one
-// Stream, and streams counts the Streams that have at least one such Tap. The result is true if streams has dropped to zero.
+// adjustLagCount records that a Tap has fallen too far behind (increment is true) or has caught up. *n counts such Taps in one
+// Stream. The parameter streams is a backpressure counter, which counts the Streams that have at least one such Tap. The result
+// is true if this call has brought that counter to zero.
 func adjustLagCount(n *int, increment bool, streams *atomic.Int32) (none bool) {
 	if increment {
 		if *n++; *n == 1 {
@@ -150,7 +151,9 @@ func (s *Session) targetWindowLocked() uint32 {
 			s.sampleBytes = 0
 		}
 	}
-	if !s.notified { // The loan of an ended session has been repaid, and nothing would repay a new loan.
+	// Do not borrow once the session has ended (s.notified). notifyEndedLocked has repaid the loan, and nothing would repay a new
+	// loan.
+	if !s.notified {
 		s.borrowLocked(int64(cfg.SessionWindow)*int64(s.avgPayload) - cfg.WindowBytes)
 	}
 	frames := max(uint64(cfg.WindowBytes+s.loan.bytes)/s.avgPayload, minWindow)

@@ -19,21 +19,23 @@ import (
 type Stream struct {
 	receiver      *Receiver     // nil if the bytes come from a Feed (a local io.Reader) instead of a link
 	source        streamSource  // the receiver's session, or the Feed
-	pressure      *backpressure // the source's counts of Streams whose Taps are too far behind
+	pressure      *backpressure // counts the source's Streams that have a lagging or an overrun Tap
 	maxLag        int64         // lag allowed for a Tap after Sender.Send (Config.MaxStreamLag)
 	overrunMargin int64         // a Tap that exceeds its allowed lag by more than this is "overrun", which pauses the reader
 	data          any
 	eventQueued   bool // an event that reports new bytes is queued; guarded by the receiver's Conn.mu
 
 	checker   *amqp.StreamChecker // checks that later frames are well formed, or is nil; guarded by the receiver's Conn.mu
-	malformed error               // the defect in the bytes that Handler.Delivered gets, or nil; immutable
+	malformed error               // the result of Malformed; immutable
 
 	// Lock order: Conn.mu, then mu, then a Message's holders.mu. No other lock may be acquired while mu is held.
-	mu          sync.Mutex
-	segments    queue.FIFO[segment]
-	first       int   // sequence number of the first buffered segment
-	size        int64 // bytes received; written with the receiver's Conn.mu held as well
-	loan        int64 // the largest extra window, in bytes, that the session has borrowed (windowLoan); adds to overrunMargin
+	mu       sync.Mutex
+	segments queue.FIFO[segment]
+	first    int   // number of segments released so far; Tap.segment minus first is an index into segments
+	size     int64 // bytes received; written with the receiver's Conn.mu held as well
+	// loan is the largest extra window, in bytes, that the session has borrowed while this Stream arrived (windowLoan). The peer
+	// may legitimately send that much more, so a Tap may lag by loan bytes beyond overrunMargin before the Tap is overrun.
+	loan        int64
 	state       streamState
 	delivered   bool // Handler.Delivered has returned, so bytes that no Tap needs are dropped
 	taps        []*Tap
@@ -81,8 +83,9 @@ func (st *Stream) announce() *Message {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	head := st.segments.Front().m
-	// Bytes that arrived before this announcement count as lag for every new Tap, which could be overrun at once. Widen the
-	// margin by those bytes, so that the reader does not pause for a sender that has respected the session window.
+	// A Stream is buffered for a while before the Handler learns of it (Config.StreamReadAhead). Those bytes count as lag for
+	// every new Tap, so a Tap could be overrun as soon as it is created. Widen the margin by the bytes that follow head, so that
+	// the reader does not pause for a sender that has respected the session window.
 	st.overrunMargin += st.size - int64(len(head.data))
 	return head.Retain()
 }
@@ -237,8 +240,8 @@ func (st *Stream) complete() {
 }
 
 // abort records that the message will never be complete. The Taps then no longer count as lagging, and abort reports whether that
-// ends the source's backpressure. A segment stays buffered until its Taps close, because a writer may be about to read the
-// segment.
+// ends the source's backpressure. The segment in which a Tap is positioned, and all later segments, stay buffered until the Tap
+// closes, because the writer goroutine of the Tap's connection may be about to read from the segment.
 func (st *Stream) abort() (unblocked bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -269,7 +272,8 @@ func (st *Stream) unreadBytes() (lag int64) {
 	return lag
 }
 
-// wake notifies the Taps that wait for data. The caller holds no lock. The slice is scratch space, and is returned for reuse.
+// wake notifies the Taps that wait for data or, if the Stream was aborted, also the Taps that do not wait. The caller holds no
+// lock. The parameter taps is an empty scratch slice, which wake returns for reuse.
 func (st *Stream) wake(taps []*Tap, b *Batch) []*Tap {
 	st.mu.Lock()
 	for _, t := range st.taps {

@@ -41,7 +41,8 @@ const (
 )
 
 // Membership is a node's state in the formation protocol, and identifies the formation that the node belongs to. A formation is
-// one life of a cluster, from its first start, a recovery or a restore until the next. Directories are named "name/directory ID".
+// one life of a cluster: it begins with the first start, a recovery or a restore, and lasts until the next recovery or restore.
+// Directories are named "name/directory ID".
 type Membership struct {
 	State     State    `json:",omitempty"`
 	Initial   []string `json:",omitempty"` // the promised or founding directories, sorted
@@ -52,7 +53,7 @@ type Membership struct {
 	NoPeerJoined bool     `json:",omitempty"` // this directory was recovered, and has not met another member since
 	// This directory was recovered, and starts no replica until it has checked that the old cluster is gone; see lineage.go.
 	Pending bool `json:",omitempty"`
-	// Survivors[i] is the directory from which Predecessors[i] was recovered.
+	// Survivors[i] is the directory of the formation Predecessors[i] on which the recovery ran that created the next formation.
 	Survivors []Survivor `json:",omitempty"`
 }
 
@@ -133,7 +134,8 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 		return Membership{State: StatePromised, Initial: initial}, nil
 	}
 	if !slices.Equal(m.Initial, initial) {
-		// This node cannot promise the new list, because another node may have formed with the old list.
+		// A directory has been replaced since this node made its promise. This node cannot promise the new list, because another
+		// node may have formed with the old list.
 		return m, fmt.Errorf("%w: promised %s, but found %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
 	}
 	for _, p := range peers {
@@ -144,8 +146,8 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 	return Membership{State: StateFormed, Initial: m.Initial, Formation: FormationID(cluster, m.Initial)}, nil
 }
 
-// CheckShards returns an error if the live peers have a different number of shards. A directory that is not a member yet must
-// then not call Advance. 0 means unknown, and matches any number.
+// CheckShards returns an error if the live peers' number of shards differs from shards, the local number. After an error, a
+// directory that is not a member yet must not call Advance. A number of 0 means unknown, and matches any number.
 func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error {
 	var memberErr, founderErr error
 	for _, name := range slices.Sorted(maps.Keys(peers)) {

@@ -55,8 +55,9 @@ func (s Survivor) RemovedIn(r Roster) bool {
 	return r.Version > s.Since && slices.Contains(r.Removed, NodeOf(s.Directory))
 }
 
-// ReplacedIn reports whether the survivor's node has since changed its directory, according to the configuration c. index is the
-// log index of c.
+// ReplacedIn reports whether the survivor's directory is obsolete because its node got another directory. That is the case if c,
+// a Raft configuration of RosterGroup at the given log index, is newer than the survivor's and lists the node with a different
+// directory.
 func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
 		directory := DirectoryOf(string(server.ID))
@@ -64,8 +65,9 @@ func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	})
 }
 
-// Fork finds the recovery at which the history of m diverged from the history of other. It returns the ID of the formation that
-// was recovered, and the directory that the recovery ran on. ok is false if there is no such recovery.
+// Fork finds the recovery at which the history of m diverged from the history of other. It returns the ID of the newest formation
+// that both histories contain, and the directory of that formation on which the recovery that led to m ran. ok is false if there
+// is no such recovery.
 func (m Membership) Fork(other Membership) (formation string, s Survivor, ok bool) {
 	if m.Formation == other.Formation || other.Succeeds(m) {
 		// other is m or descends from m, so m has not diverged.

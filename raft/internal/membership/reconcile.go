@@ -91,8 +91,8 @@ func hasFinished(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 		return true
 	}
 	if to := statusOf(m.To, nodes); to != nil && to.Group(m.Group) != nil && !to.Group(m.Group).CaughtUp {
-		// Wait for the new replica to catch up. Once the move is deleted, a lagging replica would make its node count as not
-		// ready.
+		// Wait for the new replica to catch up. If the move were deleted from r.Moving now, the lagging replica would make the
+		// node m.To count as not ready.
 		return false
 	}
 	return includesNode(leader.Members, m.To) && !includesNode(leader.Nonvoters, m.To)
@@ -129,7 +129,9 @@ func (r *Roster) startMove(nodes []*NodeStatus) {
 	r.Moving = append(r.Moving, m)
 }
 
-// canOvertake reports whether a planned move can start before the blocked moves of its group.
+// canOvertake reports whether the planned move m can start although an earlier move of the same group is blocked. If the earlier
+// move has started, m may overtake it only if that move's destination cannot receive its copy of the group. m is then judged as
+// if that move had been undone.
 func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 	if !r.isRepair(m) || m.To == "" {
 		// Only a repair (a move off a leaving node) with a destination may overtake. Other moves stay in order, because the order
@@ -164,11 +166,12 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 		return "the shard has no quorum"
 	}
 	started := slices.Contains(r.Moving, m)
-	// Removing a running replica without a replacement is safe only while all remaining replicas are running.
+	// shrinks means that m has yet to start, and would remove a running voter without adding a replacement. That is safe only if
+	// all remaining replicas are running, so the loop below then checks each of them.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
-	// Before the group's leader removes a voter, it makes voters of all nodes that should store the group, so each of these nodes
-	// must be able to join. If m.From does not vote, as with a lost node after a recovery, the leader removes it without that
-	// wait.
+	// Before the group's leader removes a voter, it makes voters of all nodes that should store the group. So if m.From votes,
+	// any of these nodes that cannot join blocks the move, even if that node is not m.To. If m.From does not vote, as with a lost
+	// node after a recovery, the leader removes m.From without waiting for these nodes.
 	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)
@@ -197,9 +200,9 @@ func (r Roster) otherIncomingBytes(name string, except uint32, nodes []*NodeStat
 	return bytes
 }
 
-// hostProblem describes why a node cannot be a running voter of the leader's group, or returns "". otherBytes is the size of the
-// other groups that will move to the node. The advice on disk space includes otherBytes, so that the operator enlarges the volume
-// only once.
+// hostProblem describes why the named node cannot be a running voter of the leader's group, or returns "". otherBytes is the size
+// of the other groups that will move to the node. otherBytes does not affect the check. It is only added to the free space that
+// the description asks for, so that the operator enlarges the volume only once.
 func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherBytes int64) string {
 	s := statusOf(name, nodes)
 	switch {

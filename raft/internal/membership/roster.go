@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
-// Package raft exports Roster and Peer, including their methods. Helpers that must stay internal, such as Placed and Staying, are
-// therefore plain functions.
+// Package raft exports Roster and Peer, so every exported method of these types is visible to the users of package raft. Helpers
+// that only package raft should call, such as Placed and Staying, are therefore plain functions instead of methods.
 
 // Peer is a member of the cluster.
 type Peer struct {
@@ -23,7 +23,10 @@ type Peer struct {
 	// The leader of RosterGroup, the Raft group that commits the member list, sets these fields.
 	Zone  string `json:",omitempty"` // the Config.Zone that the node last reported
 	Since uint64 `json:",omitempty"` // the Roster version that added the node; 0 for a node that formed the cluster
-	Moved bool   `json:",omitempty"` // This name had other addresses before, so those in Config.Peers are ignored.
+	// Moved is set if the member's addresses were changed, or if the member reuses the name of a removed member. Config.Peers may
+	// still list the old addresses under this name, so WithAddresses ignores that entry. Moved is unrelated to the moves of
+	// replicas.
+	Moved bool `json:",omitempty"`
 }
 
 // Roster is the cluster's member list. Config.Peers provides the initial list, and afterwards only Node.ChangeRoster changes the
@@ -38,7 +41,9 @@ type Roster struct {
 	// replicas.
 	Groups     []uint32 `json:",omitempty"`
 	Rebalanced uint64   `json:",omitempty"` // the Version at which an operator last requested a rebalance
-	Compare    uint64   `json:",omitempty"` // The Version at which an operator last requested a comparison of the replicas.
+	// Compare is the Version at which an operator last requested a consistency check, which compares hashes of the replicas'
+	// states.
+	Compare uint64 `json:",omitempty"`
 
 	// Replicas is the number of members that store each group other than RosterGroup, or 0 for all members.
 	Replicas int `json:",omitempty"`

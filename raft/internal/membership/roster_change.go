@@ -91,7 +91,8 @@ func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 	return k.next, nil
 }
 
-// checkNames refuses a change that names a node twice, other than to drain and remove it.
+// checkNames refuses a change with an invalid or repeated node name. A name may occur once in Add, Move and Remove together, and
+// once more in Drain and Resume together, so that one change can, for example, drain and remove a node.
 func checkNames(c RosterChange) error {
 	names := slices.Concat(Names(Roster{Nodes: c.Add}), Names(Roster{Nodes: c.Move}), c.Remove)
 	for _, names := range [][]string{names, slices.Concat(c.Drain, c.Resume)} {
@@ -107,7 +108,8 @@ func checkNames(c RosterChange) error {
 	return nil
 }
 
-// groups returns the IDs of the cluster's groups. It merges all sources, because a starting node may not have opened every group.
+// groups returns the IDs of the cluster's groups. It merges the Roster's list with the groups that each live member reports,
+// because a starting node may not have opened every group.
 func (k *changeCheck) groups() []uint32 {
 	ids := slices.Clone(k.next.Groups)
 	for _, s := range k.nodes {
@@ -340,8 +342,8 @@ func (k *changeCheck) removalProblem(group uint32) string {
 		return name + " is not running; try again when the cluster is ready"
 	}
 	running := runningVoters(leader, k.nodes)
-	// Classify the nodes that will store the group. problems describes the unhealthy voters, and absent describes the unhealthy
-	// nodes that do not vote.
+	// Check each node that will store the group after all planned moves. An unhealthy node is described in problems if it is a
+	// voter now, and in absent if it has yet to become a voter.
 	var problems, absent []string
 	healthy := 0
 	final := k.next.Final()
@@ -385,8 +387,9 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 	if s == nil {
 		return "is down"
 	}
-	// A cluster with full disks must be able to replace a member with a larger node. So a voter may be full if the change puts no
-	// more data on it: the Roster has a Placement, and at least as many nodes join as leave.
+	// A full disk normally counts as a problem, but a cluster with full disks must be able to replace a member with a larger
+	// node. So an existing voter may be full if the change puts no more data on it. That is assumed if the Roster assigns the
+	// shards to specific nodes (Placement), and at least as many nodes join as leave.
 	isExchange := k.next.Placement != nil && len(k.added) >= len(k.removed)
 	mayBeFull := isExchange && includesNode(voters, name)
 	switch gs := s.Group(group); {

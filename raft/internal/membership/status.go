@@ -18,7 +18,7 @@ type NodeStatus struct {
 	Names       []string // the configured nodes
 	Membership  Membership
 	Clock       int64 // Unix milliseconds
-	Free        int64
+	Free        int64 // free bytes on the volume
 	Total       int64 // size of the volume in bytes
 	LowSpace    int64 // the free bytes below which the node throttles publishers
 	Level       storage.SpaceLevel
@@ -39,11 +39,12 @@ type NodeStatus struct {
 	// Links describes the node's connection to each other member, by name. Earlier releases do not send this field.
 	Links map[string]Link `json:",omitempty"`
 
-	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
+	// In a response: the addresses of the responder's Raft port and router, as listed in its own Config.Peers.
+	Address, Router string `json:",omitempty"`
 
 	RosterVersion uint64
 	Roster        *Roster  `json:",omitempty"` // in a response, if the requester has an older version or another formation
-	GroupIDs      []uint32 `json:",omitempty"` // replaces Groups in a response that omits the replicas' details
+	GroupIDs      []uint32 `json:",omitempty"` // replaces Groups in a response to a non-member, which gets no details
 }
 
 // Link describes one direction of the connection between two members: from the reporting node to a peer.
@@ -79,12 +80,15 @@ type GroupStatus struct {
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
-	// SourceTerm is the term in which the replica last offered a snapshot, or 0 if it has no transfer to resume; see
+	// SourceTerm is the term in which the replica, as leader, last offered a follower a snapshot whose transfer it can still
+	// resume, or 0. A new leader that sees it tries to give the leadership back instead of restarting the transfer; see
 	// raft/snapshot_source.go.
 	SourceTerm uint64 `json:",omitempty"`
-	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
+	// MemberAt is the index of the latest committed configuration known to include this replica, or 0. If a later configuration
+	// lacks the replica, the leader can tell that the replica was removed, rather than not yet added.
 	MemberAt uint64
-	// Opened is the durable state that the replica had when opened, or nil if the replica was too damaged to vote.
+	// Opened is the durable state that the replica had when opened, or nil if the replica was too damaged to vote. Peers compare
+	// it with the replica's earlier reports to detect a rolled-back directory (rollback.go).
 	Opened *DurableState `json:",omitempty"`
 	// Handover is the latest case, as far as this replica knows, in which a leader made no progress and gave up the leadership.
 	Handover Handover `json:",omitzero"`
@@ -101,7 +105,7 @@ type ComparisonStatus struct {
 	Read    int64  `json:",omitempty"` // bytes hashed so far
 	Hash    string `json:",omitempty"` // empty during hashing, and if hashing was interrupted
 
-	Judged   bool  `json:",omitempty"` // the round's verdict covers this replica
+	Judged   bool  `json:",omitempty"` // the round has a verdict, which includes a hash from this replica
 	Finished int64 `json:",omitempty"` // the time of the latest verdict of any round, in Unix milliseconds
 	Differs  bool  `json:",omitempty"` // that verdict found this replica to differ
 }
@@ -186,8 +190,8 @@ func leaderOrLongestLog(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
 	return best
 }
 
-// runningVoters returns the server IDs of the running voters in a replica's configuration. A voter is running if its node has
-// responded, still has that exact replica, and has Raft open.
+// runningVoters returns the server IDs in of.Voters whose replicas are running. A replica is running if its node has a status in
+// nodes, still has the replica with that exact server ID, and has Raft open.
 func runningVoters(of *GroupStatus, nodes []*NodeStatus) (running []string) {
 	for _, s := range nodes {
 		if gs := s.Group(of.ID); gs != nil && len(gs.Voters) > 0 && slices.Contains(of.Voters, gs.Replica) {

@@ -45,8 +45,8 @@ const (
 
 // Candidate is a live node's replica of the group, according to that node's status.
 type Candidate struct {
-	Server   string
-	Last     uint64
+	Server   string // the replica's server ID, as in Member.Replica
+	Last     uint64 // the last index in the replica's log
 	MemberAt uint64 // the index of the latest committed configuration known to include the replica, or 0
 	Running  bool   // Raft is running, perhaps only as a witness (a damaged replica that still votes).
 	Intact   bool   // the replica is not about to be discarded, for damage or for disk space
@@ -100,9 +100,10 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 	case v.replica(m).Running || !Departing(v.Roster, m.Node):
 		return false
 	case isMoving:
-		// m is a stopped voter on a node that is leaving or was removed. If the move has a target node, keep m, because copying
-		// the replica can take hours and m's node may only be restarting. A move without a target only shrinks the group, so no
-		// new voter will come. Then remove m now, because stopped voters must go before running voters.
+		// m is a stopped voter on a node that is leaving or was removed, and a move of the group has started. If the move has a
+		// target node (move.To), keep m, because copying the replica to the target can take hours, and m's node may only be
+		// restarting. A move without a target only shrinks the group, so no new voter will come. Then remove m now, because
+		// stopped voters must be removed before running voters.
 		return move.To == ""
 	}
 	return v.surplus(m) && !v.awaitsMoves(m)
@@ -114,14 +115,16 @@ func (v GroupView) awaitsMoves(m Member) bool {
 		// A node keeps its replica of RosterGroup until its other replicas have moved away, because they depend on that replica.
 		return v.Roster.hasMovesFrom(m.Node)
 	}
-	// After a recovery, the recovered node stands in for lost nodes, in groups that the Roster does not assign to it. Keep such a
-	// surplus replica until the group's moves have finished.
+	// After a recovery, the recovered node has a replica of every group, even of groups that the Roster assigns to the lost
+	// nodes. Such a replica is surplus although its node is neither departing nor the source of the move. It substitutes for the
+	// lost replicas, so keep it until the group's moves have finished.
 	move, _ := v.Roster.startedMove(v.Group)
 	isSubstitute := m.Node != move.From && !Departing(v.Roster, m.Node)
 	return isSubstitute && v.Roster.hasMovesOf(v.Group)
 }
 
-// movingLeader returns the leader if its own replica is moving away, and another voter can take over.
+// movingLeader returns the leader's Member and true if the group's started move takes the replica off the leader's node, and
+// another voter can take over the leadership.
 func (v GroupView) movingLeader() (Member, bool) {
 	canLead := func(m Member) bool {
 		return m.Voter && v.replica(m).Running && v.replica(m).Intact && ShouldLead(v.Roster, v.Group, m.Node)
@@ -150,7 +153,8 @@ func (v GroupView) replica(m Member) Candidate {
 	return Candidate{}
 }
 
-// hasQuorum reports whether a majority of the voters satisfy ok, as if the given replica had been removed.
+// hasQuorum reports whether a majority of the voters satisfy ok. If the argument without is a replica's ID, the voters are
+// counted as if that replica had been removed. Pass "" to count all voters.
 func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 	voters, count := 0, 0
 	for _, m := range v.Members {
@@ -168,13 +172,15 @@ func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
-	// A group of two voters stops if either fails, so a sole voter tries to go straight to three. It promotes nobody until two
-	// replicas have caught up, and their nodes have copied all groups. But if no second live, intact replica is catching up, the
-	// sole voter promotes the one that is ready.
+	// A group of two voters stops if either fails, so a leader that is the sole voter tries to go straight to three. It promotes
+	// nobody until two replicas are ready, which means that they have caught up, and that their nodes have also caught up in the
+	// other groups (Candidate.Copying is false). But if one replica is ready and no second live, intact replica is catching up,
+	// the sole voter promotes the ready replica.
 	sole := len(v.Members) > 0 && !slices.ContainsFunc(v.Members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.Candidates)) {
 		c := v.Candidates[node]
 		i := slices.IndexFunc(v.Members, func(m Member) bool { return m.Replica == c.Server })
+		// The replica was removed if an earlier configuration included it, and the latest configuration does not.
 		wasRemoved := i < 0 && c.MemberAt != 0 && c.MemberAt < v.Config
 		if !v.Roster.Hosts(v.Group, node) || wasRemoved {
 			continue // A removed replica never rejoins under the same ID. Its node stops or discards the replica.

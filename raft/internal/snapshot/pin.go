@@ -53,7 +53,7 @@ func (o *Sender) pinUsage() (used, room int64) {
 	used = max(o.cfg.Log.Bytes()-o.leader.UsualLogBytes(), 0)
 	switch space := store.Space(); {
 	case space.Waiting:
-		return used, 0
+		return used, 0 // the disk is full, and writes are waiting for space
 	case space.Total == 0:
 		return used, unknownVolumeRoom
 	default:
@@ -78,9 +78,9 @@ func pinRoom(free, warn, full, share int64) int64 {
 	return max(ample, short, 0)
 }
 
-// pinAllowance returns how large the pin may grow before the publishers are throttled. The allowance rises as the copy proceeds:
-// it is half of the room at the halfway point, and two thirds at the estimated end. The rest is a reserve, because the copy can
-// exceed its estimated size if the data on disk is compressed.
+// pinAllowance returns how large the pin may grow before the publishers are throttled, when the copy has transferred sent bytes
+// of its estimated size. The allowance rises as the copy proceeds: it is half of the room at the halfway point, and two thirds at
+// the estimated end. The rest is a reserve, because the copy can exceed its estimated size if the data on disk is compressed.
 func pinAllowance(room, sent, size int64) int64 {
 	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
 }
@@ -89,7 +89,8 @@ func pinAllowance(room, sent, size int64) int64 {
 // out of room at their current rate, and would fit at throttledRate. rate is the copy's speed in bytes per second.
 func (o *Sender) needsThrottle(export *storage.Export, sent, size int64, rate float64) bool {
 	if sent <= o.cfg.Log.BytesAfter(export.Header().Index) {
-		// The copy is no faster than the publishers, and a slow follower must not slow the cluster (G8).
+		// Since the snapshot's index, the log has grown by at least as many bytes as the copy has sent. So the copy is no faster
+		// than the publishers, and a slow follower must not slow the cluster (G8).
 		return false
 	}
 	used, room := o.pinUsage()
@@ -123,7 +124,8 @@ func (o *Sender) CheckTransfers() {
 	for to, s := range o.transfers {
 		r, member := reports[to]
 		s.observe(r, leads)
-		// A case that does not continue the loop ends the transfer, which releases its pin.
+		// The cases with continue keep the transfer. All other cases reach the code below the switch, which removes the transfer
+		// and so releases its pin.
 		switch {
 		case !s.reached() && (member || s.attempts > 0):
 			continue // the follower was never reached, so nothing is pinned
@@ -132,7 +134,7 @@ func (o *Sender) CheckTransfers() {
 		case s.phase == phaseReplaying && o.leader.WithinTrailing(s.replayed):
 			// The follower has caught up.
 		case s.attempts == 0 && time.Since(s.lastActive) > o.cfg.expiry():
-			// The follower is down, or makes no progress.
+			// No attempt to send the snapshot is running, and the follower is down or has made no progress for too long.
 		case used > room:
 			o.cfg.Logger.Warn("no disk space is left for the log that a new copy needs; restarting the transfer; "+
 				"add disk space to this node, publish less, or give that replica a faster disk or network",
@@ -152,8 +154,8 @@ var errReclaiming = errors.New("the disk space of the previous attempt is still 
 // no segment file while the state is being exported for a transfer, so an immediate retry would keep the abandoned transfer's
 // disk space from being freed.
 type reclaimWait struct {
-	free  int64 // the most free bytes seen
-	until time.Time
+	free  int64     // the most free disk space, in bytes, seen during the wait
+	until time.Time // when the wait ends; observe postpones the end whenever the free space rises
 }
 
 func (w *reclaimWait) observe(free int64, quiet time.Duration) {
@@ -178,16 +180,17 @@ func (o *Sender) reclaiming() bool {
 
 // observe records the progress in a follower's report. leads is whether this replica still leads.
 func (s *transfer) observe(r Progress, leads bool) {
-	// Use the lower index, because either can overstate the end of the follower's log. Applied is ahead of the log right after a
-	// snapshot, and LastIndex in an old report may describe a log that the snapshot has discarded.
+	// Find where the follower's log ends. Use the lower of the two reported indexes, because either can be too high. Applied is
+	// ahead of the log right after a snapshot, and LastIndex in an old report may describe a log that the snapshot has discarded.
 	replayed := min(r.LastIndex, r.Applied)
 	switch {
 	case !r.Live:
 	case s.phase == phaseInstalling && leads && r.Applied < s.index:
 		s.lastActive = time.Now() // Installing a large snapshot takes long and shows no progress, so do not let the transfer expire.
 	case s.phase != phaseReplaying && s.attempts == 0 && s.reached() && replayed > s.index:
-		// The follower is past the snapshot: the response to InstallSnapshot was lost in an election, or another leader has
-		// brought the follower up to date.
+		// No attempt is running, but the follower's log already extends beyond the snapshot's index, so the copy is no longer
+		// needed. Either the response to InstallSnapshot was lost in an election, or another leader has brought the follower up
+		// to date.
 		s.phase = phaseReplaying
 		s.replayed = replayed
 		s.lastActive = time.Now()

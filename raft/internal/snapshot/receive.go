@@ -41,11 +41,13 @@ type Receiver struct {
 	cfg      Config
 	follower Follower
 	ctx      context.Context // ends when the group closes
-	clean    bool            // no files of an interrupted transfer are on disk; guarded by slot
+	// clean is set once removeStaleChunks has found that no files of an interrupted transfer remain on disk, so that later calls
+	// need not look again. Only the goroutine that has filled slot may use clean.
+	clean bool
 
 	mu     sync.Mutex
 	stream net.Conn      // the connection of the current sender
-	slot   chan struct{} // capacity 1; full while a stream is served
+	slot   chan struct{} // a lock of capacity 1, which Serve and removeStaleChunks take by sending
 	// staged is a complete snapshot that is waiting for InstallSnapshot. It is guarded by mu.
 	staged   *storage.Import
 	header   storage.Header
@@ -124,9 +126,9 @@ func (in *Receiver) receive(t *transferStream) error {
 	in.cfg.Incoming.Add(-o.Size)
 	if errors.Is(err, storage.ErrNoSpace) {
 		_ = t.send(messageRefused, []byte(err.Error()))
-		// The follower may make room by discarding its live state and log, if the group can do without this replica.
-		// Do not discard while other groups are receiving snapshots, because there may be room once those transfers have
-		// finished.
+		// The snapshot does not fit, so ask the follower to discard its live state and log, which the follower does if the group
+		// can do without this replica. Do not ask while other groups are receiving snapshots, because there may be room once
+		// those transfers have finished.
 		if others == 0 {
 			in.follower.RequestDiscard(o.Size)
 		}
@@ -235,7 +237,8 @@ func (in *Receiver) Expire() {
 	in.removeStaleChunks()
 }
 
-// removeStaleChunks removes obsolete files of an interrupted transfer.
+// removeStaleChunks removes the chunks that an interrupted transfer has left for the next attempt, once the live state has caught
+// up with that transfer's index. It does nothing while a transfer is running.
 func (in *Receiver) removeStaleChunks() {
 	select {
 	case in.slot <- struct{}{}:

@@ -84,8 +84,8 @@ type transfer struct {
 	recounted  bool      // chunks and sent were reset because the follower started over
 	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
 	lastActive time.Time // The time of the follower's last progress. If zero, the follower was never reached, and nothing is pinned.
-	attempts   int
-	term       uint64 // of the latest offer, or 0
+	attempts   int       // number of calls to Sender.Deliver that are in progress
+	term       uint64    // the Raft term in which the latest offer was sent, or 0
 }
 
 // Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for that
@@ -107,8 +107,9 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 		o.cfg.Counters.Failed.Add(1)
 		switch {
 		case errors.Is(err, storage.ErrExportGone), errors.Is(err, errTransferRefused):
-			// The export is no longer valid, or the follower has refused it. End the transfer, so that it stops pinning the log
-			// and the backlog. If the follower lacked space, the next export may be small enough to fit.
+			// The export is no longer valid, or the follower has refused it. End the transfer, so that the log can be truncated
+			// again, and the export no longer keeps segment files from being deleted. If the follower lacked disk space, the next
+			// export may be small enough to fit.
 			o.remove(req.To, s)
 		case errors.Is(err, errStartedOverTwice):
 			// End the transfer, and delay the next one until the disk space is freed. Raft retries at once, which would otherwise
@@ -126,7 +127,7 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	return nil
 }
 
-// enter records that the follower has reached a phase after the copy.
+// enter records that the follower has staged all chunks, and has now reached phaseInstalling or phaseReplaying.
 func (o *Sender) enter(s *transfer, phase transferPhase) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -292,8 +293,8 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 	limiter := rate.NewLimiter(rate.Limit(o.cfg.Rate), usualChunkSize)
 	began := time.Now()
 	var served int64            // bytes sent since began; an earlier attempt may have sent more
-	var published int64         // bytes by which the log has grown since began
-	counted := o.cfg.Log.Last() // the last entry that published includes
+	var published int64         // bytes by which the Raft log has grown since began
+	counted := o.cfg.Log.Last() // index of the last log entry that the variable published counts
 	warned := false
 	for {
 		k, body, err := t.receive(maxControlSize)
@@ -313,8 +314,9 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 			return stream.ErrNotLeader // the transfer resumes if this replica leads again
 		}
 		if o.cfg.Record.Last().Index > offered.Header.Index {
-			// A newer snapshot, begun before this transfer pinned the log, has just finished. It may have truncated entries that
-			// the follower needs after the export, so abandon the export.
+			// This replica began a newer local snapshot before the transfer pinned the log, and that snapshot has now finished.
+			// The truncation that follows a snapshot may have removed entries that the follower needs after the export, so
+			// abandon the export.
 			return storage.ErrExportGone
 		}
 		want, err := parseWant(body)
@@ -338,7 +340,8 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 				o.cfg.Logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")
 			}
 		}
-		// Add the publishers' rate to the limit, so that the limit cannot make the copy slower than the publishers.
+		// The follower can catch up only if the copy is faster than the publishers. So raise the rate limit above Config.Rate by
+		// the average rate at which the log has grown during this attempt.
 		last := o.cfg.Log.Last()
 		published += max(o.cfg.Log.BytesAfter(counted)-o.cfg.Log.BytesAfter(last), 0)
 		counted = last

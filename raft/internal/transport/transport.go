@@ -24,11 +24,13 @@ type Replica interface {
 	// Admit checks an incoming RPC, and may modify the request. It returns false after responding itself, in which case Raft must
 	// not see the RPC.
 	Admit(rpc hraft.RPC) bool
-	// PrepareAppend may add entries to an outgoing append. After an error the append is not sent.
+	// PrepareAppend is called before an append is sent, and may add entries beyond the library's limit for one append. If
+	// PrepareAppend returns an error, the append is not sent.
 	PrepareAppend(args *hraft.AppendEntriesRequest) error
 	// CanCampaign returns an error if the replica must not request votes.
 	CanCampaign() error
-	// Campaigns reports whether the replica still asks for pre-votes for a term.
+	// Campaigns reports whether the replica is still a candidate that asks for pre-votes for term. If not, RequestPreVote gives
+	// up a request that it has delayed or is retrying.
 	Campaigns(term uint64) bool
 	// CampaignRank returns the position, from 0, of the voter with the given server ID in the campaign order; see prevote.go.
 	CampaignRank(id string) int
@@ -75,8 +77,10 @@ type Transport struct {
 
 	handovers *handoverGuard
 
-	otherCandidate atomic.Pointer[otherCandidate]              // the last candidate that this replica has granted a pre-vote, or nil
-	round          atomic.Pointer[hraft.RequestPreVoteRequest] // the request of the latest round of pre-votes
+	otherCandidate atomic.Pointer[otherCandidate] // the last candidate that this replica has granted a pre-vote, or nil
+	// round is the request of Raft's latest round of pre-votes. A call of RequestPreVote that is still waiting with an older
+	// request gives up.
+	round atomic.Pointer[hraft.RequestPreVoteRequest]
 
 	mu        sync.Mutex
 	idle      map[hraft.ServerAddress][]*rpcConn
@@ -319,8 +323,9 @@ func (t *Transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *h
 	return err
 }
 
-// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. After a failure, InstallSnapshot
-// returns only when the follower answers a heartbeat again or this replica stops leading, as AppendEntries does.
+// InstallSnapshot copies the state to the follower's disk (Replica.SendSnapshot), and then sends the InstallSnapshot RPC, which
+// therefore carries no snapshot data. After a failure, InstallSnapshot returns only when the follower answers a heartbeat again
+// or this replica stops leading, as AppendEntries does.
 func (t *Transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
 	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
 	err := t.replica.SendSnapshot(string(id), args, func() error {

@@ -48,8 +48,9 @@ type balancer struct {
 	remotes       map[delivery.Receiver]*remoteState // state of the other routers that local messages are sent to
 	requests      map[string]pendingRequest          // credit requests from other routers, by node name
 	reservations  map[string]reservation             // local credit that is reserved for other routers, by node name
-	// drains holds the consumers that have asked to drain their link credit, and that must wait until no credit is reserved. The
-	// value is the link's flow count at the time of the request, which Link.DrainedAt uses to ignore an outdated drain.
+	// drains holds the local consumers whose request to drain their link credit is deferred, because local credit is reserved for
+	// other routers. completeDrains answers the requests once no reservation remains. The value is the number of flow frames that
+	// the link had received at the request, so that Link.DrainedAt can ignore a drain that a later flow has replaced.
 	drains map[*subscriber.Subscriber]uint32
 }
 
@@ -197,7 +198,8 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 		if chosen.peer == nil {
 			bl.next++
 		}
-		// With localOnly, the message came from another router, whose own fairScheduler has already recorded the choice.
+		// Record the choice only for a message that was published here. With localOnly, the message came from another router,
+		// whose own fairScheduler has already recorded the choice.
 		if !localOnly {
 			bl.fairScheduler.take(*chosen)
 		}
@@ -205,8 +207,9 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 	}
 }
 
-// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination that took the message, if any. It asks the
-// caller to try again if a local consumer has left the ready set.
+// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination that took the message, or nil. again is
+// true if a local consumer could not take the message and has left the ready set. The caller must then compute the destinations
+// anew, and retry.
 func (bl *balancer) tryDestinationsLocked(
 	destinations []destination, d *delivery.Delivery, b *endpoint.Batch,
 ) (chosen *destination, again bool) {
@@ -290,7 +293,8 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 	return sent
 }
 
-// finishLocked records that q's copy of d needs no further outcome, and will not be sent back.
+// finishLocked stops counting q's copy of d as unsettled and as tentative. It is called when the copy has its outcome, or when no
+// outcome will follow.
 func (bl *balancer) finishLocked(q delivery.Receiver, d *delivery.Delivery) {
 	bl.decUnsettledLocked(q)
 	bl.releaseTentativeLocked(q, d)
@@ -319,8 +323,8 @@ func (bl *balancer) Credit(q delivery.Receiver, b *endpoint.Batch) { bl.feed(q, 
 func (bl *balancer) feed(q delivery.Receiver, addsToReadySet bool, b *endpoint.Batch) (full bool) {
 	for {
 		bl.mu.Lock()
-		// An outcome can arrive after its consumer has detached. Such a consumer has no capacity, so this check keeps it out of
-		// the ready set.
+		// Finished also leads here, and an outcome can arrive after its consumer has detached. A detached consumer has no
+		// capacity, so the Capacity check below keeps that consumer from re-entering the ready set.
 		consumer, _ := q.(*subscriber.Subscriber)
 		if _, ready := bl.ready.index[q]; addsToReadySet && !ready && consumer.Capacity(1) > 0 {
 			bl.ready.add(consumer)
@@ -334,8 +338,8 @@ func (bl *balancer) feed(q delivery.Receiver, addsToReadySet bool, b *endpoint.B
 			return false
 		}
 		d := bl.waiting.first().d
-		// If all local credit is reserved for other routers, stop without trying q. Return false in that case, because q has
-		// refused nothing.
+		// If q is a local consumer and all local credit is reserved for other routers, stop without trying q. The result full is
+		// then false, because q has refused nothing.
 		reserved := !isRemote(q) && bl.allReservedLocked()
 		if reserved || bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, b) {
 			bl.mu.Unlock()
@@ -353,8 +357,8 @@ func (bl *balancer) ConsumersChanged() {
 	bl.pruneLocked()
 	if skipsLocal := bl.address.Targets().SkipLocal; skipsLocal != bl.ready.skipsLocal {
 		bl.ready.skipsLocal = skipsLocal
-		// Put all local consumers back into the ready set at the next use. Consumers that were removed because of SkipLocal would
-		// otherwise have to wait for the next Group.Tick.
+		// While SkipLocal is set, trySendLocked removes local consumers from the ready set. Make the next refillLocked put all of
+		// them back, so that they need not wait for the next Group.Tick once SkipLocal has ended.
 		bl.ready.filledAt = 0
 	}
 	publishers := slices.Collect(maps.Keys(bl.publishers))

@@ -54,11 +54,11 @@ func indexOf(peers []*neighbor.Link, q delivery.Receiver) int {
 // remoteState is what a balancer, which distributes the messages of one address, knows about the consumers at another router.
 type remoteState struct {
 	credit      int       // granted and not yet used
-	tentative   int       // tentative copies, which the router may still send back
+	tentative   int       // number of copies sent to the other router that it may still send back
 	requestedAt time.Time // time of the outstanding request; zero if there is none
 	requested   int       // number of messages that were waiting at requestedAt
 	// awaitsTentative means that a grant arrived while copies were tentative. The grant is not used until no copy is tentative,
-	// because a new message would overtake a copy that is sent back.
+	// because if one of those copies came back, a message sent with the new credit would have overtaken it.
 	awaitsTentative bool
 	// full means that the router's consumers can take nothing, because a message was sent back or a request timed out.
 	full bool
@@ -77,7 +77,7 @@ func (bl *balancer) awaitingGrantLocked(q delivery.Receiver) bool {
 	if bl.balanced || remote == nil || remote.full {
 		return false
 	}
-	// A router that leaves a request unanswered for nearTimeout counts as full until the next grant arrives.
+	// A router that leaves a credit request unanswered for NearTimeout counts as full until its next grant arrives.
 	remote.full = !remote.requestedAt.IsZero() && time.Since(remote.requestedAt) >= bl.group.nearTimeout
 	return !remote.full
 }
@@ -166,8 +166,8 @@ func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Deli
 	}
 }
 
-// endTentativeLocked records that d is no longer tentative. It returns false if the caller should now resume sending to q: a
-// grant from q was on hold until no copy was tentative (remoteState.awaitsTentative), and d was the last such copy.
+// endTentativeLocked records that d is no longer tentative. The result wait is normally true. It is false if a grant from q was
+// on hold until no copy was tentative (remoteState.awaitsTentative), and d was the last such copy. Sending to q can then resume.
 func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
 	d.Tentative = false
 	remote := bl.remotes[q]
@@ -263,13 +263,14 @@ func (bl *balancer) pruneLocked() {
 	}
 }
 
-// OfferRemote implements table.Balancer. The message is sent back unless a local consumer takes it immediately.
+// OfferRemote implements table.Balancer. It handles a message that the router named node has sent to this router's consumers. The
+// message is sent back unless a local consumer takes it immediately.
 func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.Batch) {
 	d.Assign(bl)
 	bl.mu.Lock()
 	sent := bl.sendLocked(d, true, b)
-	// The message uses one credit of the sending router's reservation, even if the message is sent back. If there is no
-	// reservation, p.copies becomes negative, and the map does not change.
+	// The message uses one credit of the sending router's reservation, even if the message is sent back. That router may have no
+	// reservation, as with a probe. p.copies then becomes -1, and neither branch below is taken.
 	p := bl.reservations[node]
 	last := false
 	if p.copies--; p.copies > 0 {

@@ -46,7 +46,9 @@ type bridge struct {
 	stats *stats
 	stop  context.CancelFunc
 
-	alias string // The name suffix for the next relay of a forwarding rule; see forwarder.alias. Only run uses the field.
+	// alias becomes the forwarder.alias of a forwarding rule's next relay. connectAndRelay chooses a new alias when the source
+	// has reused message numbers, so that the target treats the source as new. Only the goroutine of run uses the field.
+	alias string
 }
 
 func newBridge(cfg *Config, spec model.Bridge) *bridge {
@@ -276,9 +278,9 @@ func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 	return a
 }
 
-// adaptToPosthouse prepares source for a broker that is itself a Posthouse cluster. It removes the expiry policy "never", unless
-// the rule says that it reads a topic. With that policy, Posthouse would create a durable subscription even on a queue, and the
-// rule would copy the queue's messages instead of consuming them.
+// adaptToPosthouse prepares source for a broker that is itself a Posthouse cluster. It removes the expiry policy "never" that
+// brokerAttach has set, unless the rule's BrokerCapability is "topic". With that expiry policy, Posthouse would create a durable
+// subscription even on a queue, and the rule would copy the queue's messages instead of consuming them.
 func adaptToPosthouse(source *amqp.Source) {
 	if !slices.Contains(source.Capabilities, "topic") {
 		source.ExpiryPolicy = ""
@@ -324,7 +326,8 @@ type connections struct {
 	wg  sync.WaitGroup
 }
 
-// open starts a connection with one link for r. peer names the other end in errors.
+// open starts a connection with one link for r. The bridge is the link's sender if sends is set, and otherwise the receiver. peer
+// names the other end in errors.
 func (cs *connections) open(nc net.Conn, cfg endpoint.Config, peer string, r *relay, attach amqp.Attach, sends bool) *handler {
 	h := &handler{relay: r, peer: peer, attach: attach, sends: sends, attached: make(chan struct{}), failed: make(chan *failure, 1)}
 	c := endpoint.Client(nc, cfg, h)
@@ -410,7 +413,8 @@ var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a 
 // Opened attaches the link.
 func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	if open.Properties["amqp:connection-establishment-failed"] == true {
-		return // a close with the reason follows
+		// The broker is refusing the connection. Its close frame follows, and gives the reason.
+		return
 	}
 	// Refuse a broker that has this cluster's own ID. The connection to the bridge's own router passes the check, because that
 	// router's open frame has no properties.
@@ -482,7 +486,7 @@ func (h *handler) Detached(l endpoint.Link, d endpoint.Detached) {
 	}
 }
 
-// Ended closes the connection, because the bridge uses only one session.
+// Ended closes the connection when the session ends, because the bridge uses only one session.
 func (h *handler) Ended(s *endpoint.Session, err *amqp.Error) {
 	if err != nil {
 		h.fail(err)

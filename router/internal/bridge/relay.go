@@ -46,7 +46,8 @@ type relay struct {
 	mu     sync.Mutex
 	source *endpoint.Receiver // nil until attached, as is target
 	target *endpoint.Sender
-	// The source may get credit. False while the relay is stopping, or while the rule's address has no receiver.
+	// flowing means that the source may get credit. It is false while the relay is stopping, or while the rule's address has no
+	// receiver.
 	flowing bool
 	credit  int // granted to the source and not yet used
 	// A forwarding rule is draining the source's credit, in order to restart from a refused message (a rewind; see order.go).
@@ -62,7 +63,9 @@ type relay struct {
 
 	notifier notifier
 
-	unsentBytes int // of the queued messages that were never sent
+	// unsentBytes is the size of the queued messages that were never sent, not counting streamed messages. While it exceeds
+	// maxUnsentBytes, the source's session is throttled.
+	unsentBytes int
 	throttled   bool
 
 	pause        time.Duration // the length of the last pause; 0 if the target has accepted a message since
@@ -124,8 +127,8 @@ func (r *relay) hasForeignSource() bool {
 	return r.spec.Direction == model.BrokerIn && r.forwarder == nil
 }
 
-// adjustWindowLocked grows the window by up to n if the window is in use, or shrinks the window if messages wait at the router
-// for a consumer with credit.
+// adjustWindowLocked grows the window by up to n if the relay is using most of the window. With a foreign source, it grows the
+// window only if no message waits at the router for a consumer with credit, and shrinks the window if several messages wait.
 //
 // Except for a forwarding rule, the window starts at one message, for two reasons:
 //   - Giving a message back to a broker may count against the broker's delivery limit, so a relay should prefetch little more
@@ -138,7 +141,8 @@ func (r *relay) adjustWindowLocked(n int) {
 		waiting = r.cfg.Router.Waiting(r.spec)
 	}
 	// The window is in use if the unsettled messages outnumber the unused credit. A forwarding rule's window always counts as in
-	// use, because over a long round trip r.credit still includes credit that the hub has already spent.
+	// use, because over a long round trip r.credit still includes the credit for messages that the source has sent, but that have
+	// not arrived yet.
 	isInUse := r.credit < r.unsettled || r.forwarder != nil
 	switch {
 	case waiting > 1:
@@ -187,21 +191,23 @@ func (r *relay) poll() bool {
 		}
 	}
 	r.advanceLocked(nil)
-	// Unsettled messages can mean a stall, or only slow consumers. With a foreign source, assume slow consumers until the source
-	// has run out of credit.
+	// Decide whether the relay is waiting for the target, in which case r.lastProgress ages toward the state Blocked. Unsettled
+	// messages normally mean that it is waiting. With a foreign source, they may only be with slow consumers, so they count only
+	// once the source has run out of credit too.
 	waiting := r.unsettled > 0 && (!r.hasForeignSource() || r.credit == 0)
 	if !waiting && r.paused == nil && r.target.Credit() > 0 {
 		r.lastProgress = time.Now()
 	}
 	stalled := time.Since(r.lastProgress) > blockedAfter
-	// Record an error for a stall, unless a refusal has already done so. A message that waits for room in a backlog gets no
-	// outcome, and so causes no other error.
+	// An inbound message that waits for room in a full backlog gets no outcome, so nothing would tell the operator why the rule
+	// has stalled. Record an error here, unless a recent refusal or a parked message already explains the stall.
 	unexplained := r.parked == 0 && time.Since(r.lastRefusal) > blockedAfter
 	if stalled && unexplained && r.spec.Rule.Mode == model.BrokerIn {
 		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
 			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
 	}
-	// A forwarding rule counts as retrying between pauses too, so that it stays Blocked.
+	// A forwarding rule counts as retrying for blockedAfter after each refusal, even when no pause is running. Otherwise its
+	// state would switch from Blocked to Active each time that it tries the refused message again.
 	isRetrying := r.paused != nil || (r.forwarder != nil && !unexplained)
 	refusedRepeatedly := isRetrying && r.pause > minPause
 	if r.parked > 0 || refusedRepeatedly || stalled {
@@ -342,7 +348,8 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	for len(r.queue) > 0 && r.sendFirstLocked(b) {
 	}
 	r.finishRewindLocked()
-	// Credit counts messages, so only throttling the session can bound the queued bytes.
+	// Credit limits the number of queued messages, but not their size. To bound the bytes, throttle the source's session while
+	// too many bytes wait for the target.
 	if full := r.unsentBytes > maxUnsentBytes; full != r.throttled {
 		r.throttled = full
 		r.source.Session().Throttle(full)
@@ -404,8 +411,9 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	case err != nil:
 		r.settleLocked(m, amqp.Released{}, b)
 	case !r.hasForeignSource() || m.out.Tap != nil || r.isShortOfMemory():
-		// Free the bytes now that the message is sent. The relay keeps the bytes for a resend only if the source is a foreign
-		// broker, the message is not streamed, and memory is not low.
+		// The message is sent, so free its bytes. The relay keeps the bytes only for a foreign source, so that it can retry a
+		// refused message itself, without using up the broker's delivery limit. Even then it does not keep a streamed message, or
+		// any message while memory is low.
 		m.release()
 	}
 	return true
@@ -533,10 +541,11 @@ func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.recordError(causeLoop, err.Description)
 	switch {
 	case r.spec.Direction == model.BrokerIn:
-		// This is the only copy, so park it. The broker might discard a rejected message, and would resend a released message.
+		// The broker holds the only copy of the message, so park the message by leaving it unsettled. The broker might discard a
+		// rejected message, and would resend a released message.
 		r.parked++
 	case r.spec.Rule.Queue:
-		r.settleLocked(m, amqp.Modified{UndeliverableHere: true}, b) // The message stays available to the queue's other consumers.
+		r.settleLocked(m, amqp.Modified{UndeliverableHere: true}, b) // The queue's other consumers can still get it.
 	default:
 		r.settleLocked(m, amqp.Rejected{Error: err}, b)
 	}

@@ -88,9 +88,9 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 	case transactional && w.transactions.HasBegun(state.TxnID):
 		return true
 	case d.Settled:
-		// The client would not resend a pre-settled publish, so process it, unless it would be the first work of a transaction.
-		// Ignoring that publish is safe, because the transaction then cannot commit, and the client repeats the whole
-		// transaction.
+		// The client would not resend a pre-settled publish, so process it. The exception is a publish that would be the first
+		// work of a transaction. Ignoring that publish is safe, because the transaction then cannot commit, and the client
+		// repeats the whole transaction.
 		return !transactional
 	}
 	w.ignoredPublishes.Add(1)
@@ -100,7 +100,8 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 func (w *connWork) begin() (urgent bool) {
 	w.advance(stageFinishing)
 	// Report the drain to the clients that watch the router's health at the address $quorum, so that they release their
-	// prefetched jobs. This must follow advance, or the released jobs could be sent to the same client again.
+	// prefetched jobs. The connection must already be in stageFinishing, or the store could send the released jobs to the same
+	// client again.
 	for l := range w.links {
 		if link, ok := l.Data.(*quorumLink); ok {
 			link.reportDrain()
@@ -183,7 +184,8 @@ func (w *connWork) hasJobs() bool {
 	if w.transactions.HasRetirements() {
 		return true
 	}
-	// Outstanding replies do not delay an edge, whose clients stay connected and can reply through its next interior router.
+	// A client that has not yet replied to a request is still working on that job. But do not wait for the replies of an edge,
+	// because the edge's clients stay connected to it, and can reply through the edge's next interior router.
 	if !w.isEdge && w.calls.OwesReplies() {
 		return true
 	}

@@ -58,16 +58,18 @@ type durableLink struct {
 	mu       sync.Mutex
 	sub      store.Subscription // nil before subscribe, and after the link has ended
 	attached bool
-	// hasMoved is set if the attached link has had to subscribe again, because the store replaced its queue when the queue was
-	// first bound to an exchange; see joinBoundQueue.
-	hasMoved     bool
-	ended        bool
-	blocked      bool             // the link is about to end because of an oversized message, and sends nothing more
-	name         string           // the subscription's name, once attached
-	address      string           // the subscription's address, if the store has reported it
-	stored       string           // current and former addresses, while messages from before an edit remain
-	shared       bool             // as last reported by the store
-	backlog      uint64           // as last reported by the store
+	// hasMoved is set if the link was attached to a queue, and has had to subscribe again. That happens when the queue is first
+	// bound to an exchange, because the store then replaces the queue with a new one; see joinBoundQueue.
+	hasMoved bool
+	ended    bool
+	blocked  bool   // the link is about to end because of an oversized message, and sends nothing more
+	name     string // the subscription's name, once attached
+	address  string // the subscription's address, if the store has reported it
+	// stored lists the subscription's current and former addresses, as long as the backlog has messages from before an operator's
+	// edit. Otherwise stored is empty. authorizeAddress checks the user's permissions for these addresses.
+	stored       string
+	shared       bool             // the store last reported the subscription as shared
+	backlog      uint64           // the number of messages in the backlog, as last reported by the store
 	backlogSince time.Time        // when the backlog became non-empty
 	delivered    uint64           // the number of calls to Deliver
 	reported     creditReport     // the last call to sub.Credit
@@ -150,7 +152,8 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if hasMoved {
 		d.link.SetFlowProperties(info.Properties, nil) // the move may have changed which consumer is the single active one
 	}
-	// The link has moved here through joinQueue or joinBoundQueue, so the client already has its attach response.
+	// If the link has moved to this queue through joinQueue or joinBoundQueue, the client already has its attach response, so
+	// only mark the link as attached and report its credit.
 	if d.direct != nil || hasMoved {
 		d.mu.Lock()
 		d.attached = !d.ended
@@ -264,7 +267,8 @@ func (d *durableLink) Deliver(m store.Delivery) {
 		case mustWait:
 			d.waiting = append(d.waiting, m)
 		case returned:
-			d.reportCreditLocked() // the store counted this delivery as using credit, so correct it
+			// The store has deducted this delivery from the link's credit, but the delivery was not sent. Report the real credit.
+			d.reportCreditLocked()
 		}
 	}
 	d.mu.Unlock()
@@ -284,8 +288,8 @@ const (
 	returned                     // the message went back to the store, and used no credit
 )
 
-// sendLocked tries to send a message. A pre-settled message is acknowledged only once it is written (see outcome), so that the
-// store keeps any messages that are still queued when the link ends.
+// sendLocked tries to send a message. A pre-settled message is acknowledged to the store only once it is written (see outcome),
+// so that the store keeps any messages that are still queued when the link ends.
 func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if d.blocked || d.isDrainedTo(stageSealed) {
 		return mustWait
@@ -400,8 +404,8 @@ func (d *durableLink) watchCommitLocked(progress bool) {
 	}
 }
 
-// Drained is the store's answer to a flow with the drain flag. limit identifies the credit that was drained. Drained passes the
-// answer to the client, unless the client has since sent a newer flow.
+// Drained is the store's answer to a flow with the drain flag. limit is the creditReport.limit of the report that the store is
+// answering. Drained passes the answer to the client, unless the client has since sent a newer flow.
 //
 // A polling client sends its next drain request as soon as a delivery uses up its credit. If the store's answer to the first
 // request completed the second request, the client would conclude that no message is available.
@@ -473,7 +477,8 @@ func (d *durableLink) carriesJobs() bool {
 	return !d.request.Browse && !endsWithLink
 }
 
-// isDrainedTo reports whether the connection's drain has reached stage, and applies to this link.
+// isDrainedTo reports whether the connection's drain has reached stage. The result is false for a link that carries no jobs,
+// because the drain does not stop such a link's deliveries.
 func (d *durableLink) isDrainedTo(stage drainStage) bool {
 	return d.work.stage.Load() >= stage && d.carriesJobs()
 }
@@ -499,10 +504,12 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	d.mu.Unlock()
 	switch {
 	case reported:
+		// In mode second, the outcome has already gone to the store, when the client first sent it.
 	case o.Lost && (!o.Sent || o.Aborted):
 		releaseUnseen(d.subscription(), h)
 	case o.Lost:
-		// The outcome depends on which side ended the link, so leave it to durableLink.detached, which is called next.
+		// The link has ended with this delivery unsettled. The outcome depends on which side ended the link, so leave the
+		// decision to durableLink.detached, which is called next.
 		d.abandoned.add(h, o.Partial)
 	case wire.IsOutcome(o.State):
 		d.reportOutcome(h, o.State)
@@ -614,7 +621,8 @@ func (d *durableLink) detachedKey() string {
 // subscription's expiry policy, the end of that session or connection starts the subscription's timeout (3.5.6).
 type detachedSubs map[string]detachedSub
 
-// detachedSub is an entry of detachedSubs. The entry keeps the link's memory alive, so the user is still charged for that memory.
+// detachedSub is an entry of detachedSubs. The entry keeps the detached link from being garbage collected, so detachedSubs.add
+// charges payer for the link's size in bytes (memory) until the entry is removed.
 type detachedSub struct {
 	store.Subscription
 	payer  *account.Account

@@ -128,7 +128,9 @@ func (m *Message) Scan(s *amqp.Sections) error {
 // empty. MarkForwarded writes to m, and must be called before StripAnnotations.
 func (m *Message) MarkForwarded(login string) { m.site = &login }
 
-// reservedChanges returns the changes that remove the reserved annotations, except where the sender is allowed to set them.
+// reservedChanges returns the changes that remove the reserved annotations, with two exceptions. A message from a trusted router
+// keeps wire.AnnotationSite. Otherwise, a message from another cluster keeps wire.AnnotationVia, and gets the sender's login, if
+// any, as wire.AnnotationSite (see MarkForwarded).
 func (m *Message) reservedChanges(s *amqp.Sections) []amqp.Change {
 	changes := wire.RemoveReserved(s)
 	switch {
@@ -165,8 +167,8 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 	return err
 }
 
-// KeepUnchanged is called instead of Scan for a message that gets no new head. The whole message counts as the body.
-// KeepUnchanged writes to m.
+// KeepUnchanged makes the whole message count as the body. Call it instead of Scan for a message that gets no new head, such as a
+// marker that the router has built itself. KeepUnchanged writes to m.
 func (m *Message) KeepUnchanged() { m.bodyAt = 0 }
 
 // Unwrap extracts a message in a nonstandard format from the standard message in which an edge has wrapped it. A message without
@@ -202,8 +204,9 @@ func (m *Message) Size() int {
 // Footprint returns how many bytes of memory a copy made with Share keeps in use.
 func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
 
-// Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods that
-// return or cache a head call Charge themselves, except for SplitForStore, Redelivered and WithGap.
+// Charge counts the memory of a newly encoded head against the budget of m's buffer, until that buffer is freed. A head with a
+// capacity of up to 256 bytes is not counted. The methods that return or cache a head call Charge themselves, except for
+// SplitForStore, Redelivered and WithGap.
 func (m *Message) Charge(head []byte) {
 	const small = 256
 	if cap(head) > small {

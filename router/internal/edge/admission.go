@@ -183,8 +183,9 @@ func (u *Uplink) Admit(address string) store.Admission {
 	return store.Admission{Kind: store.Direct, Partitioned: true, Err: errDisconnected}
 }
 
-// AdmitQueue passes the message to the interior router, which creates the queue or refuses the message. Local clients get no
-// copies, so no status is needed first. Without an interior router, the message waits and is then rejected.
+// AdmitQueue admits a message that needs a queue at its address. The message is passed to the interior router, which creates the
+// queue or refuses the message. Local clients get no copies, so the edge need not wait for the address's status first. Without an
+// interior router, the message waits and is then rejected.
 func (u *Uplink) AdmitQueue(r store.QueueRequest) store.Admission {
 	switch a := u.conn.Load(); {
 	case a != nil && !a.quiescing.Load():
@@ -259,9 +260,9 @@ func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	return u.interest[address]
 }
 
-// holdsUnsent reports whether a disconnected edge lets the unsent messages of an address keep waiting for an interior router, if
-// they ask for that with store.WaitForRecovery. The messages cannot wait if local clients may have copies, or if the policy says
-// to reject them.
+// holdsUnsent reports whether a disconnected edge lets an address's messages with store.WaitForRecovery, if they were never sent,
+// keep waiting for an interior router until requestTimeout, instead of giving them their timeoutResult at once. The messages
+// cannot wait if local clients may have copies, or if the policy says isolated: refuse.
 func (u *Uplink) holdsUnsent(address string) bool {
 	return !u.hasLocalReceivers(address) && !u.rejectsIsolated(address)
 }
@@ -275,8 +276,8 @@ type timeoutResult struct {
 	mustBeCounted bool
 }
 
-// timeoutResults returns the result for messages that an interior router may have received (ifSent), and for messages that were
-// never sent (ifUnsent).
+// timeoutResults returns the results for publishes to address that have waited too long for an interior router. ifSent is for
+// messages that an interior router may have received, and ifUnsent for messages that were never sent.
 func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUnsent timeoutResult) {
 	needsInterior := u.NeedsInterior(address)
 	// A message that was sent may have been delivered, so it must be neither rejected nor released.
@@ -352,7 +353,7 @@ func (u *Uplink) Pressure(string) store.Pressure { return store.Pressure{} }
 // OnPressure implements store.Store.
 func (u *Uplink) OnPressure(func()) {}
 
-// WatchPattern implements store.Store. An edge stores nothing.
+// WatchPattern implements store.Store. An edge stores no queues or durable subscriptions, so none overlaps the pattern.
 func (u *Uplink) WatchPattern(string, []string) func() bool { return func() bool { return false } }
 
 // Unrouted implements store.Store from the policies.

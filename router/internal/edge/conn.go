@@ -24,7 +24,7 @@ type uplinkConn struct {
 	address string
 	index   int // in Options.Uplinks
 	conn    *endpoint.Conn
-	ready   chan struct{}   // closed when the handshake is complete
+	ready   chan struct{}   // closed when the first policies have arrived, which completes the handshake
 	done    chan struct{}   // closed when the connection has ended
 	leave   syncutil.Signal // notified when the interior router asks the edge to leave
 	// The edge is about to switch routers, and has withdrawn the subscriptions' credit; see finishDeliveries.
@@ -33,7 +33,7 @@ type uplinkConn struct {
 	closed        atomic.Bool
 	aborted       atomic.Bool       // the edge abandoned the handshake
 	session       *endpoint.Session // shared by all links that do not need a separate session
-	name          string            // of the interior router
+	name          string            // the interior router's node name
 	view          atomic.Pointer[wire.NetworkView]
 	partitionedAt atomic.Int64 // When the interior router lost its quorum, in Unix milliseconds; 0 while the router has a quorum.
 	// The last ToEdge.DuplicateAt, which warns of another edge with this edge's name. Only the reader goroutine uses the field.
@@ -121,7 +121,8 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 			}
 			uc.mu.Unlock()
 		} else {
-			// Disable streaming. A control message with many users is large, but must be decoded in one piece.
+			// Have the endpoint deliver each message whole, instead of as an endpoint.Stream. A control message that lists many
+			// users is large, but must be decoded in one piece.
 			l.(*endpoint.Receiver).SetStreamThreshold(0)
 		}
 	case *uplinkPublisher:
@@ -207,16 +208,17 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	}
 	for address, status := range msg.Queues {
 		if status.Queue && u.partition.status(address).refusal != nil {
-			// The queue exists, so a cached refusal may be about an earlier queue that was removed. Forget the refusal now,
-			// because the new status may arrive only later.
+			// The address is a queue, but its cached status says that publishes are refused. That refusal may date from the
+			// removal of an earlier queue at this address. Invalidate the status now, so that publishes are not rejected until
+			// the new status arrives.
 			u.partition.invalidate(address)
 		}
 		u.queues.complete(address, status)
 		if status.Queue {
 			u.onQueue(address)
 		} else if status.Refusal != nil {
-			// The queue could not be created for one user. Send the requests of other users, which queueLookups.complete has
-			// queued again.
+			// The interior router refused to create the queue for one user, but other users may still have quota.
+			// queueLookups.complete has marked their lookups for this address as unsent again, so send them.
 			u.flush(nil)
 		}
 	}
@@ -328,7 +330,8 @@ func (uc *uplinkConn) Drained(r *endpoint.Receiver) {
 // StreamEnded handles the end of a large message.
 func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*subscription); ok {
-		// deliver sets the stream's data only if it passes the first part of the message to the client.
+		// An incomplete message was aborted. given tells whether the client already has the first part of the message: only then
+		// has subscription.deliver stored a DeliveryRef as the stream's data.
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
 		}

@@ -55,7 +55,8 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 		case <-a.done:
 			return nil
 		case <-leave:
-			// Any router is acceptable now. The current router will not be chosen, because it refuses new connections.
+			// The current router has asked the edge to leave, so search more often, and among all uplinks instead of only the
+			// better ones. The current router will not be chosen again, because it refuses new connections.
 			interval = 100 * time.Millisecond
 			leave = nil
 		case <-time.After(interval/2 + rand.N(interval)):
@@ -70,7 +71,7 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 			u.wg.Go(func() {
 				select {
 				case <-a.done:
-					stop() // Cancel this search, because Run will search among all uplinks.
+					stop() // The active connection has ended. Cancel this search, because Run will search among all uplinks.
 				case <-search.Done():
 				}
 			})
@@ -99,7 +100,7 @@ const maxFinishTimeout = wire.DuplicateNameTimeout * 2 / 3
 func (u *Uplink) finishDeliveries(a *uplinkConn) {
 	a.finishing.Store(true)
 	_, subs, _ := u.snapshot()
-	// With finishing set, creditLocked withdraws the credit.
+	// Stop new deliveries: now that a.finishing is set, creditLocked withdraws each subscription's credit.
 	for _, sub := range subs {
 		sub.mu.Lock()
 		sub.creditLocked()
@@ -181,8 +182,8 @@ func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 	return all
 }
 
-// dialAny returns a connection to the first candidate that becomes ready, or nil. The first context bounds the connection's life,
-// and the second only the dialing.
+// dialAny returns a connection to the first candidate that becomes ready, or nil. ctx bounds the life of that connection, whereas
+// search bounds only the dialing and the handshake.
 func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *uplinkConn {
 	search, stop := context.WithCancel(search)
 	defer stop()
@@ -284,9 +285,10 @@ func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 	}
 }
 
-// logFailure logs a failed attempt to connect to address, unless that would repeat the previous failure. kind is the reason with
-// which the connection was closed, or "" for a network error. Network errors vary in text, so they are logged only as an
-// address's first failure.
+// logFailure logs a failed attempt to connect to address, but avoids repeating itself on every retry. kind is the reason with
+// which the connection was closed, or "" for a network error. The first failure since the last successful connection is logged. A
+// later failure is logged only if it has a reason that differs from the previous kind. Later network errors are not logged,
+// because their text varies, so a repeat cannot be recognized.
 func (u *Uplink) logFailure(address, kind string, err error) {
 	u.mu.Lock()
 	before, failedBefore := u.failures[address]

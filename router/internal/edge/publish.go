@@ -47,8 +47,11 @@ type uplinkPublisher struct {
 	lastProgress time.Time                   // time of the last attach or outcome
 	lostAt       time.Time                   // when the last link ended
 	retryAt      time.Time                   // earliest next attach, after the interior router detached the link
-	needsStatus  bool                        // publishes wait for the address's status
-	// Local clients have links to this temporary address of another router, so the link stays attached even without messages.
+	// needsStatus is set by RequestStatus when publishes wait for the address's status. The publisher then needs a link even
+	// without messages, because attaching the link is what requests the status.
+	needsStatus bool
+	// pinned keeps the link attached even without messages. It is set if the address is a temporary address of another router,
+	// and local clients have links to that address.
 	pinned bool
 	closed bool // closed as idle; a new publisher may take over the key
 }
@@ -101,7 +104,7 @@ type pendingPublish struct {
 	// Guarded by uplinkPublisher.mu.
 	sent      bool // the message was sent on a link that was then lost
 	completed bool
-	ref       endpoint.SendRef // on the current link
+	ref       endpoint.SendRef // identifies the message's delivery on the current link, for forgetLocked
 	abandoned delivery.Abandonment
 
 	tag            [wire.PublishTagSize]byte
@@ -240,14 +243,16 @@ func (u *Uplink) RequestStatus(address string) {
 func (up *uplinkPublisher) busyLocked() bool {
 	if up.needsStatus {
 		a := up.uplink.conn.Load()
-		// If the connection is lost, stop needing the status. Waiting publishes request it again on the next connection.
+		// The status is no longer needed once it has arrived on the current connection, or if there is no connection. In the
+		// latter case, the waiting publishes request the status again on the next connection.
 		up.needsStatus = a != nil && up.uplink.partition.status(up.address).conn != a.number
 	}
 	return up.needsStatus || up.pinned || up.queue.Len() > 0
 }
 
-// attachSuccessor attaches the publisher that has replaced a closed publisher. The successor reuses the link name, so it had to
-// wait until the old link was detached.
+// attachSuccessor is called when the link of the publisher before has been detached. If that publisher was closed as idle, a new
+// publisher may have taken over its key meanwhile. The new publisher uses the same link name, and so had to wait for this detach.
+// attachSuccessor attaches the new publisher, if there is one.
 func (u *Uplink) attachSuccessor(before *uplinkPublisher) {
 	u.mu.Lock()
 	up := u.publishers[before.publisherKey]
@@ -349,7 +354,8 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	var err error
 	p.ref, err = up.link.Send(&out, b)
 	out.Message.Release()
-	// Send never fails for size, because Payload has at most delivery.MaxInline bytes, and routers accept more from each other.
+	// After an error, the message stays queued and is tried again. An oversized message cannot block the queue that way, because
+	// Payload has at most delivery.MaxInline bytes, and routers accept more than that from each other.
 	return err == nil
 }
 
@@ -505,8 +511,9 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.rejectLocked(up.pendingLocked(func(*pendingPublish) bool { return true }), refusal)
 }
 
-// rejectLocked fails messages with result. A message that was sent on an earlier link may have been delivered or stored, so it
-// gets the ifSent result of timeoutResults instead.
+// rejectLocked fails messages with result. The exception is a message that was sent on an earlier link: it may have been
+// delivered or stored, so it must not be rejected. Such a message gets the same result as a sent message that has timed out (see
+// Uplink.timeoutResults).
 func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Result) {
 	var sent, others []*pendingPublish
 	for _, p := range all {
@@ -541,14 +548,14 @@ func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Dura
 	return usual
 }
 
-// tick applies the timeouts, and closes the publisher if it has been idle for the given time. blocked means that publishes to the
-// address are waiting for Uplink.Admit.
+// tick applies the timeouts, and closes the publisher if it has been unused for the duration idle. disconnected means that the
+// edge has had no connection for disconnectTimeout. blocked means that publishes to the address are waiting for Uplink.Admit.
 func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
 	holdsUnsent := disconnected && up.uplink.holdsUnsent(up.address) // takes other locks, so call it before locking up.mu
 	up.mu.Lock()
 	defer up.mu.Unlock()
-	// Without a link, a cached refusal goes out of date, so forget it. Keep it while publishes wait for admission, so that Admit
-	// can reject them.
+	// Without a link, the edge is not told when the address's status changes, so forget the cached status, which may be a
+	// refusal. But keep the status while publishes wait for admission, because Admit needs the refusal to reject those publishes.
 	if up.link == nil && up.conn == nil && !blocked {
 		up.invalidateStatus() // the interior router may accept the link by now
 	}
@@ -589,7 +596,9 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 	up.rejectLocked(late, up.uplink.noCreditResult(up.address))
 }
 
-// expireLocked fails the messages that have waited too long for a link.
+// expireLocked fails the messages that have waited too long for a link. While the edge is disconnected, some messages get their
+// result without waiting for requestTimeout (timeoutResult.appliesImmediately). If holdsUnsent is set, unsent messages with
+// store.WaitForRecovery are exempt from that, and wait for the full timeout.
 func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent bool) {
 	ifSent, ifUnsent := up.uplink.timeoutResults(up.address, disconnected)
 	// A message is late only if both its publish and the loss of the link are more than requestTimeout ago. An old message thus
@@ -640,7 +649,8 @@ func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delive
 	}
 }
 
-// forgetLocked settles an abandoned message on the link to the interior router.
+// forgetLocked settles an abandoned message on the link to the interior router, so that no outcome will be reported for the
+// message. It returns false if the delivery is already settled or lost.
 func (up *uplinkPublisher) forgetLocked(p *pendingPublish) bool {
 	var state amqp.DeliveryState
 	if p.abandoned == delivery.Canceled {

@@ -32,18 +32,21 @@ type subscription struct {
 	conn       *uplinkConn        // the link's connection, set when the attach is sent; may be nil
 	link       *endpoint.Receiver // nil until attached
 	unanswered *endpoint.Receiver // the link while the attach response is outstanding
-	// The store's name for a link from which the next attach may take over the subscription. That is normally this client's own
-	// link from before a failover.
+	// The interior router refuses an attach that would displace another link, unless the attach names that link. earlierLink is
+	// the name to send. It normally comes from the last attach response, so that after a failover the client displaces its own
+	// old link. confirmTakeover can also set it from a refusal.
 	earlierLink string
 	attached    bool // consumer.Attached has been called
 	shared      bool // the interior router has reported that the subscription is shared
-	// Another local link wants to take over the subscription, which must wait for the first attach response; see handleTakeover.
+	// Another local link wants to take over the subscription, but this link has no attach response yet. The decision waits for
+	// that response, because both links can stay if the subscription turns out to be shared; see handleTakeover.
 	takeoverPending bool
 	delivered       uint64 // deliveries passed to the client
 	allowed         uint64 // sub.delivered may grow to this value, given the client's credit
 	drain           bool
 	received        uint64 // deliveries processed on this link, including any still arriving
-	// The value of sub.allowed when the client last gave credit. A drain lowers sub.allowed, but not this field.
+	// The value of sub.allowed when the client last gave credit. It is passed to consumer.Drained, to identify the Credit call
+	// that is being answered. A drain lowers sub.allowed, but not this field.
 	requested    uint64
 	drainPending bool                           // the drain completes once the arrived deliveries are processed
 	open         map[store.Handle]*openDelivery // deliveries without an outcome, or with an uncommitted outcome
@@ -52,7 +55,8 @@ type subscription struct {
 	ending       *store.DetachInfo // set once the client's link has ended
 	done         func(*amqp.Error)
 	endedAt      time.Time
-	// The end of the client's session or connection, to be reported to the interior router after the link has been detached.
+	// parentEnded is set if the client's session or connection has ended. The edge reports that to the interior router only after
+	// the link has been detached.
 	parentEnded store.EndEvent
 	closed      bool
 }
@@ -192,8 +196,9 @@ func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
 	sub.creditLocked()
 }
 
-// creditLocked passes the client's credit and drain request on to the link to the interior router. Drained is called on a new
-// goroutine, because store.Consumer forbids calls from within a Subscription method such as Credit.
+// creditLocked passes the client's credit and drain request on to the link to the interior router. If the drain can complete at
+// once, creditLocked calls consumer.Drained on a new goroutine, because store.Consumer forbids calls from within a Subscription
+// method such as Credit.
 func (sub *subscription) creditLocked() {
 	if sub.attached && sub.link == nil && sub.drain { // nothing can arrive without a link
 		sub.allowed = sub.delivered
@@ -232,7 +237,9 @@ func (sub *subscription) drained() {
 	sub.mu.Lock()
 	if sub.unwritten.paused.Load() && sub.allowed > sub.delivered {
 		sub.mu.Unlock()
-		return // the credit was withdrawn, not used up; the drain continues after the pause
+		// The client reads too slowly, so creditLocked has withdrawn the link's credit. The client's own credit is not used up,
+		// and the drain continues after the pause.
+		return
 	}
 	hasNewCredit := sub.link != nil && sub.link.Credit() > 0
 	if hasNewCredit {
@@ -305,7 +312,8 @@ func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	if given {
-		// The link does not count aborted deliveries, so keep sub.received in step.
+		// deliver has counted the message in sub.received, but sub.link.Deliveries omits aborted deliveries. Undo the count,
+		// because creditLocked subtracts one counter from the other.
 		sub.received--
 	}
 	if h, ok := sub.refs[ref]; ok {
@@ -357,7 +365,8 @@ func (sub *subscription) Extend(h store.Handle) {
 	case d != nil:
 		sub.link.Settle(d.ref, amqp.Received{}, nil)
 	default:
-		// The current link does not know the delivery, so report in a flow that the client is still making progress.
+		// The delivery is no longer open, for example because it came over an earlier link, so no disposition can refer to it.
+		// Tell the interior router in a flow frame instead that the client is still making progress.
 		sub.link.SetFlowProperties(map[amqp.Symbol]any{wire.PropEdgeLateOutcome: true}, nil)
 	}
 }

@@ -68,8 +68,8 @@ func (sub *subscription) noteSharing(properties map[amqp.Symbol]any) {
 	sub.shared = sub.shared || properties[wire.PropShared] == true
 }
 
-// handleTakeover ends sub because another local link has taken over the subscription, unless the two links can share the
-// subscription.
+// handleTakeover is called when a newer local link has replaced sub as the holder. It ends sub with amqp:link:stolen, unless the
+// subscription is shared, or may still turn out to be shared.
 func (sub *subscription) handleTakeover() {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed
@@ -93,8 +93,8 @@ func (sub *subscription) handleTakeover() {
 	}()
 }
 
-// resolveTakeover resolves a pending takeover after the attach response. If the subscription is exclusive, sub ends. If the
-// subscription is shared, the successors attach alongside sub.
+// resolveTakeover makes the decision that handleTakeover postponed, now that sub's attach response has arrived. If the
+// subscription is exclusive, sub ends. If the subscription is shared, the newer links that waited for sub attach alongside it.
 func (sub *subscription) resolveTakeover() {
 	sub.handleTakeover()
 	u := sub.uplink
@@ -109,7 +109,8 @@ func (sub *subscription) resolveTakeover() {
 	}
 }
 
-// awaitsPrevious reports whether any exclusive predecessor has not ended yet. Predecessors can end in any order.
+// awaitsPrevious reports whether sub must delay its attach, because a predecessor has neither ended nor learned that the
+// subscription is shared. Predecessors can end in any order, so it follows the chain past those that have ended.
 func (sub *subscription) awaitsPrevious() bool {
 	sub.mu.Lock()
 	before := sub.previous
@@ -122,7 +123,7 @@ func (sub *subscription) awaitsPrevious() bool {
 		if precedes {
 			return true
 		}
-		// Unlink the predecessor that has ended, so that the chain does not grow with each takeover.
+		// This predecessor has ended or is shared. Unlink it, so that the chain does not grow with each takeover.
 		before = next
 		sub.mu.Lock()
 		sub.previous = before
@@ -157,10 +158,10 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.done = done
 	sub.endedAt = time.Now()
 	link := sub.link
-	// The interior router may not have answered the edge's attach yet (sub.unanswered). Normally, detach at once anyway, so that
-	// the attach cannot take over the subscription after the client has left. The exception is a close that may delete a
-	// subscription that is shared or that the client has used. Such a deletion needs a fully attached link, so wait for the
-	// answer.
+	// If the interior router has not answered the edge's attach yet, sub.link is nil and the link is in sub.unanswered. Normally,
+	// detach that link at once, so that the attach cannot take over the subscription after the client has left. The exception is
+	// a close that may delete the subscription, if the subscription is shared or the client's link was already attached (the edge
+	// is reattaching). Such a deletion needs a fully attached link, so wait for the answer.
 	needsAttachedLink := (sub.request.Shared || sub.attached) && !sub.nothingToReportLocked()
 	if link == nil && !needsAttachedLink {
 		link = sub.unanswered
@@ -177,8 +178,8 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	}
 }
 
-// nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
-// router.
+// nothingToReportLocked reports whether sub, whose client has ended its link, can end without telling an interior router. That
+// matters when the edge has no link on which to send the detach. sub.ending must not be nil.
 func (sub *subscription) nothingToReportLocked() bool {
 	// Only a deliberate close that deletes the subscription must be reported, because only an interior router can perform the
 	// deletion. If the client's link ends in any other way, the interior router infers that from the lost connection.
@@ -251,7 +252,9 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	clear(sub.refs)
 	var answered, revoked []store.Handle
 	for h, o := range sub.open {
-		// The store redelivers the message, unless the client's outcome reached the interior router in time.
+		// Sort the open deliveries. If the edge has sent the client's outcome (o.decided), the outcome may or may not have
+		// reached the interior router, so the delivery is reported as unconfirmed. Without an outcome, the store redelivers the
+		// message.
 		if o.decided {
 			answered = append(answered, h)
 		} else {
@@ -324,8 +327,8 @@ func (sub *subscription) end(d endpoint.Detached) {
 	switch {
 	// done is set if Detach was called, because the client ended the link or another local link stole the subscription.
 	case done != nil && isAddressGone(err):
-		// The subscription is gone, so the close has succeeded. An earlier attempt deleted the subscription, but its response was
-		// lost.
+		// The interior router no longer has the subscription, so report the close as successful. That happens if an earlier
+		// attempt to close deleted the subscription, but its response was lost.
 		done(nil)
 	case done != nil:
 		done(err)

@@ -74,11 +74,13 @@ type Uplink struct {
 	number   atomic.Uint64              // sequence number of the last publish
 	connSeq  atomic.Uint64
 	// For each user, the bytes that wait to be written to that user's receivers.
-	unwritten   account.Registry[*endpoint.Budget, atomic.Int64]
-	partition   partitionState
-	state       State
-	anycast     *localAnycast
-	hasPolicies atomic.Bool // the policies come from the cluster, but may be outdated
+	unwritten account.Registry[*endpoint.Budget, atomic.Int64]
+	partition partitionState
+	state     State
+	anycast   *localAnycast
+	// hasPolicies is false if the edge found no persisted policies at its start (see SetState), and no interior router with a
+	// quorum has sent any since. Uplink.policies is then nil, or came from a router without a quorum.
+	hasPolicies atomic.Bool
 	received    atomic.Bool // an interior router with a quorum has sent policies since the edge started
 	queues      queueLookups
 	wg          sync.WaitGroup // goroutines of connections and dials
@@ -91,13 +93,16 @@ type Uplink struct {
 	interest        map[string]bool   // the addresses that local clients receive from
 	interestUpdates map[string]bool   // changes to Uplink.interest that are not sent yet
 	failures        map[string]string // the last kind of failure by uplink address; see logFailure
-	endedUpdates    map[wire.Digest]store.EndEvent
-	deletedUpdates  map[string]map[string]bool // The deletions of temporary addresses that are not reported yet, by uplinkConn.key.
-	publishers      map[publisherKey]*uplinkPublisher
-	large           map[*largePublish]struct{}
-	subs            map[*subscription]struct{}
-	holders         map[wire.Digest]*subscription // the newest link on each durable subscription
-	links           uint64                        // counts links, for unique names
+	// endedUpdates holds the unsent reports that a subscriber's session or connection has ended; see sendEnded.
+	endedUpdates map[wire.Digest]store.EndEvent
+	// deletedUpdates holds the edge's temporary addresses whose deletion is not reported yet. There is one set for each open
+	// connection, by uplinkConn.key.
+	deletedUpdates map[string]map[string]bool
+	publishers     map[publisherKey]*uplinkPublisher
+	large          map[*largePublish]struct{}
+	subs           map[*subscription]struct{}
+	holders        map[wire.Digest]*subscription // the newest link on each durable subscription
+	links          uint64                        // counts links, for unique names
 }
 
 // New returns an uplink that is disconnected until Run is called.
@@ -225,7 +230,8 @@ func (u *Uplink) SetInterest(name string, clients uint64) {
 	u.flush(nil)
 }
 
-// flush sends the pending control updates while the link has credit.
+// flush sends the pending queue lookups, interestUpdates, endedUpdates and deletedUpdates on the active connection, while the
+// control link has credit.
 func (u *Uplink) flush(b *endpoint.Batch) {
 	a := u.conn.Load()
 	if a == nil {
@@ -239,7 +245,7 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates), Ended: wire.Chunk(u.endedUpdates),
 			Deleted: wire.Chunk(gone)}
 		if !a.sendControl(&c, b) {
-			// uplinkConn.Credit calls flush again.
+			// Keep the remaining updates. uplinkConn.Credit calls flush again when the link gets credit.
 			return
 		}
 		wire.DeleteChunk(u.interestUpdates, c.Interest)
@@ -305,7 +311,7 @@ func (u *Uplink) Drain() {
 		u.mu.Lock()
 		busy := len(subs) > 0 || len(large) > 0 || len(u.endedUpdates) > 0
 		u.mu.Unlock()
-		// Publishes may still wait for admission, because a presettled message is kept after its client has left.
+		// A presettled message that waits for admission is kept after its client has left, so wait for such messages too.
 		busy = busy || u.fwd.Publishers.BlockedRoutes() > 0
 		for _, up := range publishers {
 			up.mu.Lock()

@@ -46,14 +46,14 @@ type Conn struct {
 	statusUpdates   map[string]wire.AddressStatus // unsent ToEdge.Addresses
 	linkedUpdates   map[string]bool               // unsent ToEdge.Linked
 	partitioned     bool                          // this router has no quorum
-	partitionedSent bool
-	published       map[string]*publishedAddress
+	partitionedSent bool                          // the value of partitioned that was last sent
+	published       map[string]*publishedAddress  // the addresses that the edge publishes to
 	packets         wire.PacketQueue
 
 	queueUpdates map[string]wire.QueueStatus // unsent ToEdge.Queues
 
 	duplicateSince time.Time // when another router was first seen to have an edge with this name
-	duplicateAt    string    // the names of such routers; set after wire.DuplicateNameTimeout
+	duplicateAt    string    // the names of such routers, once the duplicate has lasted for wire.DuplicateNameTimeout
 	duplicateSent  string    // the last duplicateAt sent
 
 	allowanceSent int64 // the last Server.allowance (a per-user limit on subscribed addresses) sent
@@ -62,8 +62,9 @@ type Conn struct {
 	interest   map[string]bool // the addresses that the edge's clients receive from
 	stopped    bool            // the edge gets no more direct messages
 
-	// detached holds the subscriptions whose link has ended, so that they can be told when the edge reports the end of the
-	// client's session or connection (Subscription.ParentEnded). Owned by the reader goroutine.
+	// detached holds the subscriptions whose link has ended. The edge may later report that the client's session or connection
+	// has ended too, which can start the subscription's expiry. handleControl then calls Subscription.ParentEnded. Owned by the
+	// reader goroutine.
 	detached map[wire.Digest]store.Subscription
 
 	memory int64                  // the edge's message memory in bytes; 0 if unknown
@@ -132,7 +133,8 @@ func (ec *Conn) Attached(l endpoint.Link) {
 	if _, receives := l.(*endpoint.Sender); !ec.registered {
 		ec.attachStandard(l)
 	} else if _, identified := l.Remote().Properties[wire.PropEdgeOwner]; receives && !identified {
-		// The edge omits the properties that identify its client if they do not fit into the attach frame.
+		// The edge attaches this link for a receiving client, but has not said who the client is. The edge omits those properties
+		// if they do not fit into the attach frame.
 		l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall,
 			"the subscriber cannot be identified: the link's properties, source and unsettled deliveries exceed the frame size"))
 	} else {
@@ -262,7 +264,8 @@ func (ec *Conn) stopCopies() {
 	ec.out.Close()
 }
 
-// Closed unregisters the edge. The edge's detached subscriptions start to expire after reattachTimeout.
+// Closed unregisters the edge. The edge can no longer report the end of its clients' connections, so after reattachTimeout Closed
+// reports that event to the subscriptions in ec.detached, which can start their expiry.
 func (ec *Conn) Closed(c *endpoint.Conn, err error) {
 	ec.stopCopies()
 	ec.mu.Lock()
@@ -365,8 +368,9 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt,
 			InterestAllowance: ec.server.allowance.Load()}
 		if ec.partitioned {
-			// Zero would tell the edge that the partition is over, so send at least 1. Only Server.pollStore may announce the
-			// end, because it also resends the policies.
+			// The quorum may have returned since Server.pollStore set ec.partitioned, and the store then returns 0, which would
+			// tell the edge that the partition is over. Send at least 1, because only pollStore may announce the end: it also
+			// resends the policies, which an edge does not trust while this router is partitioned.
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
 		if ec.policiesDirty {

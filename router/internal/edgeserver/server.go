@@ -99,14 +99,15 @@ func (srv *Server) Tick(now time.Time) {
 // shareAllowance sends the edges the current allowance, if it has changed. The allowance limits the bytes of subscribed addresses
 // ("interest") that one user may hold at an edge. It applies only when the network's total interest is near its bound.
 //
-// shareAllowance is called by Tick, and whenever an edge's interest changes, so that a new limit takes effect at once. While a
-// limit is in force, only Tick's call counts. Otherwise a client could cause a broadcast to all edges with each attach.
+// shareAllowance is called by Tick, and also whenever an edge's interest changes, so that the edges learn at once when a limit
+// comes into force. While a limit is already in force, a call without isTick does nothing. Otherwise a client could cause a
+// broadcast to all edges with each attach.
 func (srv *Server) shareAllowance(isTick bool) {
 	if !isTick && srv.allowance.Load() > 0 {
 		return
 	}
 	if allowance := srv.fwd.Table.InterestAllowance(); srv.allowance.Swap(allowance) != allowance {
-		srv.broadcast(func(*Conn) {})
+		srv.broadcast(func(*Conn) {}) // No flag is needed, because Conn.flushLocked sees that the allowance has changed.
 	}
 }
 
@@ -138,8 +139,8 @@ func (srv *Server) Refuse(ctx context.Context, nc net.Conn, h endpoint.Handler) 
 	srv.local.Logger.Debug("edge connection refused", "remote", nc.RemoteAddr().String(), "error", err)
 }
 
-// reattachTimeout is how long a disconnected edge has to reattach its durable subscriptions at another router before the
-// subscriptions start to expire.
+// reattachTimeout is how long an edge that has lost its connection has to attach its clients' durable subscriptions again, at any
+// router. After that, Conn.Closed tells the store that the subscriptions' connection has closed, which can start their expiry.
 const reattachTimeout = 30 * time.Second
 
 // leaveTimeout is how long an edge has to collect pending outcomes and disconnect when this router stops.
@@ -185,7 +186,8 @@ func (srv *Server) SetTemporaryLinked(edge, address string, linked bool) bool {
 	return ec != nil
 }
 
-// NotifyQueue notifies an edge router that address is a queue.
+// NotifyQueue tells an edge that address, from which the edge's clients receive direct messages, has become a queue. It does
+// nothing if the edge is not attached to this router.
 func (srv *Server) NotifyQueue(edge, address string) {
 	if ec := srv.find(edge); ec != nil {
 		ec.sendQueueStatus(address, wire.QueueStatus{Queue: true})
@@ -193,8 +195,9 @@ func (srv *Server) NotifyQueue(edge, address string) {
 }
 
 // pollStore tells the edges whether this router has a quorum. It also refreshes the status (stored, direct or rejected) of the
-// addresses that the edges publish to. A status is normally refreshed when a message arrives. But an edge sends no messages to an
-// address that is rejected or still has no status, so those addresses are polled.
+// addresses that the edges publish to. A status is normally refreshed when a message for the address arrives from the edge. But
+// an edge sends no messages to an address that is rejected or still has no status, so pollStore asks the store about those
+// addresses.
 func (srv *Server) pollStore() {
 	partitioned := srv.store.PartitionedFor() > 0
 	for _, ec := range srv.list() {

@@ -10,9 +10,9 @@ import (
 // Config identifies the router that a Mesh belongs to.
 type Config struct {
 	Router string // this router's name, unique in the network
-	// Incarnation distinguishes this start of the router from earlier starts, and should increase each time. Otherwise the other
-	// routers ignore this router's state as outdated, until this router learns from a neighbor which version they remember, and
-	// exceeds it (handleOwnState).
+	// Incarnation distinguishes this start of the router from earlier starts, and should increase each time. If it does not, the
+	// other routers at first ignore this router's state as outdated. The router recovers when a neighbor sends it the state that
+	// the network remembers, by flooding a higher version (handleOwnState).
 	Incarnation uint64
 }
 
@@ -64,7 +64,9 @@ type link struct {
 type router struct {
 	state    State
 	interest interestSet
-	reported bool      // the caller has been given this interest in Changes, and no withdrawal since
+	// reported is true while the interest is in effect for the Mesh's caller: reportInterest has added the whole set to Changes,
+	// and has not withdrawn it since.
+	reported bool
 	lost     time.Time // when the router became unreachable; zero while reachable
 }
 
@@ -78,7 +80,7 @@ type Send struct {
 type Changes struct {
 	Table     bool       // paths have changed
 	Interest  []Interest // changes to the interest of routers that are, or recently were, reachable
-	Conflicts []string   // neighbors that report another router with this router's name
+	Conflicts []string   // neighbors that have this router's name, or that report another router with it
 
 	Forgotten []string // routers removed after ForgetAfter
 }
@@ -253,7 +255,8 @@ func (m *Mesh) sendWithheld(l Link) {
 			states.States = append(states.States, r.state)
 		}
 		if has.Version.Incarnation != r.state.Version.Incarnation {
-			// Sequence numbers are comparable only within one incarnation.
+			// The neighbor's InterestSeq belongs to another incarnation of the router, and is not comparable with r.interest.seq.
+			// Send the whole interest.
 			has.InterestSeq = 0
 		}
 		if has.InterestSeq < r.interest.seq {
@@ -374,8 +377,8 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 		return // only Set changes this router's own interest
 	}
 	if r == nil || r.state.Version.Incarnation < w.Incarnation {
-		// The router's current state has not arrived yet, so drop the update. The response to this router's next Hello brings
-		// both.
+		// The update is from a router or an incarnation whose state has not arrived yet, so drop the update. The neighbor sends
+		// the state and the update in response to this router's next Hello.
 		return
 	}
 	if r.state.Version.Incarnation > w.Incarnation || w.Seq <= r.interest.seq {
@@ -391,7 +394,8 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 		return
 	}
 	r.interest.apply(w, func(address string, value uint64) {
-		// If r.reported is false, reportInterest reports the whole set when the router becomes reachable.
+		// Report single changes only if the caller already has the router's interest. Otherwise reportInterest reports the whole
+		// set, including this change, when the router becomes reachable.
 		if r.reported {
 			m.changes.Interest = append(m.changes.Interest, Interest{Router: w.Router, Address: address, Value: value})
 		}

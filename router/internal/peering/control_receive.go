@@ -79,8 +79,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 func (p *peer) handleTemporaries(c *control) {
 	t := p.peers.fwd.Temporaries
 	if c.Full {
-		// The peer is about to report again all its links to this router's temporary addresses. Mark the known links as stale, so
-		// that any link that is not reported expires.
+		// With a new full state, the peer reports again which of this router's temporary addresses have links at the peer. Mark
+		// the links that are known so far as stale, so that those that the peer does not report again expire.
 		t.MarkStale(p.name, time.Now())
 	}
 	for name, linked := range c.Linked {
@@ -108,7 +108,8 @@ func (p *peer) handleAnycast(c *control) {
 		}
 	}
 	for name, copies := range c.CreditGrants {
-		// Credit is of no use without an outbound connection to send on.
+		// The peer's credit allows this router to send copies on p.direct, the link of the outbound connection. Ignore the credit
+		// if there is no such link.
 		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && direct != nil && grant.AllowsAddress(name) {
 			x.HandleGrant(direct, copies)
 		}
@@ -196,8 +197,9 @@ func (p *peer) unblock(in *inbound) {
 	}
 }
 
-// removeInbound stops later connections from waiting for this one. After a handover, the connection stays open, and the peer may
-// still attach a link for a large message. Such a link is accepted at once.
+// removeInbound stops the peer's later connections from waiting for the connection in. It is called when that connection has
+// closed, or when the peer has handed over to a new connection. After a handover, the old connection stays open, and the peer may
+// still attach a link to it for a large message. Setting in.unblocked makes afterEarlierInbounds accept such a link at once.
 func (p *peer) removeInbound(in *inbound) {
 	p.mu.Lock()
 	in.unblocked = true

@@ -102,7 +102,8 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 			return nc, 1
 		}
 	}
-	// A tunnel to a neighbor, such as the tunnel of a connector, also counts as direct.
+	// Otherwise try a tunnel that passes through no other router, such as the tunnel of a connector. Such a connection also
+	// counts as direct.
 	if cost := p.peers.tunnels.Cost(p.name); cost > 0 {
 		if nc, err := p.peers.tunnels.Dial(ctx, p.name); err == nil {
 			return nc, cost
@@ -111,7 +112,8 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 	return nil, 0
 }
 
-// handOver drains x and switches to the new connection. If the new connection ends first, x stays in use and the result is false.
+// handOver drains the old connection x, and switches to the new connection next. If next ends before x's control link is
+// detached, x stays in use and the result is false.
 func (p *peer) handOver(x, next *outbound) bool {
 	p.mu.Lock()
 	control := x.control
@@ -128,8 +130,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 		progressing = progressing && x.wait(next, written(lane))
 	}
 	p.mu.Lock()
-	// Pause the packets only while x is in use. The switch to the new connection is what ends the pause, so a pause that began
-	// after the switch would not end.
+	// Pause the packets only if x is still the active connection. The switch to another connection is what ends the pause. If x
+	// has meanwhile ended and that switch has already happened, nothing would end a pause that begins now.
 	p.packets.SetPaused(p.out == x && !x.detached)
 	p.mu.Unlock()
 	progressing = progressing && x.wait(next, func() bool {
@@ -166,8 +168,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 // handoverPoll is how often a draining connection is checked.
 const handoverPoll = 5 * time.Millisecond
 
-// wait polls a condition while out is being drained. It returns false if out makes no progress for Config.DrainTimeout. It
-// returns true once the condition holds, or either connection ends.
+// wait polls the condition done while the old connection, out, is being drained. It returns true once the condition holds, or
+// once out or next ends. It returns false if out makes no progress for Config.DrainTimeout.
 func (out *outbound) wait(next *outbound, done func() bool) bool {
 	acked := uint64(0)
 	since := time.Now()

@@ -29,13 +29,13 @@ type control struct {
 	Deleted        map[string]bool                  `json:"deleted,omitempty"`         // the sender's temporary addresses that are gone
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
 	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
-	// ClientIDs lists the client IDs that connections at the sender hold (the sender's claims). The value is the time at which
-	// the connection got the ID, or 0 if the ID has been released.
+	// ClientIDs holds the sender's claims: the client IDs that client connections at the sender hold. The value is the time at
+	// which the connection got the ID, or 0 if the ID has been released.
 	ClientIDs map[ClientID]int64 `json:"client_ids,omitempty"`
 	// ResetClientIDs withdraws the sender's earlier claims.
 	ResetClientIDs bool `json:"reset_client_ids,omitempty"`
-	// Probes asks the receiver to check that the connections that hold these client IDs are alive, because a client at the sender
-	// is waiting for each ID.
+	// Probes lists client IDs that connections at the receiver hold, and that a new client at the sender is waiting for. It asks
+	// the receiver to check that those connections are still alive.
 	Probes map[ClientID]bool `json:"probes,omitempty"`
 	// ClientAddresses is the sender's Config.ClientAddresses, or nil if unchanged.
 	ClientAddresses map[string]string `json:"client_addresses"`
@@ -110,7 +110,7 @@ type Peers struct {
 	mu       sync.Mutex
 	running  context.Context // set while Run is running
 	dials    sync.WaitGroup
-	serves   map[string]uint64 // advertised address -> term
+	serves   map[string]uint64 // the addresses that this router advertises, each with its Raft term
 	draining bool              // this router is no longer offered to clients as a failover address
 
 }
@@ -199,7 +199,9 @@ func (ps *Peers) forgetLocked(name string) {
 		n.stop()
 	}
 	ps.mu.Unlock()
-	// If a tunnel came up during the removal, only the removed peer was told to dial. Add the router again, so that it is dialed.
+	// When a tunnel comes up, the OnChange callback in newTunnels tells the router's peer to dial. If that happened during the
+	// removal, the callback found the old peer, whose dial loop is now stopped. So if there is a tunnel, add a new peer, which
+	// dials the router.
 	if ps.tunnels.Cost(name) > 0 {
 		ps.findOrAdd(name)
 	}
@@ -211,7 +213,8 @@ func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 	for name, n := range ps.all() {
 		removed := ps.local.Guard.Removed(name)
 		if removed && !ps.local.Guard.TrustsAll() {
-			// applyTrust has already disconnected the former member, but misses a connection that was still opening at that time.
+			// The router was removed from the cluster, so peer.applyTrust has already disconnected it. Disconnect again, because
+			// applyTrust misses a connection that was still opening at that time.
 			n.disconnect()
 		}
 		formerMemberGone := removed && !known.Reaches(name)
@@ -254,7 +257,9 @@ func (ps *Peers) Run(ctx context.Context) {
 	wg.Wait()
 }
 
-// SetTemporaryLinked implements forward.Upstream. If owner is an edge, the update goes to the edge's interior router.
+// SetTemporaryLinked implements forward.Upstream. It tells owner, the router that created a temporary address, whether this
+// router has links to the address. If owner is an edge, the update goes to the edge's interior router. If that is this router,
+// nothing is sent and localEdge is true.
 func (ps *Peers) SetTemporaryLinked(owner, address string, linked bool) (localEdge bool) {
 	if ps.find(owner) == nil {
 		owner = ps.fwd.Table.ParentOf(owner)

@@ -121,8 +121,9 @@ func (c *Manager) Run(ctx context.Context) {
 	c.dialed.Wait()
 }
 
-// Serve runs a tunnel on nc until the tunnel breaks or ctx is done, and then closes nc. dialed must be true at exactly one end.
-// Each end proposes a routing cost, and the higher one applies. The minimum is 1.
+// Serve runs a tunnel on nc until the tunnel breaks or ctx is done, and then closes nc. dialed says that this router opened nc,
+// and must be true at exactly one end. cost is the routing cost that this end proposes. The tunnel gets the higher of the two
+// ends' costs, and at least 1.
 func (c *Manager) Serve(ctx context.Context, nc net.Conn, dialed bool, cost uint32) error {
 	k, err := c.begin(ctx, nc, dialed, cost)
 	if err != nil {

@@ -27,9 +27,9 @@ type Delivery struct {
 	Browsed      bool         // the link only browses, so no outcome removes the message from Subscription
 }
 
-// key identifies the delivery on its link. The key is normally the cookie that the router attached when it sent the message,
-// which for a stored message is the store.Handle. Direct deliveries may share a cookie, so they use their delivery-id once they
-// have been sent.
+// key returns the delivery's key in source.byKey. The key is normally the cookie that the router attached when it sent the
+// message, which for a stored message is the store.Handle. Several deliveries of direct messages may have the same cookie, so
+// their key is the AMQP delivery-id (o.ID) once they have been sent.
 func (d Delivery) key(o *endpoint.Outcome) any {
 	if d.Subscriber != nil && o.Sent {
 		return o.ID
@@ -56,8 +56,8 @@ type retirement struct {
 	settled    bool // the delivery is settled, so the link will report no further endpoint.Outcome
 	overdue    bool // the ack-timeout has passed
 	committing bool
-	// finished means that the outcome has been applied or undone. A finished retirement stays in source.byKey until the delivery
-	// is settled, so that further dispositions of the delivery are ignored.
+	// finished means that the outcome has been applied or undone. If the delivery is not settled by then, the retirement stays in
+	// source.byKey for a while, so that further dispositions of the delivery are ignored; see forgetLocked.
 	finished bool
 }
 
@@ -72,7 +72,7 @@ const maxStateBytes = 8 << 20
 type source struct {
 	byKey      map[any]*retirement
 	unfinished int
-	deferred   []func() // detach and end calls to the store, postponed until unfinished is 0
+	deferred   []func() // calls to the store that lingeringSubscription has postponed until unfinished is 0
 	detached   bool
 }
 
@@ -165,8 +165,9 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	s.unfinished++
 }
 
-// retainLocked charges an outcome to the memory budget, and returns the outcome to keep. The outcome's details are shortened if
-// the transaction would exceed maxStateBytes, or if the budget is exhausted.
+// retainLocked returns the form of a client's outcome that r keeps until the transaction ends, and charges its size to the user's
+// memory budget. The outcome's error and annotations are shortened if the transaction would exceed maxStateBytes, or if the
+// budget is exhausted.
 func (c *Conn) retainLocked(r *retirement, outcome amqp.DeliveryState) amqp.DeliveryState {
 	outcome = amqp.WithoutReserved(outcome)
 	if r.txn.stateBytes+amqp.StateFootprint(outcome) > maxStateBytes || r.budget().Exhausted() {
@@ -185,7 +186,8 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 	state, transactional := o.State.(amqp.TransactionalState)
 	switch {
 	case r.finished:
-		// The transaction has dealt with the delivery, and a second outcome must not be reported.
+		// A commit or rollback has already given the delivery its outcome. Ignore o, so that the subscription does not get a
+		// second outcome.
 	case wire.IsOutcome(o.State) && r.fallback == nil:
 		// The client has sent an outcome outside of the transaction. That outcome applies only if the transaction rolls back.
 		r.fallback = c.retainLocked(r, o.State)
@@ -205,13 +207,15 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 func (c *Conn) applyLocked(r *retirement) {
 	r.settle(r.outcome)
 	if !r.removesStored() {
-		// store.Commit has applied only the outcomes that remove a stored message, so this outcome still has to be reported.
+		// store.Commit has applied only the outcomes that remove a stored message. Any other outcome, such as released or the
+		// outcome of a direct message, still has to be passed to the delivery's subscription or subscriber.
 		r.report(r.outcome)
 	}
 	c.forgetLocked(r)
 }
 
-// undoLocked rolls back the retirements in list, which must be ordered oldest first.
+// undoLocked rolls back the retirements in list. The list must be ordered oldest first, because failOldest applies only to the
+// first unfinished retirement.
 func (c *Conn) undoLocked(list []*retirement, f failures) {
 	for _, r := range list {
 		// SourceDetached may have undone the retirement already.
@@ -246,9 +250,9 @@ func (r *retirement) undo(f failures) (acquired bool) {
 	case isAbandoned && !removes(byDefault):
 		outcome = store.Abandoned(byDefault)
 	case r.overdue || (!removes(byDefault) && (f != failNone || r.Subscriber != nil)):
-		// Requeue the message as a failed attempt. That always happens to an overdue delivery. If the default outcome would
-		// requeue the message anyway, it also happens in two more cases:
-		//   - f says to count a failure.
+		// Requeue the message as a failed attempt. That happens to an overdue delivery whatever the link's default outcome is. If
+		// the default outcome would requeue the message anyway, it also happens in two more cases:
+		//   - f is not failNone, so this rollback counts toward the message's max-deliveries.
 		//   - The message is direct. The client may have seen the message, so it must be marked as a redelivery (guarantee G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
@@ -270,7 +274,8 @@ func (r *retirement) defaultOutcome() amqp.DeliveryState {
 	return nil
 }
 
-// settle settles the delivery, unless the client has done so.
+// settle settles the delivery on the client's link, unless it is already settled. r.settled stays false if Sender.Settle fails,
+// because the delivery or the link has ended in the meantime.
 func (r *retirement) settle(outcome amqp.DeliveryState) {
 	r.settled = r.settled || r.Link.Settle(r.ref, outcome, nil)
 }
@@ -286,7 +291,8 @@ func (r *retirement) report(outcome amqp.DeliveryState) {
 	}
 }
 
-// forgetLocked marks a retirement as finished, releases its memory, and removes it from source.byKey.
+// forgetLocked marks a retirement as finished, releases its memory, and removes it from source.byKey: at once if the delivery is
+// settled, and otherwise later, on the connection's reader goroutine.
 func (c *Conn) forgetLocked(r *retirement) {
 	s := c.sources[r.Link]
 	r.finished = true
@@ -314,8 +320,9 @@ func (c *Conn) forgetLocked(r *retirement) {
 	}
 }
 
-// Overdue times out each transaction that holds an outcome for one of the given deliveries, which have exceeded the ack-timeout.
-// It returns the deliveries that no transaction holds, and the result of InUse. It may be called on any goroutine.
+// Overdue is called when deliveries on l have exceeded the ack-timeout. It times out each transaction that holds an outcome for
+// one of these deliveries. rest lists the deliveries that no transaction holds, which the caller must revoke itself. inUse
+// reports whether the connection has ever had a coordinator link (InUse). Overdue may be called on any goroutine.
 func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) (rest []store.Handle, inUse bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -60,8 +60,10 @@ const (
 	PropEdgeOwner     amqp.Symbol = "posthouse:edge-owner"
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
-	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // the edge attaches again, unnoticed by its client
-	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // the client's network address
+	// PropEdgeReattach is true if the edge attaches again, as after a failover, for a client whose own link has stayed attached.
+	// If the subscription is gone, the link is then refused (store.SubscribeRequest.Reattach).
+	PropEdgeReattach amqp.Symbol = "posthouse:edge-reattach"
+	PropEdgeRemote   amqp.Symbol = "posthouse:edge-remote" // the client's network address
 	// PropEdgeEarlierLink lets an edge take over a subscription from another link. The value is the store's name for that link,
 	// which the edge got in an attach response or a refusal (store.SubscribeRequest.EarlierLink).
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
@@ -72,9 +74,12 @@ const (
 	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"
 	// PropEdgeProducer is the 16-byte ID of the producer whose sequence numbers are in the link's delivery tags.
 	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
-	PropEdgeResent   amqp.Symbol = "posthouse:edge-resent" // the highest sequence number that may have been sent before
-	// PropEdgeLarge marks a link that carries a single large message. The value, a ulong, bounds the total size in bytes of the
-	// sections before the body.
+	// PropEdgeResent is the highest sequence number that the edge may have sent on an earlier link. Messages up to that number
+	// may be duplicates.
+	PropEdgeResent amqp.Symbol = "posthouse:edge-resent"
+	// PropEdgeLarge marks a link that carries a single large message. The value, a ulong, bounds the size in bytes of the
+	// message's head (the sections before the body). When memory is short, the interior router starts forwarding the message as
+	// soon as the head has arrived.
 	PropEdgeLarge amqp.Symbol = "posthouse:edge-large"
 )
 
@@ -148,7 +153,9 @@ type ToEdge struct {
 	// no limit.
 	InterestAllowance int64 `json:"interest_allowance,omitempty"`
 
-	Queues map[string]QueueStatus `json:"queues,omitempty"` // responses to FromEdge.Resolve, and new queues
+	// Queues answers FromEdge.Resolve. It also reports, unasked, the queues among the addresses that the edge's clients receive
+	// from.
+	Queues map[string]QueueStatus `json:"queues,omitempty"`
 }
 
 // NetworkView is what an edge knows about the interior network.
@@ -161,7 +168,8 @@ type NetworkView struct {
 // (store.Admission).
 type AddressStatus struct {
 	Durable bool `json:"durable,omitempty"`
-	// Queue may be out of date, because the interior router sends a new status only when another field changes.
+	// Queue means that the address is a queue. It may be out of date, because a change of Queue alone does not make the interior
+	// router send a new status.
 	Queue bool `json:"queue,omitempty"`
 	// Refusal is an encoded amqp.Rejected if the store rejects publishes. Without Refusal, the edge would deliver a message to
 	// its own subscribers although the publisher gets a rejection.
@@ -192,8 +200,8 @@ func ParseDedupKey(b []byte) (*store.DedupKey, bool) {
 
 // PublishTag is the content of the delivery tag of a message that an edge publishes to its interior router.
 type PublishTag struct {
-	Number  uint64
-	Client  selector.ClientHash
+	Number  uint64              // the message's sequence number; see PropEdgeProducer
+	Client  selector.ClientHash // identifies the publisher, for subscriptions with the no-local filter
 	User    auth.UserHash
 	Expects store.AddressType
 	Wait    store.OutageWait

@@ -60,8 +60,9 @@ type Local struct {
 	Logger      *slog.Logger
 }
 
-// sessionWindowBytes bounds the bytes that may still arrive after a session between routers is throttled. The window is larger
-// than a client's window because many messages share it and the round trip may be long.
+// sessionWindowBytes is the incoming window of an AMQP session between routers: about how many bytes may arrive after the
+// receiving router stops extending the window. It is larger than a client's window because many messages share it and the round
+// trip may be long.
 const sessionWindowBytes = 4 << 20
 
 const maxFrameSize = 256 << 10
@@ -71,8 +72,9 @@ func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		// If the publisher's router has collected a message whole, later routers should not forward it in parts. That router has
-		// prefixed the message with a Label, so allow a margin for the larger size.
+		// A message that fits into StreamReadAhead at the publisher's router is collected whole there, and later routers should
+		// not forward it in parts either. The message arrives here slightly larger, because it is prefixed with a Label, so add a
+		// margin.
 		StreamReadAhead: l.StreamReadAhead + maxFrameSize,
 		Properties:      WithVersions(map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropStart: l.Start}),
 	}
@@ -92,8 +94,9 @@ func (l *Local) EdgeConfig() endpoint.Config {
 	// Set no effective limit on the memory of attach frames for the whole connection, because one user could use it up for all
 	// others. Each user's account limits that user's attaches instead.
 	cfg.MaxAttachBytes = 1 << 40
-	// A refused link counts until the other end detaches it. All MaxPendingAttaches attaches may be refused, and as many new
-	// attaches may arrive before the detaches do, so allow twice that number.
+	// A refused link counts toward MaxRefusedLinks until the other end detaches it. An edge may have MaxPendingAttaches attaches
+	// outstanding. All of them may be refused, and as many new attaches may arrive before the detaches do, so allow twice that
+	// number.
 	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches
 	return cfg
 }

@@ -36,8 +36,8 @@ var ErrNotDeadLetter = errors.New("the message is not a dead letter")
 // Wrap turns an encoded message into a dead letter. It applies the given changes to the message annotations, and then adds
 // Annotation. A prefix of the message is enough, if it has all sections before the AMQP body.
 //
-// To avoid a copy, Wrap returns the dead letter in two parts. The first is b with the rewritten sections appended. The second is
-// the unchanged remainder, which aliases the input.
+// To avoid a copy, Wrap returns the dead letter in two parts. head is b with the rewritten sections appended. body is the
+// unchanged remainder, which aliases message, and can include more sections than the AMQP body.
 //
 // A dead letter must not expire or be delayed, either in the cluster or in a client. So Wrap moves the ttl and the
 // absolute-expiry-time into the annotation, and removes any delivery delay.
@@ -69,8 +69,8 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	return withExpiryTime(head, s, nil)
 }
 
-// withExpiryTime appends the properties section of s to b, with a new absolute-expiry-time. A nil time removes the field. The
-// second result is the rest of the message.
+// withExpiryTime appends the properties section of s to b, with absolute-expiry-time set to at, and returns the result as head. A
+// nil at removes the field. body is the part of the message that follows the properties section.
 func withExpiryTime(b []byte, s *amqp.Sections, at amqp.Raw) (head, body []byte, err error) {
 	head, err = s.AppendPropertiesWith(b, amqp.PropertyAbsoluteExpiryTime, at)
 	return head, s.Tail()[len(s.Bytes(amqp.SectionProperties)):], err

@@ -34,12 +34,13 @@ type Reason uint8
 const (
 	WaitCredit  Reason = iota // no consumer can take a message
 	WaitMessage               // the scan has reached the end of the backlog
-	// The cursor is ordered (all messages form one group), and cannot send the next message yet. Such a cursor does not read
-	// ahead.
+	// The cursor is ordered (all messages form one group), and the scan has stopped, because an earlier message is still waiting,
+	// or because a router that has not reported its deliveries yet may hold an earlier message.
 	WaitGroup
 	WaitMemory // the cursor has used up its share of memory (Conditions.MayGrow is false)
 	WaitResume // Conditions.Paused is true
-	// The only consumer has failed a message that must be redelivered next, and the failure is not committed yet.
+	// The subscription's only consumer has reported a failed delivery. That message must be redelivered before any other, but not
+	// until the failure is committed.
 	WaitCommit
 	WaitRead // The next message of the backlog is not in memory (see Backlog.After), so the caller must read it.
 	// Entry lies beyond the high-water mark (the committed seq up to which messages may be sent), so the caller must raise the
@@ -59,7 +60,8 @@ type Action struct {
 	// For Wait.
 	Reason Reason
 	WakeAt int64 // when to call Step again, on the clock of Conditions.Now; 0 if no timer is needed
-	// NeedsCommand asks the caller to get a Raft command applied. A delayed message has reached its delivery time, but counts as
-	// due only when the time of the last applied command (Conditions.Applied) has reached that time too.
+	// NeedsCommand is set when a delayed message has reached its delivery time according to Conditions.Now. The message counts as
+	// due only when the time of the last applied command (Conditions.Applied) has reached the delivery time too, so the caller
+	// must get a new Raft command applied.
 	NeedsCommand bool
 }

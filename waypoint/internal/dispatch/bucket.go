@@ -16,13 +16,16 @@ func bucketOf(group uint64) uint16 { return uint16(group%Buckets) + 1 }
 //
 // Ownership is not replicated. After a leader change, routers report which buckets each consumer had (see Cursor.Claim).
 type bucketTable struct {
-	all  *[Buckets + 1]bucket // nil until a bucket has an owner
-	used int                  // counts the times that a delivery gave a bucket an owner
+	all *[Buckets + 1]bucket // nil until a bucket has an owner
+	// used counts the times that a delivery gave an unowned bucket an owner. It never decreases. needsRebalance compares it with
+	// Consumer.bucketsSeen to detect that there may be new buckets to share.
+	used int
 }
 
 type bucket struct {
 	owner *Consumer // owner is nil, or an active consumer that has not left and is not demoted (for exceeding the ack-timeout).
-	// claimed is the seq of the winning claim to this bucket; see Cursor.Claim.
+	// After a leader change, consumers claim their former buckets, each with the seq of a message that it got from the bucket.
+	// The highest seq wins, and claimed is that seq; see Cursor.Claim.
 	claimed uint64
 }
 

@@ -21,14 +21,16 @@ type Consumer struct {
 	standby      bool
 	demotedUntil int64 // the earliest end of the demotion; 0 if the consumer is not demoted
 	share        share
-	bucketsSeen  int // bucketTable.used when a rebalance last gave the consumer no bucket; a change triggers another attempt
+	// If there were too few buckets for a rebalance to give the consumer any, bucketsSeen is bucketTable.used at that time. Once
+	// that counter has grown, more buckets may be available, and the rebalance is tried again.
+	bucketsSeen int
 
 	// These fields decide whether the consumer can take a message now.
 	connected         bool
 	stalled           bool   // the consumer's router has no memory for a delivery
 	awaitedPayloadSeq uint64 // the message whose payload the consumer waits for in readQueue, or 0
 	credit            uint64
-	deferred          uint64 // credit that the router has not passed on yet; see SetDeferredCredit
+	deferred          uint64 // the client's credit that the router withholds for lack of memory; see SetDeferredCredit
 
 	// deliveries holds the entries that are in flight to the consumer (Sent), or whose outcome is not committed yet (Settling).
 	deliveries  deliveryList
@@ -36,27 +38,29 @@ type Consumer struct {
 	unsettled   int   // the number of Sent entries
 	returning   int   // the number of Settling entries whose outcome requeues the message
 	// justFailed means that, since it was last sent a message, the consumer has reported a failure that counts toward
-	// max-deliveries. A message that the consumer releases meanwhile is not blamed for that failure.
+	// max-deliveries. While justFailed is set, a message that the consumer releases gets no strike, because Qpid JMS releases all
+	// its prefetched messages after a rollback (see Cursor.backOff).
 	justFailed bool
 
 	draining   bool
 	drainBegan int64
-	// expectedAt is when the redelivery delay ends for a message that this consumer gave back. A drain (AMQP 2.6.7) stays open
-	// until then. Only delays up to drainGrace are recorded.
+	// If the consumer gives back a message whose redelivery delay is at most drainGrace, expectedAt is when that delay ends. A
+	// drain (AMQP 2.6.7) stays open until then, so that the consumer can still get the message.
 	expectedAt int64
 
 	search    search    // which waiting messages the consumer has already checked
 	isolation isolation // the period in which the consumer gets suspected poison messages one at a time
 
-	lastServed uint64 // consumerSet.served at the last delivery to this consumer
+	lastServed uint64 // consumerSet.served at the last delivery to this consumer; breaks ties in consumerHeap
 	heapIndex  int    // the index in consumerSet.ready plus 1; 0 if the consumer is not ready
 }
 
 // Standby reports whether the consumer is a standby, which gets no messages because of max-active-consumers.
 func (x *Consumer) Standby() bool { return x.standby }
 
-// SetDeferredCredit records credit that the client has granted, but that its router has not passed on for lack of room. No
-// message is sent against deferred credit, which counts only for [Cursor.UsableCredit].
+// SetDeferredCredit records credit that the client has granted, but that its router withholds until the router has memory for the
+// deliveries. No message is sent against deferred credit. It counts only toward [Cursor.UsableCredit], which the leader uses to
+// exempt from the backlog's limits the messages that consumers have already asked for.
 func (x *Consumer) SetDeferredCredit(credit uint64) { x.deferred = credit }
 
 // Settling returns how many outcomes of the consumer are not committed yet.
@@ -115,7 +119,7 @@ func (l *deliveryList) remove(e *Entry) {
 //   - Every ready consumer is active. consumerSet.all and consumerSet.active are sorted by Consumer.id, and ids are never reused.
 //   - A consumer is in consumerSet.draining if and only if Consumer.draining is set.
 //   - An entry is in x.deliveries if and only if Entry.consumer is x. Such an entry counts as unacked even after x has left.
-//   - No notice is queued for a consumer that has left.
+//   - consumerSet.notices has no action for a consumer that has left.
 type consumerSet struct {
 	all    []*Consumer // the consumers that have not left, in the order of joining
 	active []*Consumer // consumerSet.all without the standbys

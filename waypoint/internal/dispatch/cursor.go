@@ -20,7 +20,8 @@ type Backlog interface {
 	// After. If the answer is not in memory, NextAt starts a background search, and returns nil. scanned is the seq that the
 	// cursor's scan has reached; a search may skip the messages up to there, whatever the priority.
 	//
-	// NextAt may also report atEnd to let the cursor send during the search. A later call may then still return a message.
+	// While a background search is running, NextAt may report atEnd instead of making the cursor wait, so that the cursor can
+	// send other messages meanwhile. So atEnd is not final: a later call may still return a message.
 	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
 	// HasPriorityMark reports whether m may be sent although its seq is above Conditions.Mark. Each priority can have a
 	// high-water mark of its own, and m may be sent if the mark of its priority has reached m.
@@ -128,10 +129,13 @@ type Cursor struct {
 	// nextIsolationEnd is the next time at which a consumer's isolation (getting suspected poison messages one at a time) may
 	// end, or 0.
 	nextIsolationEnd int64
-	// repeatedlyFailed counts the entries with Entry.failedRepeatedly. Above immediateRetryMaxMessages, no retry skips its
-	// redelivery delay.
+	// repeatedlyFailed counts the entries with two or more strikes (Entry.failedRepeatedly). A subscription's only consumer can
+	// get a failed message again at once, without a short redelivery delay. That shortcut is off while this count exceeds
+	// immediateRetryMaxMessages, because it multiplies the work for messages that never succeed.
 	repeatedlyFailed int
-	visits           int // the consumers and deliveries examined since the last TakeVisits
+	// visits counts the consumers and deliveries examined since the last TakeVisits. The leader estimates from this count how
+	// much time the cursor has used.
+	visits int
 }
 
 // New returns a cursor that has no consumers and is not yet reconciled.
@@ -214,7 +218,8 @@ func (c *Cursor) regroup() {
 		if g == nil {
 			continue
 		}
-		// Rebuild the group's counts of holders, blockers and undecided members.
+		// The group is new, so count e in it again: as held by a consumer, as a blocker (which applies only while e is Sent), and
+		// as undecided if a transaction or a failure that is being committed may return e to the backlog.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
@@ -277,8 +282,8 @@ func (c *Cursor) Track(m *Message) *Entry {
 	history := c.backlog.History(m)
 	e = c.newEntry(m, &history)
 	if e.isAhead {
-		// Add the entry to the table only, and let the scan file it. Filing it now could send a message that is still held by a
-		// router that has not reported yet.
+		// The scan has not reached the message, so add the entry to the table only, and let the scan file it. Filing it now could
+		// send a message that is still held by a router that has not reported yet.
 		c.table.insert(e)
 	} else {
 		c.putBack(e)
@@ -293,7 +298,8 @@ func (c *Cursor) Adopt(x *Consumer, e *Entry) {
 	c.deliverTo(x, e)
 }
 
-// Refuse records that x has declared a message undeliverable under an earlier leader.
+// Refuse records that x must not get e again, because x answered undeliverable-here under an earlier leader. The router reports
+// such refusals when the link reattaches.
 func (c *Cursor) Refuse(x *Consumer, e *Entry) {
 	e.refuse(x)
 	c.refresh(e.group) // If x owns the group's bucket, the refusal lets other consumers take the message, so offer it again.
@@ -329,8 +335,9 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 			// The scan is within the range or just before the range, and can skip these messages without reading them.
 			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
 		}
-		// Wherever the range lies, a scan may still reach its messages. Make the scan check their History, which shows that they
-		// are settled.
+		// The scan may still meet messages of the range, for example if the range lies further ahead. They have no entries now,
+		// so make the scan ask Backlog.History, which shows that they are settled. Otherwise the scan could take them for new
+		// messages.
 		c.marks.expectHistory(r.Through)
 	}
 }

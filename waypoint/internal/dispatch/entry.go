@@ -16,8 +16,9 @@ type Message struct {
 	Due    int64        // when the delivery delay ends; 0 without a delay
 	Group  uint64       // the hash of the group-id (AMQP 3.2.4); 0 without a group-id
 
-	// Until is the absolute expiry time in Unix milliseconds, and TTL is in milliseconds after Time. Each is 0 if not set. The
-	// two fields are not stored as a shard.Expiry, so that Priority can use the padding. That saves 16 bytes per allocated Entry.
+	// Until is the absolute expiry time in Unix milliseconds, and TTL is in milliseconds after Time. Each is 0 if not set. A
+	// shard.Expiry would hold the same two values, but would end in padding. With separate fields, Priority fits into that space,
+	// which saves 16 bytes per allocated Entry.
 	Until    int64
 	TTL      uint32
 	Priority shard.Priority // always the default for a message in a group
@@ -62,7 +63,7 @@ type Entry struct {
 	Message
 
 	SentAt    int64  // when the message was sent; set by the caller for Cursor.OldestUnacked
-	GapTicket uint64 // GapTicket identifies the gap report that the delivery carries, or is 0. The caller sets it; see GapReports.
+	GapTicket uint64 // identifies the gap report that the delivery carries, or is 0; set by the caller (see GapReports)
 
 	// RetryAt is when the latest redelivery delay ends or ended, and is set by Cursor.Settle. A nonzero RetryAt marks the message
 	// as a retry. A consumer gets retries and other messages alternately; see Cursor.search.
@@ -70,8 +71,12 @@ type Entry struct {
 	Attempts uint32 // unsuccessful deliveries so far; Seq and Attempts identify a delivery
 	Failures uint32 // the attempts that count toward max-deliveries
 
-	firstAttempt uint32 // Attempts when the entry was created
-	sentTo       uint32 // sentTo is a bit set of the consumers that have held this entry; see Consumer.bit.
+	// firstAttempt is the value of Attempts when the entry was created. Cursor.PastDelivery ignores late outcomes of earlier
+	// attempts, because those deliveries may date from before a seek.
+	firstAttempt uint32
+	// sentTo is a bit set of the consumers that this entry was sent to; see Consumer.bit. Cursor.PastDelivery uses it to ignore
+	// late outcomes from other consumers.
+	sentTo uint32
 
 	Outcome     Outcome // valid while State is Settling
 	State       State
@@ -85,7 +90,8 @@ type Entry struct {
 	// isBlocker means that the entry is Sent, and holds up its message group because it has failed repeatedly. The entry counts
 	// in group.blockers.
 	isBlocker bool
-	// isAwaited means that the entry is Settling, and must be redelivered before any other message is sent. The entry counts in
+	// isAwaited means that a consumer has given the message back for an immediate retry, and that this outcome is not committed
+	// yet (Settling). The cursor sends nothing meanwhile, so that no other message overtakes the retry. The entry counts in
 	// outcomeQueue.awaited.
 	isAwaited bool
 	// failedRepeatedly means that the message has had at least two strikes (see Entry.strikes), and counts in
@@ -123,8 +129,8 @@ func (e *Entry) Consumer() *Consumer { return e.consumer }
 // awaitsScan reports whether the entry is Waiting but in no list, so that the scan still has to file the entry.
 func (e *Entry) awaitsScan() bool { return e.State == Waiting && e.list == listNone }
 
-// freeReturns is how often in a row consumers may give a message back without a counted failure (one that counts toward
-// max-deliveries) and without a penalty. Each further return delays the redelivery; see Entry.strikes. The delay is needed
+// freeReturns is how often in a row consumers may give a message back without a penalty. It applies to returns that do not count
+// toward max-deliveries, such as a release. Each further return delays the redelivery; see Entry.strikes. The delay is needed
 // because Qpid JMS releases the message when a listener throws, and would otherwise loop at full speed.
 const freeReturns = 2
 

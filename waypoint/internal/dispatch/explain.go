@@ -5,7 +5,8 @@ import "slices"
 // Obstacle is why no consumer can take a message.
 type Obstacle uint8
 
-// The obstacles, in the order in which they are checked. Explain reports the highest value that applies to any consumer.
+// The obstacles, in the order in which obstacleOf checks them for one consumer. Explain reports the highest value among the
+// consumers, which describes the consumer that is closest to taking a message.
 const (
 	NoCredit   Obstacle = iota // no active consumer has credit
 	WindowFull                 // a consumer has credit, but has reached max-in-flight
@@ -21,8 +22,9 @@ const (
 // Tally counts the waiting messages of one kind.
 type Tally struct {
 	Count int
-	Seq   uint64 // Seq is the oldest message. In Explanation.Delayed and Explanation.Backoff, Seq is the message that is due first.
-	Until int64  // for Explanation.Delayed and Backoff, when the message Seq is due
+	// Seq is the oldest message. In Explanation.Delayed and Explanation.Backoff, Seq is the message that is due first.
+	Seq   uint64
+	Until int64 // for Explanation.Delayed and Backoff, when the message Seq is due
 }
 
 func (t *Tally) add(e *Entry) {
@@ -40,12 +42,12 @@ type Explanation struct {
 	Delayed Tally // Delayed messages wait for their delivery delay, or have expired by a clock that may be wrong.
 	// Backoff messages wait for their redelivery delay, or behind a repeatedly failed message of their group that is in flight.
 	Backoff     Tally
-	Grouped     Tally // waiting for earlier messages of the group, or for the group's consumer
-	Reserved    Tally // Reserved messages are ungrouped, and wait for a consumer that may want them but cannot take a message now.
-	Unselected  Tally // selected by no active consumer
-	Refused     Tally // declared undeliverable by every active consumer whose selector matches
-	Oversized   Tally // larger than the max-message-size of the link that was last tried
-	Oversize    Oversize
+	Grouped     Tally    // waiting for earlier messages of the group, or for the group's consumer
+	Reserved    Tally    // ungrouped, and waiting for a consumer that may want them but cannot take a message now
+	Unselected  Tally    // selected by no active consumer
+	Refused     Tally    // declared undeliverable by every active consumer whose selector matches
+	Oversized   Tally    // larger than the max-message-size of the link that was last tried
+	Oversize    Oversize // the size of the message Oversized.Seq, and the limit that it exceeds
 	HasStandbys bool
 }
 
@@ -109,7 +111,8 @@ func (s *consumerSet) ruledOutByAll(l list) (k key) {
 }
 
 // hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. ruledOutByAll can miss this case,
-// because a consumer rules e out only in its next search, and does not search while it has no credit. The check needs no payload.
+// because it relies on how far each consumer has searched. A consumer that has just refused e passes over e only in its next
+// search, and does not search while it has no credit. This check uses only the refusals recorded in e, and so needs no payload.
 func (s *consumerSet) hasRefusalsFromAll(e *Entry) bool {
 	hasNotRefused := func(x *Consumer) bool { return !e.isRefusedBy(x) }
 	return e.hasRefusals() && !slices.ContainsFunc(s.active, hasNotRefused)
@@ -145,8 +148,8 @@ type Hold struct {
 }
 
 // Hold describes the groups in which later messages have to wait for a failed message. In an ordered cursor, all messages form
-// one group. That group counts even if no later message is known, because such a cursor does not read ahead. The cost is linear
-// in the number of failing groups.
+// one group. That group is counted even if no entry waits behind the failed message, because an ordered cursor does not scan
+// ahead, and so may not know of the later messages. The cost is linear in the number of failing groups.
 func (c *Cursor) Hold() (h Hold) {
 	for g := range c.groups.failing {
 		later := g.waiting

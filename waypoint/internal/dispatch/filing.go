@@ -21,8 +21,8 @@ func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
 	e.sentTo |= x.bit()
-	// End any redelivery delay. Keep a nonzero RetryAt nonzero, so that the message returns to listRetry instead of listReady if
-	// x releases it unprocessed.
+	// End any redelivery delay, but do not reset RetryAt to 0. offer files an entry with a nonzero RetryAt in listRetry, so if x
+	// releases the message unprocessed, the message returns there instead of to listReady.
 	e.RetryAt = min(e.RetryAt, c.now)
 	c.consumers.assign(x, e)
 	if x.deliveries.first == e {
@@ -99,8 +99,9 @@ func (c *Cursor) discard(e *Entry) {
 	c.refresh(g)
 }
 
-// detach removes e from the index, from the consumer and from all counts, but not from the table or the group's members. It
-// returns the group, or nil. The caller must give e a new state, and then refresh the group.
+// detach removes e from the index, from its consumer, and from the group's counts for e's state (group.subtract). e stays in the
+// table, and stays a member of its group. detach returns the group, or nil. The caller must give e a new state, and then refresh
+// the group.
 func (c *Cursor) detach(e *Entry) *group {
 	g := e.group
 	if g != nil {
@@ -167,8 +168,8 @@ func (c *Cursor) refresh(g *group) {
 	if g == nil || g.waiting == 0 {
 		return
 	}
-	// Find the oldest waiting message. That is normally g.head, if set, and all other waiting messages are in listBehind. But a
-	// message that a consumer has given back is also filed in listBehind, and may be older than g.head.
+	// Find the group's oldest waiting message. Normally that is g.head, or the group's first entry in listBehind if there is no
+	// head. But a message that a consumer has given back is also filed in listBehind, and may be older than g.head.
 	first := g.head
 	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
 		first = behind
@@ -187,7 +188,8 @@ func (c *Cursor) refresh(g *group) {
 	}
 }
 
-// refile moves a bounded number of the entries whose wait has ended, and reports whether there were any. Step must move all such
+// refile files again the entries whose wait has ended: delayed entries that are due, entries whose backoff is over, and parked
+// entries while c.unparking is set. It moves a bounded number, and reports whether there were any. Step must move all such
 // entries before picking a message, or a later message could overtake them.
 func (c *Cursor) refile() (moved bool) {
 	visitLimit := c.visits + maxStepVisits

@@ -29,13 +29,14 @@ import (
 // and is valid in every method. The zero GapReports is ready for use. The number of spans is at most about twice the number of
 // outstanding deliveries.
 type GapReports struct {
-	Latest    uint64 // the version of the shard's gap; 0 if there is none
+	Latest    uint64 // the version of the newest drop, as of the last Update; 0 if there is no gap
 	committed uint64 // the last version whose acknowledgment is committed or proposed
 	// spans holds the reported versions above GapReports.committed. The spans are sorted, and adjacent accepted spans are merged.
 	spans []gapSpan
 
-	// frontier is the gap's version when a report last covered the newest drop. frontierTotalByCause is
-	// shard.Cursor.GapTotalByCause at that moment. correctCauses uses both to count the drops since then.
+	// frontier is the last version of the most recent report that reached the newest drop, and frontierTotalByCause is a copy of
+	// shard.Cursor.GapTotalByCause from that moment. correctCauses subtracts this copy from the current totals, which gives the
+	// exact number of drops after frontier for each cause.
 	frontier             uint64
 	frontierTotalByCause [model.NumCauses]uint64
 }
@@ -96,7 +97,8 @@ func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap
 // clipGap returns the part of a gap that lies in s.
 func clipGap(gap model.Gap, s gapSpan) *model.Gap {
 	// Gap.Total is the running total of all dropped messages. Subtract the drops after the span, so that the report gives the
-	// total as of the span's end.
+	// total as of the span's end. A range holds r.Messages consecutive versions that end at r.Version, so r.Version-s.through of
+	// its drops lie after the span, but at least 0 and at most r.Messages.
 	for _, r := range gap.Ranges {
 		gap.Total -= min(r.Messages, r.Version-min(r.Version, s.through))
 	}
@@ -123,7 +125,8 @@ func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 		causes[cause] = totals[cause] - g.frontierTotalByCause[cause]
 		messages += causes[cause]
 	}
-	// The difference of the totals describes this report only if the report covers all drops since the frontier.
+	// causes counts all drops since g.frontier. The counts fit this report only if the report begins at g.frontier and has the
+	// same number of messages. Otherwise keep the estimates.
 	if report.After == g.frontier && messages == report.Messages {
 		report.Causes = causes
 	}
@@ -150,8 +153,9 @@ func (g *GapReports) search(version uint64) (index int, isTicket bool) {
 	return index, found && !g.spans[index].accepted
 }
 
-// Returned frees the report of a delivery that was released, rejected, lost, dropped, or undone by a seek, so that another
-// delivery reports the span. Returned also clears *ticket, because a later report may get the same number.
+// Returned records that a delivery has ended without being accepted: it was released, rejected, lost, dropped, or undone by a
+// seek. The delivery's span becomes free, so that another delivery reports those drops. Returned also clears *ticket, because a
+// later report may get the same number.
 func (g *GapReports) Returned(ticket *uint64) {
 	if i, ok := g.search(*ticket); ok {
 		g.spans = slices.Delete(g.spans, i, i+1)
@@ -183,7 +187,8 @@ func (g *GapReports) joinWithNext(i int) {
 	}
 }
 
-// HasAck reports whether the gap can be acknowledged further.
+// HasAck reports whether TakeAck has a version to acknowledge, which is so if the span of the oldest unacknowledged drop has been
+// accepted.
 func (g *GapReports) HasAck() bool {
 	return len(g.spans) > 0 && g.spans[0].accepted && g.spans[0].after <= g.committed
 }

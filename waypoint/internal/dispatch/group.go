@@ -86,7 +86,8 @@ func (g *group) heldUntil(e *Entry) int64 {
 // awaitsOutcomes reports whether the group must send nothing, because an undecided member may still become Waiting again.
 func (g *group) awaitsOutcomes() bool { return g.undecided > 0 }
 
-// isTurnOf reports whether the group allows e, which is in no list, to be sent now. g may be nil.
+// isTurnOf reports whether the scan may send e straight to a consumer, without filing e first. That requires that no member of
+// the group is waiting or undecided, and that no blocker holds e back. e must be in no list. g may be nil.
 func (g *group) isTurnOf(e *Entry, now int64) bool {
 	return g == nil || (g.waiting == 0 && !g.awaitsOutcomes() && g.heldUntil(e) <= now)
 }
@@ -109,7 +110,8 @@ func (g *group) releaseBlocker(e *Entry) {
 	}
 }
 
-// subtract takes e out of the counts of the group.
+// subtract removes e from the counts that e.State contributes to, so call it before e changes state. group.members is left to
+// groupTable.leave.
 func (g *group) subtract(e *Entry) {
 	switch e.State {
 	case Waiting:
@@ -178,8 +180,8 @@ func (t *groupTable) leave(e *Entry) {
 		return
 	}
 	e.group = nil
-	// Discard the polls, which may have recorded that consumers refused e. A seek can bring the same message back without those
-	// refusals.
+	// A poll skips the consumers that have already refused its message, which it identifies by seq. A seek can bring e back with
+	// the same seq but without those refusals, so discard the polls.
 	g.polls = nil
 	if g.failing == e {
 		g.failing = nil

@@ -19,14 +19,17 @@ const (
 	// listReady entries may be sent now. Without priority delivery, the rank is 0. With it, a higher priority has a lower rank
 	// (lanes.rankOf).
 	listReady
-	listRetry // may be sent now; the rank is the time at which the redelivery delay ended
+	// listRetry entries have waited out a redelivery delay, and may be sent now. The rank is the time at which the delay ended.
+	listRetry
 	// listBackoff entries wait for their redelivery delay to end. An entry also waits here while another message of its message
 	// group, which has failed repeatedly, is in flight. The rank is the time at which the wait ends.
 	listBackoff
 	// listDelayed entries wait for their delivery delay to end. An entry also waits here if it seems to have expired, but the
 	// clock may be wrong (Backlog.InDoubtUntil). The rank is the time at which the wait ends.
 	listDelayed
-	listBehind // waits for an earlier message of its message group; the rank is the group's hash
+	// listBehind entries wait for an earlier message of their message group. The rank is the group's hash, so the entries of one
+	// group are adjacent, in order of seq.
+	listBehind
 	// listParked entries are wanted by no active consumer, and were taken out of their group so that the group can continue. The
 	// rank is 0.
 	listParked
@@ -49,7 +52,7 @@ func (k key) compare(other key) int {
 	return cmp.Compare(k.seq, other.seq)
 }
 
-// before returns the highest key that is lower than k.
+// before returns the key just below k, so that a search for the entries that follow the result includes the entry at k.
 func (k key) before() key { return key{k.rank, k.seq - 1} }
 
 func (e *Entry) key() key { return key{e.rank, e.Seq} }
@@ -121,7 +124,8 @@ func (ix *index) after(l list, k key) (found *Entry) {
 	return found
 }
 
-// first returns the first entry of a list, or nil. Do not use first for listBehind, whose ranks are hashes and can be negative.
+// first returns the first entry of a list, or nil. Do not use first for listBehind: its ranks are hashes and can be negative, and
+// the search starts at the zero key, so it would miss these entries.
 func (ix *index) first(l list) *Entry { return ix.after(l, key{}) }
 
 // at returns the entry with the given key, or nil.

@@ -49,9 +49,9 @@ const (
 
 // suspicion is the evidence from lost links that a message crashes consumers.
 type suspicion struct {
-	lostAt int64
+	lostAt int64 // when the message was last on a lost link, in milliseconds
 	ahead  int32 // how many unsettled deliveries preceded the message on the last lost link
-	losses uint8
+	losses uint8 // the lost links that count against the message, at most maxLosses
 	// lossRecorded means that the loss of the message's latest delivery is already recorded. Sending the message again clears the
 	// flag.
 	lossRecorded bool
@@ -98,12 +98,13 @@ func (c *Cursor) recordAbandoned(e *Entry) bool {
 	s := &e.ensureReturned().suspicion
 	switch {
 	case s.lossRecorded:
-		// This loss is already recorded, for example because the link had several open transactions, and each of them reports the
-		// loss. Count it only once.
+		// The loop below records the loss for all deliveries of the link at once, so an earlier call has covered e. That happens,
+		// for example, if the link had several open transactions, each of which reports the loss. Count the loss only once.
 		return false
 	case e.consumer.unsettled == 1:
-		// e was the link's only unsettled delivery, so the failure counts. Count the loss too, but only up to suspectLosses.
-		// Further losses would only lengthen the next isolation, which is unnecessary, because e has just been singled out.
+		// e was the link's only unsettled delivery, so the loss counts as a failure of e. Also increment s.losses, so that e
+		// becomes a suspect, but not beyond suspectLosses. A higher count would only lengthen the next isolation, which is
+		// unnecessary because e has just failed alone.
 		s.losses = max(s.losses, min(s.losses+1, suspectLosses))
 		s.lostAt = c.now
 		return true

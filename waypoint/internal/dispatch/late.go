@@ -14,8 +14,8 @@ package dispatch
 // ended, and nil if the outcome must be ignored.
 //
 // A seek (a replay) can bring a message back, and an outcome from before the seek must not settle that message. A seek replaces
-// all entries, so PastDelivery checks that the delivery was made from the current entry. Attempt numbers can repeat after a seek,
-// so PastDelivery also requires that the current entry was sent to x (Entry.sentTo).
+// all entries, so PastDelivery ignores attempts from before the current entry was created (Entry.firstAttempt). Attempt numbers
+// can repeat after a seek, so PastDelivery also requires that the current entry was sent to x (Entry.sentTo).
 //
 // Attempts that ended under an earlier leader are ignored too, because this leader cannot tell whether a seek followed them.
 func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
@@ -34,8 +34,9 @@ func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 // consumer for another.
 func (x *Consumer) bit() uint32 { return 1 << (x.id % 32) }
 
-// Reclaim prepares a late rejection: it assigns e to x again, so that the caller can call Settle. It returns false unless e is
-// Waiting and unlocked, because a redelivery or a transaction may yet succeed.
+// Reclaim prepares a late rejection: it assigns e to x again, so that the caller can call Settle. It returns false, and the
+// rejection does not count, unless e is Waiting and no transaction has locked e. Otherwise a redelivery or a transaction may yet
+// process the message successfully.
 func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
 	if e.State != Waiting || c.backlog.IsLocked(e.Seq) {
 		return false
@@ -44,8 +45,8 @@ func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
 	return true
 }
 
-// AcceptLate accepts e on behalf of x, whose delivery was revoked. If the acceptance cannot take effect yet, the entry remembers
-// it. The caller must then commit any outcomes that [Cursor.Queued] reports.
+// AcceptLate accepts e on behalf of x, whose delivery was revoked. If the acceptance cannot take effect yet, Entry.acceptedLate
+// remembers it. After every call, the caller must commit any outcomes that [Cursor.Queued] reports.
 func (c *Cursor) AcceptLate(x *Consumer, e *Entry) {
 	e.acceptedLate = true
 	switch {

@@ -75,8 +75,8 @@ func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	}
 	c.consumers.cancelDrained(x)
 	c.consumers.setDraining(x, drain)
-	// After x has exceeded the ack-timeout, x is demoted: other consumers are preferred for a while. The demotion ends only when
-	// that time has passed and x has credit, so new credit may end it.
+	// If x was demoted for exceeding the ack-timeout, the demotion ends only when its time is up and x has credit. The time may
+	// be up already, in which case this credit ends the demotion.
 	c.endDemotionIfDue(x)
 	c.consumers.update(x)
 }
@@ -87,10 +87,11 @@ func (c *Cursor) Unstall(x *Consumer) {
 	c.consumers.update(x)
 }
 
-// Claim keeps message groups with the same consumer across a leader change. Groups are hashed into buckets, and Claim makes x the
-// owner of a bucket again, so that x has precedence for those groups. seq is a message of the bucket that an earlier leader sent
-// to x. The claim with the highest seq wins: if A claims with seq 40 and B with seq 75, B becomes the owner. Invalid claims, and
-// claims after [Cursor.Reconciled], are ignored.
+// Claim keeps message groups with the same consumer across a leader change. Groups are hashed into buckets, and a reattaching
+// router reports the buckets of each consumer. Claim makes x the owner of such a bucket again, so that x has precedence for those
+// groups. seq is a message of the bucket that an earlier leader sent to x. If several consumers claim a bucket, the highest seq
+// wins: if A claims with seq 40 and B with seq 75, B becomes the owner. A claim is ignored if the bucket is not between 1 and
+// [Buckets], if x is a standby, is demoted or has left, or if [Cursor.Reconciled] has been called.
 func (c *Cursor) Claim(x *Consumer, bucket uint32, seq uint64) {
 	isValid := bucket >= 1 && bucket <= Buckets
 	if !isValid || c.reconciled || !x.mayOwn() {

@@ -43,7 +43,8 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	return verdictUnknown
 }
 
-// checkPrecedence returns verdictTake unless a consumer with precedence over x wants the grouped message e.
+// checkPrecedence returns verdictSkip if a consumer with precedence over x wants the grouped message e, verdictTake if no such
+// consumer does, and verdictUnknown if a selector still has to be evaluated.
 //
 //   - If x is demoted (for exceeding the ack-timeout), every active consumer that is not demoted has precedence.
 //   - Otherwise only the consumer that owns the group's hash bucket has precedence; see bucketTable.

@@ -86,7 +86,8 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	if g := e.group; g != nil {
 		g.releaseBlocker(e)
 		if o.Result == Returned {
-			// The message is redelivered after the commit, so the later messages of the group must wait (G3).
+			// The message can be redelivered only after the outcome is committed. Until then, g.undecided holds back the later
+			// messages of the group, so that they do not overtake it (G3).
 			g.undecided++
 		}
 		c.refresh(g)
@@ -137,15 +138,17 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	retriesImmediately := isSoleConsumer && delay < immediateRetryMaxDelay && maySucceedSoon
 	switch {
 	case strikes == 0:
-		// There is no new redelivery delay. Leave RetryAt unchanged, so that a message that was a retry (nonzero RetryAt) remains
-		// one.
+		// A message without strikes gets no new redelivery delay. Leave RetryAt unchanged, so that a message that was a retry
+		// (nonzero RetryAt) remains one.
 	case retriesImmediately:
 		e.RetryAt = 0
-		// With RetryAt 0, e will wait in listReady. Make x search that list before listRetry, so that no other retry overtakes e.
+		// With RetryAt 0, e will wait in listReady. Setting tookRetry makes x search that list before listRetry, so that no other
+		// retry overtakes e.
 		x.search.tookRetry = true
 	default:
 		e.RetryAt = max(c.now+delay, 1) // 0 would mean that e is not a retry
 		if delay <= drainGrace {
+			// The delay is short, so a drain by x stays open until the retry is due, instead of ending without the message.
 			x.expectedAt = e.RetryAt
 		}
 	}
@@ -160,7 +163,8 @@ func (c *Cursor) Oversized(e *Entry, size Oversize) {
 	c.putBack(e)
 }
 
-// Lost makes a Sent entry Waiting again, because the delivery never reached an application. There is no redelivery delay.
+// Lost makes a Sent entry Waiting again, without a redelivery delay and without counting an attempt. The leader calls Lost, for
+// example, when a router reattaches and reports that it does not have the delivery.
 func (c *Cursor) Lost(e *Entry) { c.putBack(e) }
 
 // isExhausted reports whether e.Failures plus extra reaches max-deliveries.
@@ -190,7 +194,8 @@ func (c *Cursor) checkMaxDeliveries(e *Entry) {
 		return
 	}
 	e.Outcome.Result = Exhausted
-	// The message will not be redelivered, so undo the counts that Settle made for a Returned outcome.
+	// Settle counted e in Consumer.returning and group.undecided, as a message that will be redelivered. That is no longer true,
+	// so undo both counts.
 	e.consumer.returning--
 	if g := e.group; g != nil {
 		g.undecided--

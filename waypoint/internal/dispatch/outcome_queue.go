@@ -45,7 +45,8 @@ func (q *outcomeQueue) withdraw(e *Entry) {
 	q.proposed = slices.DeleteFunc(q.proposed, isEntry)
 }
 
-// propose marks the queued entries as proposed, in order of seq. It stops at the first entry that the callback declines.
+// propose offers the queued entries to accept, in order of seq, and moves each accepted entry to q.proposed. It stops when accept
+// returns false, for example because the Raft command is full. That entry and the later ones stay queued.
 func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	slices.SortFunc(q.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
 	done := 0

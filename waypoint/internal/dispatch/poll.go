@@ -14,7 +14,7 @@ type poll struct {
 	seq        uint64 // the message that the poll is about
 	promotions uint64 // consumerSet.promotions when the poll began; a change makes the poll stale
 	next       uint64 // the id of the consumer to ask next; no lower id wants the message
-	selects    bool   // the selector of the consumer with the id poll.next is known to match
+	selects    bool   // the selector of the consumer poll.next has matched, so a later call need not evaluate it again
 }
 
 // audience says which consumers a poll asks.
@@ -45,7 +45,8 @@ func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 }
 
 // anyWants returns verdictTake if any consumer in the audience, other than the asker, wants e, and verdictSkip if none does.
-// After verdictUnknown, call anyWants again with the payload loaded.
+// loaded says whether the payload of e is in memory, which selectors need. The result is verdictUnknown if the payload is
+// missing, or if a second selector would have to be evaluated. In that case, call anyWants again with the payload loaded.
 func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded bool) verdict {
 	p := c.pollOf(e, target)
 	mayAskSelector := loaded

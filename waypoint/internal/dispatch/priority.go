@@ -26,7 +26,8 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // the scan's position (table.next). lanes is nil unless the cursor delivers by priority.
 type lanes []uint64
 
-// rankOf returns the rank of a message in listReady.
+// rankOf returns the sort key of a message in listReady. A higher priority gives a lower rank, so that the message is sent
+// earlier. Without priority-delivery, all messages have rank 0.
 func (ls lanes) rankOf(m *Message) int64 {
 	if ls == nil {
 		return 0
@@ -61,8 +62,9 @@ func (c *Cursor) scanHigherPriorities(p shard.Priority) (a Action, mustReturn bo
 		case passed > 0:
 			return Action{Kind: Continue}, true
 		case !atEnd:
-			// The lane waits for a search of the stored messages. Send nothing meanwhile, because less urgent messages would fill
-			// the consumer's prefetch, where an urgent message cannot overtake them.
+			// The lane's next message is not in memory, and Backlog.NextAt is searching for it in the background. Send nothing
+			// meanwhile, because less urgent messages would fill the consumer's prefetch, where an urgent message cannot overtake
+			// them.
 			return c.wait(WaitFind), true
 		}
 	}
@@ -72,7 +74,8 @@ func (c *Cursor) scanHigherPriorities(p shard.Priority) (a Action, mustReturn bo
 // LaneBatch is the maximum number of messages that a lane passes in a Step. The payloads of a batch are read together.
 const LaneBatch = 256
 
-// advanceLane files up to LaneBatch further messages of priority p.
+// advanceLane moves the lane of priority p past up to LaneBatch further messages, and files them. It returns the number of
+// messages passed, including any that fileAheadOfScan skips, and whether Backlog.NextAt has reported the end of the backlog.
 func (c *Cursor) advanceLane(p shard.Priority) (passed int, atEnd bool) {
 	after := &c.lanes[p.Level()]
 	scanned := c.table.next.Seq

@@ -52,7 +52,7 @@ func (c *Cursor) Bucket(e *Entry) uint16 {
 	return bucketOf(e.Group)
 }
 
-// Unacked returns how many messages are Sent or Settling.
+// Unacked returns how many messages are held by a consumer (Sent), or have an outcome that is not committed yet (Settling).
 func (c *Cursor) Unacked() int { return c.consumers.unacked }
 
 // Waiting returns how many waiting entries are in the lists of Cursor.index (ready, delayed and so on).
@@ -73,8 +73,9 @@ func (c *Cursor) OldestUnacked() (oldest *Entry) {
 	return oldest
 }
 
-// SlowestDelivery returns the Sent entry that has been a consumer's oldest delivery for the longest time, or nil, and when it
-// became the oldest. Unlike Entry.SentAt, that time excludes the wait behind earlier messages in the consumer's prefetch.
+// SlowestDelivery returns the message that a connected consumer has presumably been processing for the longest time, or nil. A
+// consumer is assumed to be processing its oldest delivery, if that entry is Sent. since is when the entry became the consumer's
+// oldest delivery, so unlike Entry.SentAt it excludes the wait behind earlier messages in the consumer's prefetch.
 func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	for _, x := range c.consumers.all {
 		e := x.deliveries.first
@@ -101,8 +102,9 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	return n
 }
 
-// UsableCredit returns how many more messages the active consumers could take, if window were their max-in-flight. Credit that a
-// client has granted, but that its router has not passed on yet, counts too. The result is 0 while the cursor is paused.
+// UsableCredit returns how many more messages the active consumers could take if each consumer's max-in-flight were the argument
+// window. Credit that a client has granted, but that its router has not passed on yet (Consumer.deferred), counts too. The result
+// is 0 while the cursor is paused.
 func (c *Cursor) UsableCredit(window int) (n uint64) {
 	if c.paused {
 		return 0

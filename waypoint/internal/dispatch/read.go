@@ -26,7 +26,8 @@ func (q *readQueue) add(x *Consumer, seq uint64, consumers *consumerSet) {
 	consumers.update(x)
 }
 
-// beginTurn returns the consumer that has waited longest, or nil if the queue is empty or the last turn has not ended.
+// beginTurn makes the consumer that has waited longest the current consumer, and returns it. The result is nil if the queue is
+// empty, or if endTurn has not been called for the previous consumer.
 func (q *readQueue) beginTurn() *Consumer {
 	if q.current != nil || len(q.waiting) == 0 {
 		return nil
@@ -103,9 +104,9 @@ func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
 		heads = append(heads, e)
 		return plan.add(e) && visits > 0
 	})
-	// Each grouped entry in heads is the first waiting message of its group. Include the group's later messages too, because they
-	// become available one at a time, and each would otherwise need a separate read. With 8 heads, each group adds at most 1,024
-	// / 8 = 128 messages.
+	// heads now holds the available entries that x may take next, and each grouped one is the first waiting message of its group.
+	// Include the group's later messages too, because they become available one at a time, and each would otherwise need a
+	// separate read. The groups share the plan equally: with 8 heads, each group adds at most 128 of the 1,024 messages.
 	perGroup := maxReadMessages / len(heads)
 	for _, head := range heads {
 		if head.group == nil {

@@ -58,7 +58,8 @@ func (c *Cursor) endDueDemotions() {
 	}
 }
 
-// elect moves consumers between active and standby until max-active-consumers is met.
+// elect enforces max-active-consumers: it turns surplus active consumers into standbys, and promotes standbys to fill free places
+// or to replace demoted consumers.
 func (c *Cursor) elect() {
 	limit := c.limits.MaxActiveConsumers
 	if limit == 0 {
@@ -78,7 +79,8 @@ func (c *Cursor) elect() {
 	for next := s.firstStandby(); next != nil; next = s.firstStandby() {
 		if uint64(len(s.active)) == limit {
 			last := s.lastActive()
-			// demotedUntil is 0 without a demotion, so only a demoted consumer can be replaced here.
+			// All places are taken, so next can only replace last, and does so if last is demoted for longer than next.
+			// demotedUntil is 0 without a demotion, so a consumer that is not demoted is never replaced here.
 			if last.demotedUntil <= next.demotedUntil {
 				return
 			}
@@ -147,8 +149,8 @@ func (c *Cursor) activeChanged(hasNewConsumer bool) {
 		c.searches.restart(&c.consumers)
 	}
 	if hasNewConsumer && c.index.counts[listParked] > 0 {
-		// The new consumer may want the parked messages (grouped messages that no active consumer wanted), so make refile offer
-		// them again.
+		// The new consumer may want the parked messages (grouped messages that no active consumer wanted). The flag makes
+		// Cursor.refile offer them again.
 		c.unparking = true
 	}
 }

@@ -41,7 +41,8 @@ type position struct {
 // maxRecheck bounds position.recheck.
 const maxRecheck = 1024
 
-// candidate returns the first entry of l that is not ruled out, or nil.
+// candidate returns the first entry of l that is not ruled out, or nil. It discards the leading keys of recheck whose entries
+// have left l.
 func (p *position) candidate(ix *index, l list) *Entry {
 	for len(p.recheck) > 0 {
 		if e := ix.at(l, p.recheck[0]); e != nil {
@@ -99,8 +100,9 @@ func (p *position) start() key {
 // has been ruled out.
 type searchSet struct {
 	started []*Consumer
-	// postponed holds the consumers that have skipped listRetry, because they took a retry last and should get a new message
-	// next. They are marked as caught up, which makes Step look for a new message for them in the backlog.
+	// postponed holds the consumers that have found nothing in listReady and have skipped listRetry, because their last message
+	// was a retry (search.tookRetry). They are marked as caught up, so that Step advances the scan to find them a new message. If
+	// the scan finds none, resumePostponed lets them search listRetry.
 	postponed []*Consumer
 	// leftAfterRetry passes search.tookRetry from the last consumer that left to the next that joins. Otherwise a client that
 	// reattaches for each message would get nothing but retries.
@@ -115,7 +117,7 @@ func (s *searchSet) markStarted(x *Consumer) {
 	}
 }
 
-// setCaughtUp records whether x has anything left to look at.
+// setCaughtUp sets search.caughtUp, which is true if listReady and listRetry have no entry left for x to check.
 func (s *searchSet) setCaughtUp(x *Consumer, caughtUp bool, consumers *consumerSet) {
 	if x.search.caughtUp == caughtUp {
 		return
@@ -134,8 +136,8 @@ func (s *searchSet) postpone(x *Consumer, consumers *consumerSet) {
 	s.setCaughtUp(x, true, consumers)
 }
 
-// resumePostponed makes the postponed consumers search listRetry, because there is no new message. It reports whether any
-// consumer was postponed.
+// resumePostponed is called when the scan has no new message for the postponed consumers. It lets these consumers search
+// listRetry after all, and reports whether any consumer was postponed.
 func (s *searchSet) resumePostponed(consumers *consumerSet) bool {
 	for _, x := range s.postponed {
 		x.search.isPostponed = false
@@ -165,7 +167,8 @@ func (s *searchSet) remove(x *Consumer) {
 	x.search = search{}
 }
 
-// announce makes the consumers that may be eligible for e check e again, if e is available.
+// announce is for an entry that some consumers may now take although their searches have already passed it, such as a released
+// message. If e is in listReady or listRetry, announce makes the consumers that may be eligible check e again.
 func (c *Cursor) announce(e *Entry) {
 	if !e.list.isAvailable() {
 		return
@@ -211,7 +214,8 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 				return a, true
 			}
 		}
-		// Ask without the payload first, so that an entry that x must skip anyway costs no read.
+		// Call mayTake without the payload first, so that an entry that x must skip anyway costs no read. verdictUnknown means
+		// that a selector has to be evaluated, which happens in the second call below.
 		v := c.mayTake(x, e, false)
 		askedSelector := v == verdictUnknown
 		if v == verdictTake || v == verdictUnknown {
@@ -231,7 +235,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			// available, perhaps in a list other than l, so let the next Step search both lists.
 			return Action{Kind: Continue}, true
 		case verdictUnknown:
-			return Action{Kind: Continue}, true // the next Step asks the next selector
+			return Action{Kind: Continue}, true // the next Step evaluates the selectors of further consumers
 		default:
 			c.searches.markStarted(x)
 			p.ruleOut(e)

@@ -20,12 +20,13 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	if c.marks.isRescanning(c.table.next.Seq) {
 		return 0
 	}
-	// First evict the entries ahead of the scan, such as those that the lanes have found. If they stayed while earlier messages
-	// of the same priority were evicted, they would overtake those messages.
+	// First evict the entries ahead of the scan, such as those that the lanes have found. Otherwise Shed could evict an earlier
+	// message of the same priority, and the later message, which still has its entry, would overtake it.
 	if n := c.shedAhead(bytes, limit); n > 0 || c.table.waiting.Len() < 2 {
 		return n
 	}
-	// The loop below goes from newest to oldest, so stopping one entry short spares the oldest.
+	// The loop below visits the waiting entries from newest to oldest. Lower limit so that the loop never reaches the oldest
+	// entry, which Shed must keep.
 	limit = min(limit, c.table.waiting.Len()-1)
 
 	// The scan must not move back past a grouped message that keeps its entry, because such a message cannot be sent while it is

@@ -7,8 +7,8 @@ package dispatch
 // After a leader change, routers may still hold deliveries from the previous leader, and each router reports these to the new
 // leader. Cursor.reconciled is set once all routers have reported.
 
-// TakeVisits returns and resets a count from which the caller estimates the time that the cursor has used. The count is the
-// number of consumers and deliveries that the cursor has examined in announce and in the handling of lost links.
+// TakeVisits returns how many consumers and deliveries the cursor has examined since the last call, in announce and in the
+// handling of lost links. These loops can be long, so the caller uses the count to estimate the time that the cursor has used.
 func (c *Cursor) TakeVisits() int {
 	visits := c.visits
 	c.visits = 0
@@ -17,7 +17,7 @@ func (c *Cursor) TakeVisits() int {
 
 // Step does a bounded amount of work, and returns what the caller has to do next. It takes the first of these tasks that applies:
 //
-//  1. Return a pending notice for a consumer, or request the read of a payload that a consumer waits for.
+//  1. Return a pending Drained or RoleChanged notice, or request the read of a payload that a consumer waits for.
 //  2. File the entries whose delay has ended.
 //  3. Give the consumer to be served next its share of the message groups.
 //  4. Search: look for a message for that consumer among the available entries, which are waiting and can be sent now.
@@ -40,13 +40,13 @@ func (c *Cursor) Step() Action {
 		return Action{Kind: Continue}
 	}
 	if c.outcomes.awaited > 0 {
-		// A failed message must be redelivered before any other message (an immediate retry; see backOff). That can happen only
-		// after the failure is committed, so send nothing until then.
+		// A consumer has failed a message that gets an immediate retry (see backOff), so that message must be redelivered before
+		// any other. The redelivery has to wait until the failure is committed, so send nothing until then.
 		return c.wait(WaitCommit)
 	}
 	if c.index.available() == 0 && len(c.searches.started) > 0 {
-		// No entry is available, so the consumers' records of skipped entries are obsolete. Clear the records, so that announce
-		// need not update them for each new entry.
+		// Each consumer remembers how far it has searched listReady and listRetry. Both lists are empty now, so these positions
+		// are obsolete. Reset the searches, so that announce need not visit these consumers for each new entry.
 		c.searches.restart(&c.consumers)
 	}
 
@@ -78,8 +78,8 @@ func (c *Cursor) search(x *Consumer) Action {
 		return a
 	}
 	if x.search.tookRetry {
-		// x has skipped listRetry, so let the scan find x a new message. x searches listRetry again after taking that message, or
-		// if the scan finds none.
+		// The last message of x was a retry, so x has skipped listRetry above, and listReady has nothing for x. Let the scan find
+		// x a new message. x searches listRetry again after taking that message, or if the scan finds none.
 		c.searches.postpone(x, &c.consumers)
 	} else {
 		c.searches.setCaughtUp(x, true, &c.consumers)
@@ -189,7 +189,8 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	}
 
 	// Fast path: send the message directly, because filing it would only make a search pick the same consumer. That consumer is
-	// x, unless the message is grouped and the owner of the group's bucket can take a message now.
+	// x, unless the message is grouped and the owner of the group's bucket can take a message now: the owner is in
+	// consumerSet.ready (heapIndex > 0), and its router has memory for a delivery.
 	taker := x
 	if owner := c.ownerOf(e); owner != nil && owner.heapIndex > 0 && c.backlog.HasWindow(owner) {
 		taker = owner
@@ -346,7 +347,9 @@ func (c *Cursor) idle(reason Reason) Action {
 	return a
 }
 
-// expectsMessage reports whether a draining consumer may be about to get a message although the scan is idle.
+// expectsMessage reports whether a draining consumer may be about to get a message although the scan is idle. That is the case if
+// x waits for a payload to be read or for its router to have memory, or if x has given back a message whose outcome is still
+// being committed, or whose redelivery delay (at most drainGrace) is still running.
 func (c *Cursor) expectsMessage(x *Consumer) bool {
 	if x.awaitedPayloadSeq != 0 || x.stalled || x.returning > 0 || x.expectedAt > c.now {
 		return true

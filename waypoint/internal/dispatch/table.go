@@ -67,8 +67,8 @@ func (t *table) delete(e *Entry) {
 	}
 }
 
-// setState changes the state of e, and moves e to the matching container. If e is new (Waiting, and not yet in the table),
-// setState adds e to the table.
+// setState changes the state of e, and moves e to the matching container. e may also be a new entry that is not in the table yet,
+// provided that its current state is Waiting. setState then adds e to the table.
 func (t *table) setState(e *Entry, state State) {
 	// All states except Waiting share a container, so a change between such states moves nothing.
 	staysOut := e.State != Waiting && state != Waiting

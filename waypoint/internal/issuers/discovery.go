@@ -46,8 +46,8 @@ type Client struct {
 
 // Fetch returns an issuer's keys and endpoints. It uses only HTTPS, and follows no redirects.
 func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
-	// Try without the service account first, even for the account's own issuer. On managed Kubernetes (EKS, GKE and AKS), that
-	// issuer is a public server, whose certificate the account's CA would fail to verify.
+	// Try without the service account's token and CA first, even if from is the issuer of that token. On managed Kubernetes (EKS,
+	// GKE and AKS), that issuer is a public server, whose certificate the account's CA would fail to verify.
 	published, anonymousErr := discover(ctx, from, "")
 	if anonymousErr == nil {
 		return published, nil

@@ -86,7 +86,8 @@ func (f *Fetcher) Lead(leads bool) {
 	}
 }
 
-// reconcile starts and stops workers to match the issuers. It does not block.
+// reconcile runs one worker for each issuer without static keys while this node leads, and none otherwise. It replaces a worker
+// whose issuer now has another Source. reconcile does not wait for the stopped workers.
 func (f *Fetcher) reconcile() {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -59,8 +59,9 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 	if m == nil {
 		return nil, atEnd
 	}
-	// A consumer's outcome can add annotations, which the copy in memory may lack. Only a message that has been sent before can
-	// have had an outcome, so the check is skipped above c.maybeSeen.
+	// A consumer's outcome can add annotations to a message, so a copy that was read before that outcome is stale. That requires
+	// an earlier delivery, by another leader or before a seek. No message above c.maybeSeen has had such a delivery, so these
+	// messages skip the check.
 	if m.Seq <= c.maybeSeen && m.AnnotationVersion() != d.machine.AnnotationVersion(c.sub, m.Seq) {
 		d.reads.discardAhead(c) // so that the message is read again, with the current annotations
 		return nil, false
@@ -157,10 +158,10 @@ func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 
 func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCause(m) != 0 }
 
-// InDoubtUntil returns the time until which m must be held back because of an unconfirmed clock jump, or 0 if m need not wait. m
-// waits if it would expire once the jump is confirmed. Until then, the cluster cannot tell whether it was down for that long, in
-// which case m must not be sent, or a clock is wrong, in which case m must not be dropped. When the jump is resolved,
-// dispatcher.timelineChanged ends the wait.
+// InDoubtUntil returns the time until which m must be held back, or 0 if m need not wait. After the wall clock has jumped
+// forward, and until the jump is confirmed, the cluster cannot tell whether it was down for that long or a clock is wrong. If m
+// has expired only when the jump is counted, then m must not be sent in the first case, and must not be dropped in the second. So
+// m waits, at most until its deadline without the jump. When the jump is resolved, dispatcher.timelineChanged ends the wait.
 func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
 	if m.Expiry() == (shard.Expiry{}) {
 		return 0
@@ -184,9 +185,10 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	if m.Expiry() != (shard.Expiry{}) && m.Expiry().Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
 	}
-	// Normally package limiter enforces max-age, but a subscription that dead-letters old messages needs this check too. An
-	// earlier leader may have begun to move m to the dead-letter address, and then sent later messages. This leader cannot know,
-	// because a move is not replicated while in progress. Sending m now would break the delivery order (G3). The age is measured
+	// Normally package limiter enforces max-age, and an old message may be sent until the limiter drops it. That is not safe if
+	// the subscription dead-letters old messages. An earlier leader may have begun to move m to the dead-letter address, and then
+	// sent later messages, so sending m now would break the delivery order (G3). This leader cannot tell whether that happened,
+	// because a move is not replicated while in progress, so it sends no message that exceeds max-age. The age is measured
 	// against the time of the last applied command, as in limiter.Limiter.dropOverAge.
 	maxAge := c.limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(b.d.appliedTime, maxAge)

@@ -71,8 +71,8 @@ type Config struct {
 	// Volume returns the disk size in bytes that a majority of the shard's voters have or exceed, or 0 if unknown. It must not
 	// block.
 	Volume func() uint64
-	// Clock times the passes over many subscriptions, which have a time limit (batch.ScanBudget). The default is time.Now.
-	// Message ages and expiry use the Raft group's clock instead.
+	// Clock is the stopwatch for a pass over many subscriptions, which may run only for a limited time in each batch
+	// (batch.ScanBudget). The default is time.Now. Message ages and expiry use the Raft group's clock instead.
 	Clock func() time.Time
 	// Memory, if set, accounts for the publishes that are queued at this leader.
 	Memory *Memory
@@ -103,8 +103,8 @@ type Config struct {
 	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
 	// DedupBytes bounds the memory that each replica uses to recognize duplicates. The default is 8 MiB.
 	DedupBytes int64
-	// SourceBytes bounds a replica's shard.SourceTable, which recognizes the messages that a forwarding source sends again. The
-	// default is 8 MiB.
+	// SourceBytes bounds the memory of a replica's shard.SourceTable. When another cluster forwards a message to this cluster a
+	// second time, that table recognizes the duplicate. The default is 8 MiB.
 	SourceBytes int64
 	// DispatchBudget bounds the memory for dispatch state. All leaders of a node share the same budget.
 	DispatchBudget *DispatchBudget
@@ -114,8 +114,8 @@ type Config struct {
 	// StreamIdleTimeout is how long the leader keeps a router's publish stream (the state of its publishes, which outlives a
 	// session) after the session has ended. The stream is discarded sooner if the router restarts. The default is 10 min.
 	StreamIdleTimeout time.Duration
-	// TrimBytes is the growth at which a feed (a log of stored messages) is trimmed without the usual delay. Trimming deletes the
-	// messages that no subscription needs any more. The default is 8 MiB.
+	// TrimBytes is the number of bytes by which a feed (a log of stored messages) must grow to be trimmed without the usual
+	// delay. Trimming deletes the messages that no subscription needs any more. The default is 8 MiB.
 	TrimBytes int64
 }
 

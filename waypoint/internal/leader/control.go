@@ -46,7 +46,7 @@ type cursorUpdate struct {
 	request     *pb.UpdateCursorsRequest
 	reply       replyFunc
 	response    *pb.UpdateCursorsResponse
-	firstCreate int      // the index in the command of the request's first CreateCursor
+	firstCreate int      // where the cursors of request.Start begin in the command's CreateCursor, and in shard.Result.Created
 	busy        []uint64 // subscriptions that were not deleted because they are in use
 }
 
@@ -134,8 +134,9 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 	return true
 }
 
-// skipDestination returns the dead-letter queue for a message that an operator skips, or "" if the message is dropped instead.
-// storedAddress is the address in the message's record.
+// skipDestination returns the dead-letter queue for a message that an operator skips. It returns "" if the message is dropped
+// instead, because there is no such queue or the move is not permitted (move.ErrDenied). storedAddress is the address in the
+// message's record.
 func (e *env) skipDestination(cur *shard.Cursor, storedAddress string) (string, error) {
 	to, err := move.Destination(e.cfg.Mover, cur, cur.AddressOf(storedAddress), model.CauseOperator)
 	if err != nil && !errors.Is(err, move.ErrDenied) {
@@ -194,8 +195,9 @@ func (c *control) collectOperations(b *batch.Batch) {
 func (c *control) collectCursorUpdates(b *batch.Batch) {
 	for _, u := range c.updates {
 		if number := u.request.Number; number != 0 {
-			// Tell meta only of committed numbers. If this batch already has a numbered request, that request may still be lost,
-			// so it does not advance the expected number.
+			// A command carries at most one numbered request, so a second one is answered like a request that is out of order.
+			// The expected number comes from the applied state, and ignores a request in this batch, because the batch may still
+			// fail to commit.
 			expected := c.machine.LastMetaRequest() + 1
 			if number != expected || b.Cmd.MetaRequest != 0 {
 				u.reply(&pb.UpdateCursorsResponse{ExpectedNumber: expected}, nil)
@@ -228,9 +230,9 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	}
 	b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, req.End...)
 	b.Cmd.ReportReplaced = append(b.Cmd.ReportReplaced, req.ReportReplaced...)
-	// deleteIf deletes each of the subs that meets the condition, and reports the rest as busy. The leader checks the condition
-	// itself, because meta's information may be stale. A cursor is also kept if a prepared transaction will store messages for
-	// it.
+	// deleteIf deletes each cursor in subs that meets the condition, and adds the others to u.busy. Meta leaves the check to the
+	// shard's leader, because meta's information may be stale. A cursor also counts as busy if a prepared transaction has
+	// reserved room in the cursor's feed, because the transaction may still store messages there.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
 			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.Reserved(cur.Feed).Messages > 0) {
@@ -257,7 +259,8 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 }
 
 // collectSettings adds three kinds of change to the batch: a new name, making the subscription shared, and a change of the flag
-// Removed (deleted, but still restorable). It returns the limits to set. An update with a stale version changes nothing.
+// Removed (deleted, but still restorable). It returns the limits to set. If the update is older than the last change of Removed,
+// collectSettings adds nothing and returns the cursor's current limits.
 func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)
@@ -285,7 +288,9 @@ func (c *control) applied(b *batch.Batch, res *shard.Result) {
 	for _, u := range c.proposedUpdates {
 		for _, sub := range u.request.EndUnbound {
 			if _, exists := c.machine.Cursor(sub); !exists {
-				// Tell the links to reattach to the bound queue before onDeleted, below, ends them permanently.
+				// This queue was deleted so that a bound queue can take over its name. Close its links with an error that tells
+				// the routers to attach again. Do so before onDeleted, below, which would tell them that the queue is gone for
+				// good.
 				c.links.queueReplaced(sub)
 			}
 		}

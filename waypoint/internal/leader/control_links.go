@@ -66,7 +66,9 @@ func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool)
 	c := lm.dispatcher.find(cur.Sub)
 	if cur.Shared {
 		if len(cur.Holders) > 0 {
-			c = lm.openCursor(cur.Sub) // Load the cursor into memory, because only then does holderTracker notice that a holder is dead.
+			// The replicated state lists routers that may hold deliveries, but those routers may be dead. holderTracker notices a
+			// dead holder only if the leader has the cursor in memory, so load the cursor.
+			c = lm.openCursor(cur.Sub)
 		}
 		return c != nil && c.sharedInUse()
 	}
@@ -89,7 +91,8 @@ func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool)
 	})
 }
 
-// sharedInUse reports whether a link is attached or attaching, or a holder has yet to reattach its links.
+// sharedInUse reports whether a shared subscription has a link that is attached or attaching, or has a holder that has not yet
+// told this leader which deliveries it holds, and so may still reattach its links.
 func (c *cursor) sharedInUse() bool {
 	for _, h := range c.holders {
 		if !h.reconciled || h.loading > 0 {

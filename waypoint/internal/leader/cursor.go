@@ -29,13 +29,14 @@ type cursor struct {
 	boundQueue string // for a queue that is bound to an exchange, the queue's own address; otherwise empty
 	forwards   bool   // the most recent link belongs to a forwarding rule
 
-	core    *dispatch.Cursor // Before passing the core an event that depends on the time, update the core's clock with dispatcher.coreOf.
-	backlog cursorBacklog    // answers the core's queries about the backlog
+	// Before passing the core an event that depends on the time, update the core's clock with dispatcher.coreOf.
+	core    *dispatch.Cursor
+	backlog cursorBacklog // answers the core's queries about the backlog
 
 	// Copies of the subscription's replicated state (shard.Cursor).
 	limits        model.Limits
 	status        shard.SubscriptionStatus
-	gen           uint64       // the generation of the newest link; if exclusive, a higher generation takes over
+	gen           uint64       // the generation of the newest link; on an exclusive cursor, a higher one takes over
 	holder        shard.Holder // the router whose link has generation gen
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
 	highWaterMark uint64       // the committed seq up to which messages may be sent
@@ -46,28 +47,30 @@ type cursor struct {
 	links   int                       // the number of members that have a link
 	holders map[peer.RouterID]*holder // the routers that may have unsettled deliveries; nil unless shared
 
-	// The next three fields tell which messages a consumer may already have seen, and so must be flagged as redelivered. Such a
-	// message was sent by an earlier leader, or by this leader before a seek. No message with a seq above maybeSeen was sent
-	// then.
+	// The next three fields tell which messages a consumer may already have seen, and so must be flagged as redelivered (see
+	// cursorBacklog.History). Such a message was sent before the core started: by an earlier leader, or by this leader before a
+	// seek. maybeSeen is the highest seq that may have been sent by then.
 	maybeSeen   uint64
-	maybeSeenAt int64      // a delayed message that is due after this time was not sent
-	startMarks  startMarks // a message above these high-water marks was not sent
+	maybeSeenAt int64      // a delayed message that is due after this time had not been sent by then
+	startMarks  startMarks // a message above these high-water marks had not been sent by then
 	maxSent     uint64     // the highest seq that this leader has sent
 
-	// Dispatch stops while any of these three fields is set.
-	interruptThrough uint64 // the next batch raises the delivery-count of the messages up to this seq
+	// Dispatch stops while any of these three fields is set. markWriter explains interruptions.
+	interruptThrough uint64 // the next batch interrupts (raises the delivery-count of) the messages up to this seq
 	awaitsCommit     bool   // The command in flight seeks, or takes deliveries away from a link; see markWriter.stopUntilApplied.
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
-	pendingDisposals int  // this cursor's messages that wait in dispatcher.disposals for a drop or move
+	// While either of these two fields is set, sendLimit holds back the newest message, so that a delivery is left to carry the
+	// report of the drops.
+	pendingDisposals int  // the number of this cursor's messages that wait in dispatcher.disposals for a drop or move
 	dropping         bool // the command in flight drops messages from this backlog
 
 	waitsFor        dispatch.Reason // why dispatch last stopped; valid unless ready is set
 	ready           bool            // queued to be served, in dispatcher.ready
 	active          bool            // included in periodic work, in dispatcher.active
 	atHead          bool            // waits for a new message, in feedDispatch.waiters
-	expiryChecked   bool            // The limiter has checked the oldest message for expiry, and nothing has been delivered since.
-	warnedOversized bool
+	expiryChecked   bool            // set by an expiry check; the next delivery clears it and calls ExpiryTracker.FrontMoved
+	warnedOversized bool            // the leader has logged that a message exceeds a receiver's max-message-size
 
 	gaps     dispatch.GapReports
 	wakeAt   int64          // owned by wakeTimers; 0 if no timer is set
@@ -96,7 +99,7 @@ type member struct {
 	selector *selector.Selector // the selector of a queue's consumer; may be nil
 	holder   *holder            // nil if the cursor is exclusive
 	link     *link              // nil while the router has no session
-	acks     []rpc.DeliveryID
+	acks     []rpc.DeliveryID   // the deliveries whose outcomes are committed, for the next OutcomeAck to the router
 }
 
 // memberOf returns the member of consumer x, or nil if x is nil or has left.
@@ -136,7 +139,8 @@ func (c *cursor) exclusiveLink() *link {
 	return c.soleMember().link
 }
 
-// hasSubscriber reports whether a client has a link to the subscription. c may be nil.
+// hasSubscriber reports whether a client has a link to the subscription. On an exclusive cursor, an implicit link does not count,
+// because it only stands in for a link that has ended. c may be nil.
 func (c *cursor) hasSubscriber() bool {
 	if l := c.exclusiveLink(); l != nil {
 		return !l.implicit
@@ -164,8 +168,9 @@ func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 // because callers put it into a command as the new high-water mark, where 0 means "unchanged".
 func (c *cursor) maxDispatchedSeq() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
-// payloadID returns the rpc.Deliver.PayloadID for a part of m. The ID lets the leader and the router cache a payload that several
-// subscriptions receive. It is 0, for no caching, if no other subscription can receive the payload.
+// payloadID returns the rpc.Deliver.PayloadID for the bytes of m that a delivery carries. The ID lets the leader and the router
+// cache a payload that several subscriptions receive. That can happen if other feeds store m too, or if another subscription of
+// c's feed has a link. Otherwise, or if payload is empty, the ID is 0, for no caching.
 func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
 	mayBeShared := m.Shared || c.feed.dispatch.links > c.links
 	if len(payload) == 0 || !mayBeShared {

@@ -23,8 +23,8 @@ func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
-	// Make the first delivery schedule an expiry check. The limiter may have checked the oldest message before this cursor
-	// existed, and the next message could then expire unnoticed.
+	// The limiter may have checked the oldest message for expiry before this cursor existed. Assume so, which makes the first
+	// delivery ask for a new check. Otherwise the message that is then the oldest could expire unnoticed.
 	c.expiryChecked = true
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
@@ -90,7 +90,8 @@ func (d *dispatcher) moveTo(sub uint64, t *feed) {
 }
 
 // restart makes the core discard its entries and scan again from the start of the backlog, as is needed after a seek. The links
-// keep their deliveries, but the leader acknowledges and ignores the outcomes, as for dropped messages.
+// keep their deliveries. When the outcomes of those deliveries arrive, the leader acknowledges but ignores them, as it does for
+// dropped messages.
 func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
 	// The core forgets which messages were sent, so record that consumers may have seen them. They are then flagged as
 	// redelivered when they are sent again (G4).
@@ -101,7 +102,7 @@ func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub,
 	d.changed(c)
 }
 
-// entryRemoved cleans up after a message that has left the backlog:
+// entryRemoved cleans up after the core has discarded e, because the message has left the backlog or the cursor has restarted:
 //   - If the message was being moved to another address, for example as a dead letter, moveDropped ends the move.
 //   - If the delivery carried a gap report (a notice of dropped messages), another delivery can now carry the report.
 //   - If an outcome was waiting to be committed, the router gets its acknowledgement.
@@ -129,7 +130,8 @@ func (d *dispatcher) releaseIdle() {
 	for c := range d.active {
 		// Skip a cursor that has a message in flight, locked or withheld, because a new scan could not rebuild that entry.
 		if isLowOnMemory && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
-			// A restart also needs c to be consistent with the state machine, so no command may be in flight.
+			// restart copies the position from the state machine, so c must be up to date: no command may be in flight, and c
+			// must already reflect the last seek.
 			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
 				d.restart(c, &cur, nil)
 			}
@@ -150,8 +152,9 @@ func (d *dispatcher) releaseIdle() {
 	d.active = active
 }
 
-// isIdle reports whether periodic work can skip c. That is so if the core has no entries, and there is no stall (a backlog whose
-// messages do not flow) to explain to operators.
+// isIdle reports whether periodic work can skip c. For that, c must not be waiting to be served, and the core must have no
+// entries. A cursor with a backlog also stays active if dispatch may be able to tell operators why the backlog is stalled
+// (hasDiagnosis).
 func (d *dispatcher) isIdle(c *cursor) bool {
 	if c.ready || c.core.Len() > 0 {
 		return false
@@ -181,7 +184,8 @@ func (d *dispatcher) timelineChanged() {
 // collectClock keeps the state machine's time moving on an idle shard. Only commands advance that time, and a cursor with a
 // delayed message may be waiting for it. In that case, collectClock adds a no-op to the batch if the batch is empty.
 //
-// Call collectClock last. The no-op goes into Cmd.RaiseHighWaterMark, where markWriter expects its own operations to come first.
+// Call collectClock after the other collect methods. The no-op is an empty element of Cmd.RaiseHighWaterMark, and markWriter
+// finds its own elements of that list by index, so those must come first.
 func (d *dispatcher) collectClock(b *batch.Batch) {
 	waitsForClock := len(d.needClock) > 0 || b.NeedsClock
 	if waitsForClock && b.Cmd.Empty() {
@@ -189,9 +193,9 @@ func (d *dispatcher) collectClock(b *batch.Batch) {
 	}
 }
 
-// proposing is called just before a batch is proposed. It stops each cursor from which the batch evicts messages, until
-// backlogChanged is called. Otherwise the cursor could send a later message meanwhile. If the command were then lost, the
-// messages that were to be evicted would be delivered after that message, out of order.
+// proposing is called just before a batch is proposed. A cursor from which the batch evicts messages must send nothing until
+// backlogChanged is called. Otherwise the cursor could skip the evicted messages and send a later message. If the command were
+// then lost, the skipped messages would be delivered after that later message, out of order.
 func (d *dispatcher) proposing(b *batch.Batch) {
 	for sub, change := range b.Changes {
 		if c := d.cursors[sub]; c != nil {
@@ -219,8 +223,8 @@ func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDroppe
 	if c == nil {
 		return
 	}
-	// A cursor sends nothing during an eviction, so repeated evictions could starve it. Make leaderState.Step serve the cursors
-	// before the next batch.
+	// A cursor sends nothing during an eviction, so evictions in consecutive batches could starve its consumers. d.evicted makes
+	// leaderState.Step serve the cursors before it proposes the next batch.
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
 	c.dropping = false
@@ -230,8 +234,9 @@ func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDroppe
 	}
 }
 
-// gapsGrew updates the cursors whose gaps have grown because another cluster dropped messages instead of forwarding them here.
-// The backlogs have lost nothing, so backlogChanged does not cover this case.
+// gapsGrew is called when another cluster, which forwards messages to this one, has reported that it dropped some. Those drops
+// were added to the gaps of the subscriptions subs, and gapsGrew passes the new gaps to their cursors. No message has left a
+// backlog here, so backlogChanged does not cover this case.
 func (d *dispatcher) gapsGrew(subs []uint64) {
 	for _, sub := range subs {
 		c := d.cursors[sub]
@@ -275,7 +280,8 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 
 // inheritedMark returns the highest seq that an earlier leader may have sent.
 func (d *dispatcher) inheritedMark(cur *shard.Cursor) uint64 {
-	// A leader raises a high-water mark in advance, so the mark may exceed the last seq that earlier leaders had (inheritedSeq).
+	// A leader raises a high-water mark ahead of what it sends, so the mark may cover seqs that did not exist yet. An earlier
+	// leader cannot have sent a message above inheritedSeq, the shard's last seq when this epoch began.
 	return min(max(cur.HighWaterMark, cur.PriorityMarks.Max()), d.inheritedSeq)
 }
 

@@ -56,7 +56,7 @@ type deadLetters struct {
 	dispatcher *dispatcher
 	links      *linkManager
 
-	pending []uint64               // subscriptions to scan for messages that must not be delivered again
+	pending []uint64               // subscriptions to scan for messages to dead-letter; see scanLater
 	moves   map[uint64]*moveState  // by subscription
 	queue   queue.Ring[*moveState] // subscriptions with messages to move
 	running map[string]bool        // the users that have a running move.Job
@@ -73,9 +73,10 @@ type moveState struct {
 	queued   bool // in deadLetters.queue
 	hasMoved bool // in deadLetters.moved
 
-	// The withheld messages, by seq: those that await step 2, and those that await step 3.
+	// The withheld messages, by seq. The destination has yet to store the messages in toMove (step 2 in the comment on
+	// deadLetters). The messages in toDrop only have to be dropped from the backlog (step 3).
 	toMove btree.Map[uint64, pendingMove]
-	toDrop btree.Map[uint64, pendingMove] // already stored at the destination
+	toDrop btree.Map[uint64, pendingMove]
 
 	// These fields are set while moves fail.
 	lastError    string
@@ -88,7 +89,7 @@ type moveState struct {
 type pendingMove struct {
 	cause   model.Cause
 	request *requeue // the operator's request that waits for the move, or nil
-	stored  bool     // the destination has stored the message; false if there was no destination
+	stored  bool     // in toDrop: the destination has stored the message; false if the job discarded it (move.Item.Discarded)
 }
 
 func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
@@ -205,8 +206,8 @@ func (d *deadLetters) dropMoved(b *batch.Batch, s *moveState) {
 	}
 }
 
-// drop makes the batch drop messages. It does not stop dispatch while the command is in flight, so pass only messages that
-// dispatch would not send, such as withheld ones.
+// drop adds the drop of the given messages to the batch. Nothing here keeps dispatch from sending the messages before the command
+// is applied, so pass only messages that dispatch would not send, such as withheld ones.
 func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messages ...shard.Range) {
 	change := b.Change(sub)
 	for _, x := range messages {
@@ -248,8 +249,8 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 		case c.movesDrops(d.cfg, cause):
 			d.begin(c, e, cause)
 		default:
-			// Drop the message, because it has no dead-letter address or the subscription never dead-letters. Remember the order
-			// of the keys, to keep the command deterministic.
+			// Drop the message, because it has no dead-letter address or the subscription never dead-letters. Go iterates over
+			// maps in random order, so the slice order remembers the keys of drops, to keep the command deterministic.
 			if drops[key] == nil {
 				order = append(order, key)
 			}
@@ -266,9 +267,10 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	}
 }
 
-// scan moves or drops a subscription's messages that the state machine has flagged as dead letters. If the subscription has no
-// link, scan also handles the messages that exceed max-deliveries, which dispatch would otherwise find. A result of false means
-// that scan ran out of time, and must continue in the next batch.
+// scan moves or drops a subscription's messages that the state machine has flagged as dead letters. After max-deliveries is
+// lowered, other messages may have reached the new limit without being flagged. Dispatch finds these if the subscription has a
+// link, and otherwise scan handles them too. A result of false means that scan has used up budget, and must continue in the next
+// batch.
 func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget) bool {
 	cur, ok := d.machine.Cursor(sub)
 	if !ok {
@@ -311,7 +313,8 @@ func (d *deadLetters) MovesExpired(cur *shard.Cursor) bool {
 	return !cur.IsHistory() && movesDrops(d.cfg, cur, model.CauseExpired)
 }
 
-// TooManyExpiring reports whether maxExpiring messages are being moved, so that the expiry scan must not start further moves.
+// TooManyExpiring reports whether a subscription that dead-letters its expired messages already has at least maxExpiring moves in
+// progress. The expiry scan must then start no further moves.
 func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 	return d.moving(cur.Sub) >= maxExpiring && d.MovesExpired(cur)
 }

@@ -80,8 +80,9 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Me
 	}
 }
 
-// skip starts dead-lettering a message for an operator, even if the message is in flight. It calls done with nil when the message
-// has left the backlog, or with the reason why the message stays.
+// skip handles an operator's request to skip a message, by dead-lettering the message even if it is in flight. The move is
+// tracked as a requeue of one message. skip calls done with nil when the message has left the backlog, or with the reason why the
+// message stays.
 func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	r := &requeue{moving: 1, response: new(pb.RequeueResponse)}
 	r.reply = func(_ proto.Message, err error) {
@@ -104,14 +105,16 @@ func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 func (d *deadLetters) moveDropped(sub, seq uint64) {
 	if s := d.moves[sub]; s != nil {
 		s.toDrop.Delete(seq)
-		// If the message is still in toMove, something else dropped it before the move finished. A requeue that waits for the
-		// message counts that as a failure.
+		// A finished move has already left toMove, so pending.request is nil and requeueResult does nothing. If the message is
+		// still in toMove, something else dropped it before the move finished, and the requeue that waits for the message, if
+		// any, records a failure.
 		pending, _ := s.toMove.Delete(seq)
 		d.requeueResult(pending.request, seq, errDropped)
 	}
 }
 
-// requeueResult records the result of moving one message. r may be nil.
+// requeueResult records the result of moving one message of r. If r is nil, no operator has requested the move, and the call does
+// nothing.
 func (d *deadLetters) requeueResult(r *requeue, seq uint64, err error) {
 	if r == nil {
 		return

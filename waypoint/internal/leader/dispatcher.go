@@ -40,8 +40,8 @@ type dispatcher struct {
 	ready  queue.Fair[string, *cursor]
 	paused map[*cursor]struct{} // cursors whose pause has an end time
 	retry  map[*cursor]struct{} // cursors for the next tick to wake, after a failed read or for lack of memory
-	// needClock has the cursors that wait for the state machine's time to reach a delayed message's delivery time. Any command
-	// advances that time.
+	// needClock has the cursors with a delayed message that is due by the current time, but cannot be sent until appliedTime has
+	// reached the delivery time too. Any command advances appliedTime, so needsBatch asks for a batch on their behalf.
 	needClock map[*cursor]struct{}
 	locks     lockTable
 	pool      dispatch.Pool
@@ -53,7 +53,8 @@ type dispatcher struct {
 	described   dispatch.Message
 	scratch     rpc.Deliver
 
-	// evicted is set if the last batch stopped a cursor in order to evict messages, and the cursor has not been served since.
+	// evicted is set if the last batch evicted messages from a cursor that has links. Such a cursor sends nothing during the
+	// eviction, so leaderState.Step calls run before it proposes the next batch, which might stop the cursor again.
 	evicted   bool
 	disposals queue.Ring[pendingDisposal] // messages for the next batch to drop or move
 }
@@ -157,8 +158,9 @@ func (d *dispatcher) tick() {
 func (d *dispatcher) charge(c *cursor) {
 	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
 	if finder := c.backlog.finder; !c.charge.MayOvertake && finder.Bytes() > 0 {
-		// Memory is short, so free the memory of the finder, which searches ahead in the backlog for high-priority messages.
-		// Pause the finder too, or it would take the memory back before the core could use it to send messages in order (G14).
+		// The budget has no memory for letting high-priority messages overtake, so free the memory of the finder, which searches
+		// ahead in the backlog for such messages. Pause the finder too, or it would take the memory back before the core could
+		// use it to send messages in order (G14).
 		finder.Release()
 		finder.Pause(d.epoch.Now())
 		d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
@@ -192,7 +194,8 @@ func (d *dispatcher) shed() {
 	}
 }
 
-// needsBatch reports whether a cursor waits for a batch that nothing else would start.
+// needsBatch reports whether a cursor needs a command even if no publish or outcome arrives: to raise its high-water mark, to
+// drop or move a message, or to advance appliedTime (see needClock).
 func (d *dispatcher) needsBatch() bool {
 	return len(d.marks.wanted)+d.disposals.Len()+len(d.needClock) > 0
 }
@@ -201,7 +204,8 @@ func (d *dispatcher) needsBatch() bool {
 func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
 	if l == nil || l.implicit {
-		return // the link has ended, and the client is about to be notified
+		// The link has ended. An implicit link is only a stand-in for an ended link, and gets no deliveries.
+		return
 	}
 	l.creditLimit = m.Limit
 	l.deferred = m.Deferred
@@ -276,9 +280,9 @@ const (
 	maxStepWork        = 5 * time.Millisecond
 	// actionWork is the estimated time of an action that sends nothing.
 	actionWork = 2 * time.Microsecond
-	// recordWork is the estimated time in which a search for urgent messages reads one cached record.
+	// recordWork is the estimated time in which the search for high-priority messages reads one cached record.
 	recordWork = 200 * time.Nanosecond
-	// visitWork is the estimated time in which a core notifies one consumer of a message.
+	// visitWork is the estimated time in which a core examines one consumer or delivery (see dispatch.Cursor.TakeVisits).
 	visitWork = 20 * time.Nanosecond
 )
 
@@ -289,7 +293,8 @@ func (d *dispatcher) run() bool {
 	d.work = 0
 	for !d.ready.IsEmpty() && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
 		c := d.ready.Pop()
-		// c.ready stays set during serve, because readAhead.makeRoom may discard the buffers of cursors that are not ready.
+		// c has left the queue, but c.ready stays set until serve returns. Otherwise readAhead.makeRoom, which discards the
+		// buffers of cursors that are not ready, could discard the messages that c is about to send.
 		quantum, more := d.serve(c)
 		d.reads.cancelAdmission(c)
 		sent = sent.Add(quantum)
@@ -390,7 +395,9 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 			d.marks.request(c, e.Priority, e.Seq)
 		}
 	case dispatch.WaitMemory, dispatch.WaitFind:
-		d.retryLater(c) // Poll, because nothing wakes c when other cursors free memory or the wait for a search times out.
+		// Let the next tick wake c, because no event does so when other cursors free memory, or when the wait for the search for
+		// high-priority messages times out.
+		d.retryLater(c)
 	case dispatch.WaitResume:
 		// A pause with a duration ends without a command, so tick has to poll for the end.
 		if c.status.Paused != rpc.UntilResumed {
@@ -455,8 +462,8 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	return size
 }
 
-// returned must be called when a delivered message goes back to the backlog. It frees the delivery's gap report for another
-// delivery, and has the message checked for expiry.
+// returned must be called when a delivered message goes back to the backlog. If the delivery carried a gap report, the consumer
+// has not acknowledged that report, so a later delivery may carry it again. returned also schedules an expiry check.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	c.gaps.Returned(&e.GapTicket)
 	d.recheckExpiry(c, e)

@@ -21,7 +21,8 @@ type feed struct {
 	dispatch feedDispatch // owned by dispatcher
 }
 
-// deliveredAddress returns the address that a delivery of m reports, or "" if the subscriber knows where m was published.
+// deliveredAddress returns the address to which m was published, for rpc.Deliver.Address. The result is "" if the feed's view
+// implies the address, and the subscriber therefore knows it already.
 func (t *feed) deliveredAddress(m *message.Message) string {
 	address := cmp.Or(m.Address, t.view.FirstAddress)
 	if address == "" && strings.HasPrefix(t.view.Address, model.ExchangePrefix) {
@@ -59,9 +60,9 @@ func (tt *feedTable) open(id uint64) *feed {
 	return t
 }
 
-// applied invalidates cached messages that cmd has made stale. For a replay, a command can prepend older messages to a feed, in a
-// range of seqs before the feed's current start. The cache may still hold messages that were trimmed from that range, and the
-// prepended messages or their running totals (of messages and bytes) may differ from the cached ones.
+// applied invalidates the cached messages that cmd has made stale. For a replay, cmd.Prepend adds older messages to the front of
+// a feed. The cache may still hold messages that the feed once stored in the same range of seqs, and has since trimmed. The
+// prepended messages, or their running totals (of messages and bytes), may differ from those cached messages.
 func (tt *feedTable) applied(cmd *shard.Command) {
 	for _, op := range cmd.Prepend {
 		if recent := tt.recent(op.Feed); recent != nil {

@@ -61,8 +61,9 @@ func newHolderTracker(e *env, sessions *peer.Table, d *dispatcher) *holderTracke
 	return &holderTracker{env: e, sessions: sessions, dispatcher: d, awaiting: map[*cursor]struct{}{}, hasUnused: map[*cursor]struct{}{}}
 }
 
-// add starts tracking a new shared cursor. Messages that an earlier leader may have dispatched wait until all holders are
-// reconciled; later messages are dispatched at once.
+// add starts tracking a shared cursor that this leader has just opened, or that has just changed from exclusive to shared.
+// holders are the routers that the state machine lists for the cursor. Messages that an earlier leader may have dispatched wait
+// until all holders are reconciled; later messages are dispatched at once.
 func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
 	c.holders = map[peer.RouterID]*holder{}
 	t.awaiting[c] = struct{}{}
@@ -152,7 +153,8 @@ func (t *holderTracker) memberUnlinked(c *cursor, m *member, sessionLost bool) {
 	t.checkUnused(c, m.holder)
 }
 
-// removeUnlinked removes the members that h has not reattached, so that their messages are redelivered.
+// removeUnlinked removes the consumers at the router h that lost their link with the router's session and have not been
+// reattached. Their messages are then redelivered.
 func (t *holderTracker) removeUnlinked(c *cursor, h *holder) {
 	for _, m := range c.members {
 		if m.holder == h && m.link == nil {
@@ -184,8 +186,8 @@ func (t *holderTracker) processReattached() {
 	t.reattached = queue.Emptied(t.reattached)
 }
 
-// tryReconcile marks h as reconciled once all links of h are attached. The deliveries of links that h has not reattached are then
-// redelivered.
+// tryReconcile marks h as reconciled once the router has reattached all links that it still has. A consumer of h that has no link
+// by then is gone, so tryReconcile removes that consumer, and its messages are redelivered.
 func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	s := t.sessions.Find(h.Router)
 	// The router must not have restarted, must have sent ReattachDone, and must have no link that is still attaching.
@@ -228,9 +230,9 @@ func (t *holderTracker) leave(c *cursor, h *holder) {
 	t.leaving = append(t.leaving, leavingHolder{c, h})
 }
 
-// collect adds the removal of the leaving holders to the batch. Removing the last holder also lowers the high-water mark (the seq
-// up to which the cursor may send) to the last seq that was sent, so that a later leader does not flag unsent messages as
-// redelivered.
+// collect adds the removal of the leaving holders to the batch. The high-water mark (the seq up to which the cursor may send) can
+// be ahead of what was actually sent, and a later leader flags every message up to the mark as redelivered. So each removal
+// carries the last seq that was sent, and removing the cursor's last holder lowers the mark to that seq.
 func (t *holderTracker) collect(b *batch.Batch) {
 	for _, x := range t.leaving {
 		c, h := x.cursor, x.holder

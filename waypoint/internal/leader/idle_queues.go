@@ -24,7 +24,7 @@ type idleQueues struct {
 	links *linkManager
 
 	changes    shard.ChangeReader
-	idle       map[uint64]idleQueue // by subscription
+	idle       map[uint64]idleQueue // by subscription ID
 	held       []uint64             // empty queues that have holders; see openHeld
 	nextExpiry time.Time            // no queue in idle expires earlier; zero if no queue expires
 	nextScan   time.Time
@@ -60,7 +60,8 @@ func (iq *idleQueues) tick() {
 	})
 }
 
-// scanChanged decides again whether the queues that have changed are idle.
+// scanChanged reclassifies the queues that have changed since the last scan. An empty queue goes into held if it has holders, and
+// otherwise into idle. A queue that was already idle keeps its idle time, unless it has stored a message since.
 func (iq *idleQueues) scanChanged(now time.Time) {
 	changed := iq.machine.Changed(&iq.changes)
 	previous := map[uint64]idleQueue{}

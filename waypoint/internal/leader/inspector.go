@@ -162,7 +162,8 @@ func (in *inspector) find(req *pb.FindRequest, reply replyFunc) {
 	})
 }
 
-// addMessageStates fills in the dispatch state of each peeked message. The cursor need not be open.
+// addMessageStates fills in the dispatch state of each peeked message. It also works if the dispatcher has no in-memory cursor
+// for the subscription in this epoch.
 func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
@@ -170,7 +171,7 @@ func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage)
 	for _, m := range messages {
 		switch e := c.find(m.Seq); {
 		case m.State != "":
-			// The state is already known: the message is not in the backlog, or is not yet due.
+			// inspect.Reader has already set the state: the message is not in the backlog, or is not yet due.
 		case in.dispatcher.locks.has(sub, m.Seq):
 			m.State = rpc.MessageLocked
 		case e != nil && e.Consumer() != nil:
@@ -270,7 +271,8 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	}
 	if s, ok := in.transactions.Stall(cur.Sub); ok {
 		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
-			// Do not blame the consumer for messages that it has acknowledged in the unfinished transaction.
+			// Messages that a consumer has acknowledged in an unfinished transaction still count as unacknowledged. Omit
+			// StallUnacked if the transaction has enough messages to explain it.
 			return other.Reason == rpc.StallUnacked && other.Count <= s.Count
 		})
 		stalls = slices.Insert(stalls, 0, s)
@@ -283,7 +285,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	limitStalls := inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission)
 	if len(limitStalls) > 0 {
 		// StallNoMessagesYet advises the operator to check the address. That would mislead here, because a limit is the reason
-		// why nothing has been stored.
+		// why nothing has been stored. Keep the stall if its Count shows that the selector has also rejected messages.
 		stalls = slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallNoMessagesYet && s.Count == 0 })
 	}
 	return append(limitStalls, stalls...)
@@ -292,9 +294,9 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 // publishStalls gives the metrics the stalls that depend on the leader's in-memory state. A metrics scrape derives the remaining
 // stalls from the state machine.
 func (in *inspector) publishStalls() {
-	// The loop below diagnoses only active cursors, which are those that the dispatcher's periodic work visits. A new message
-	// does not activate a cursor that is paused or has no credit, although that cursor is now stalled. So activate such cursors
-	// here.
+	// dispatcher.diagnosable, which is used below, yields only active cursors: those that the dispatcher's periodic work visits.
+	// A new message does not activate a cursor that is paused or has no credit, although that cursor is now stalled. So first
+	// activate the changed cursors that may have a stall to report.
 	for _, sub := range in.machine.Changed(&in.diagnosisChanges) {
 		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)

@@ -24,7 +24,7 @@ type Leader struct {
 	log      *slog.Logger
 	metrics  *metrics.Metrics
 	reader   *message.Reader
-	searcher *message.Reader
+	searcher *message.Reader // for the slow searches for high-priority messages; see env.searcher
 	rates    inspect.Rates
 	// refusing is the set of subscriptions that refuse publishes, a map[uint64]bool. The loop (the leader's main goroutine)
 	// stores it periodically, for Rejecting to read on other goroutines.
@@ -71,7 +71,7 @@ func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 type NamedSubscription struct {
 	ID    uint64
 	Name  string
-	Owner string // model.QueueOwner for every queue, even for a bound queue that a user owns
+	Owner string // model.QueueOwner for every queue, even for a queue that is bound to an exchange and owned by a user
 }
 
 func namedSubscription(cur *shard.Cursor) NamedSubscription {
@@ -106,8 +106,9 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 // Rejecting returns the subscriptions that reject publishes because of a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
-	// An empty backlog rejects only a publish that alone exceeds the limits, such as a large transaction. So skip empty backlogs,
-	// unless Leader.refusing shows that this has happened.
+	// To save building a Cursor for every subscription, skip the subscriptions that are caught up. Their backlogs are empty, and
+	// so reject only a publish that exceeds the limits by itself, such as a large transaction. A subscription that is refusing
+	// such a publish is listed in Leader.refusing, and is not skipped.
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {

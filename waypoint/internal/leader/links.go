@@ -34,8 +34,8 @@ type linkManager struct {
 	outcomes   *outcomeQueue
 
 	bound     int     // the number of links that are bound to a cursor
-	pending   []*link // in linkPending, for the next batch
-	detaching []*link // in linkDetaching, for the next batch
+	pending   []*link // links in linkPending, which collectAttaches admits or refuses in the next batch
+	detaching []*link // links in linkDetaching, which collectDepartures tries to detach in the next batch
 
 	proposedAttaches []*link // the link for each element of the command's Attach list
 	proposedJoins    []*link // links that wait until their router is committed as a holder
@@ -45,7 +45,7 @@ type linkManager struct {
 // sessionLinks is the dispatch state of a session, which is the connection between this leader and one router.
 type sessionLinks struct {
 	byKey    map[linkKey]*link
-	prefixes map[linkKey]*pb.AttachPrefix // the first parts of large Attach messages
+	prefixes map[linkKey]*pb.AttachPrefix // the delivery lists that arrived ahead of a large Attach; see attachPrefix
 
 	window  shard.Totals // window is how many messages and bytes the router accepts, counted from the start of the session.
 	sent    shard.Totals
@@ -87,8 +87,11 @@ type link struct {
 
 	selector *selector.Selector // the selector of a queue's consumer; may be nil
 
-	creditLimit        uint64 // the total number of deliveries allowed
-	deferred           uint64 // credit beyond creditLimit, which the router withholds until it has room
+	creditLimit uint64 // the total number of deliveries allowed
+	// deferred is the credit that the consumer has granted beyond creditLimit. The router has not passed that credit on, because
+	// it has no room to buffer the deliveries. The leader sends nothing against deferred credit, but takes it into account when
+	// enforcing max-messages.
+	deferred           uint64
 	sent               uint64 // the total number of deliveries sent or drained
 	drain              bool   // the drain flag that the router last sent
 	stalled            bool   // in sessionLinks.stalled
@@ -100,7 +103,7 @@ type link struct {
 	earlyOutcomes []*rpc.Outcome
 	earlyChecked  int // how many of earlyOutcomes appendEarlyUnknown has examined
 	earlyDetach   bool
-	loadingFor    *holder
+	loadingFor    *holder // on a shared cursor, the holder that counts this link as still attaching (holder.loading)
 
 	fetches  []tailFetch // fetches are the router's requests for parts of large messages. readAhead owns them, and serves the first.
 	fetching bool        // the next chunk of fetches[0] is being read or waits for memory
@@ -240,8 +243,8 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		}
 		s := l.session
 		c := lm.openCursor(l.sub)
-		// Before meta removes a subscription as unused, it has the shard set status.Fence, so that no link up to that generation
-		// can attach again; see control.checkLinks.
+		// Meta may have found the subscription unused while this attach was on its way, and be about to remove the subscription.
+		// control.checkLinks has then set status.Fence, and no link with a generation up to that number may attach.
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
@@ -280,8 +283,8 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 	switch {
 	case l.implicit:
-		// An implicit link has not reported its deliveries, so its outcomes are ignored. holderTracker has the messages
-		// redelivered once the router has finished reattaching.
+		// An implicit link has sent no Attach, and so has not reported which deliveries it holds. Ignore its outcomes.
+		// holderTracker has those messages redelivered once the router has finished reattaching its other links.
 		lm.refuse(l, "", "")
 	case c.status.Removed:
 		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
@@ -398,13 +401,16 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
 		if c := lm.dispatcher.find(l.sub); !c.awaitsCommit && c.holder != (shard.Holder{}) {
-			// Stop the cursor even if the old link holds nothing, because that link must get no more deliveries.
+			// l takes over from an older link, which must get no more deliveries, so stop dispatch until the batch is applied.
+			// The same call interrupts the messages that the older link may hold. If there are none, maybeHeld returns 0, and the
+			// call only stops dispatch.
 			marks.stopUntilApplied(b, c, c.maybeHeld(nil))
 		}
 	}
 	for _, op := range b.Cmd.SetStatus {
-		// Look at the state machine's holders, because after a leader change, routers can hold deliveries of a cursor that this
-		// leader has not opened yet.
+		// If op removes a subscription whose messages routers may hold, interrupt those deliveries. Take the holders from the
+		// state machine, because after a leader change, routers can hold deliveries of a cursor that this leader has not opened
+		// yet.
 		cur, _ := lm.machine.Cursor(op.Sub)
 		if isRemoval := op.Status.Removed && !cur.Status.Removed; !isRemoval || len(cur.Holders) == 0 {
 			continue
@@ -418,7 +424,8 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	lm.holders.collect(b)
 }
 
-// tryDetach detaches a link, or returns false if some of the link's outcomes need a later batch.
+// tryDetach detaches a shared link, or adds the Detach of an exclusive link to b. It returns false if the link must stay in
+// lm.detaching, because some of the link's outcomes need a later batch.
 func (lm *linkManager) tryDetach(b *batch.Batch, l *link) bool {
 	switch c := l.cursor; {
 	case l.state != linkDetaching:
@@ -498,7 +505,8 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	}
 	lm.endGeneration(c, &cur)
 	c.core.Reconciled() // a new link has no earlier deliveries to report
-	// If the session has ended in the meantime, the router finds the generation committed when it reattaches.
+	// If the session ended while the command was in flight, leave the cursor without a link. When the router reattaches,
+	// collectAttaches finds the generation already committed, and binds the link without another command.
 	if !l.session.Closed {
 		lm.bindExclusive(c, l)
 	}
@@ -593,7 +601,9 @@ func (lm *linkManager) sessionClosed(s *session) {
 	s.links.stalled = nil
 }
 
-// queueReplaced ends the links of a deleted queue, so that the routers reattach to the bound queue that takes over the name.
+// queueReplaced ends the links of a queue that has got its first binding to an exchange. That binding deletes the queue, and
+// creates a new subscription under the same name (see bound.go in package meta). The condition store.CondQueueBound tells the
+// routers to attach again, to the new subscription.
 func (lm *linkManager) queueReplaced(sub uint64) {
 	if c := lm.dispatcher.find(sub); c != nil {
 		lm.closeAll(c, store.CondQueueBound, "the queue has got its first binding; attach again")

@@ -46,8 +46,9 @@ type sessionDeliveries struct {
 	from *session
 }
 
-// Ready reports whether Check may be called. Check needs to know each link's deliveries, so Ready is false while any outcome's
-// link is attaching or may still reattach.
+// Ready reports whether Check may be called. Check needs to know each link's deliveries, which a router reports when it attaches
+// the link in a new session, as after a leader change. So Ready is false while the link of any outcome is still attaching, or is
+// unknown and the router has not finished reattaching its links.
 func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
 		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
@@ -63,9 +64,9 @@ func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 // Check converts outcomes into settlements, which are the operations that take effect when the transaction commits. It returns a
 // refusal unless each delivery is unsettled and still belongs to the outcome's link.
 //
-// Check refuses even if a retention limit has dropped the message. The shard cannot tell that case from a message that another
-// consumer has settled. Also, the subscriber is told that the message was dropped (a gap report), so the message must not count
-// as processed too.
+// Check also refuses if a retention limit has dropped the message while the consumer held it, because the shard cannot tell that
+// case from a message that another consumer has settled. Also, the subscriber is told that the message was dropped (a gap
+// report), so the message must not count as processed too.
 func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
@@ -119,11 +120,12 @@ func (s *settlements) Lock(list []*shard.Settlement) {
 	}
 }
 
-// Commit records that the batch applies the settlements.
+// Commit is called when b commits the transaction. It adds the accepted messages to batch.Change.Settled, so that later decisions
+// for b (see Batch.Remaining) know how much the backlog shrinks. The messages stay locked until Release.
 func (s *settlements) Commit(b *batch.Batch, list []*shard.Settlement) {
 	for _, x := range list {
 		// Count only the messages that leave the backlog with this batch. A rejected message (Failures is not 0) stays until
-		// deadLetters disposes of it, and a settled message has already left.
+		// deadLetters disposes of it, and a message for which IsSettled is true has left already.
 		if change := b.Change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
 			change.Settled = change.Settled.Add(shard.SettlementRange(x).Totals())
 		}

@@ -40,7 +40,7 @@ type markWriter struct {
 	interrupted []*cursor // shared cursors that have lost a router
 
 	proposedMarks []*cursor // the cursor for each element of the command's RaiseHighWaterMark list
-	proposedStops []*cursor
+	proposedStops []*cursor // the cursors that stopUntilApplied has stopped for the command
 }
 
 // cursorMark is a cursor's state in the markWriter.
@@ -60,6 +60,7 @@ type startMarks struct {
 	byPriority shard.PriorityMarks
 }
 
+// cover reports whether m is at or below the mark for its priority, and so may have been sent before the cursor started.
 func (s startMarks) cover(m *dispatch.Message) bool {
 	return m.Seq <= max(s.all, s.byPriority.At(m.Priority))
 }
@@ -115,8 +116,8 @@ func (w *markWriter) sent(c *cursor, e *dispatch.Entry) {
 	mark := c.markOf(e.Priority)
 	soon := e.Seq + c.mark.reserve/2
 	isRequested := c.mark.wantedFor(e.Priority) > mark
-	// If the mark covers every stored message, no request is needed: collectAtHead raises the mark in the same command as the
-	// next publish.
+	// If the mark already covers every stored message (c.feed.head <= mark), no request is needed. Once the cursor waits at the
+	// head, collectAtHead raises the mark in the same command as the publish that would exceed it.
 	if soon > mark && c.feed.head > mark && !isRequested {
 		w.request(c, e.Priority, soon)
 	}
@@ -139,8 +140,8 @@ func (w *markWriter) collect(b *batch.Batch) {
 	w.wanted = queue.Emptied(w.wanted)
 }
 
-// collectAtHead lets the cursors that wait at a feed's head send new messages as soon as they are stored. It raises the cursors'
-// high-water marks to cover the last seq that the batch appends.
+// collectAtHead is for a batch that appends messages up to the seq last to feed t. It raises the high-water marks of the cursors
+// that wait at t's head in that same batch, so that these cursors can send the new messages as soon as they are stored.
 func (w *markWriter) collectAtHead(b *batch.Batch, t *feed, last uint64) {
 	td := &t.dispatch
 	// Usually even the lowest mark of the waiting cursors covers the new messages, and the loop can be skipped.
@@ -167,7 +168,8 @@ func (w *markWriter) add(b *batch.Batch, c *cursor) {
 // interrupt schedules a shard.Interrupt for the deliveries of h, a dead holder of a shared cursor.
 func (w *markWriter) interrupt(c *cursor, h *holder) {
 	through := c.maybeHeld(h)
-	// A cursor is in w.interrupted while interruptThrough is set. Several dead routers share one interruption.
+	// c is already in w.interrupted if interruptThrough is set. That happens when another of c's routers has died since the last
+	// batch, and one interruption up to the higher seq then covers both routers.
 	if c.interruptThrough == 0 && through > 0 {
 		w.interrupted = append(w.interrupted, c)
 	}
@@ -192,7 +194,8 @@ func (w *markWriter) collectInterrupts(b *batch.Batch) {
 	w.interrupted = queue.Emptied(w.interrupted)
 }
 
-// maybeHeld returns the highest seq that a lost router may have held, or 0. h is nil for an exclusive cursor.
+// maybeHeld returns the highest seq that the router h may hold without having sent an outcome, or 0 if there is none. An
+// exclusive cursor has no holders, so pass nil for its only consumer.
 func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	if !c.core.IsReconciled() {
 		// The routers have not all reported their deliveries, so assume everything that an earlier leader may have sent.
@@ -211,8 +214,8 @@ func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	return through
 }
 
-// stopUntilApplied stops dispatch from c until the batch is applied. Unless the given seq is 0, it also interrupts the messages
-// up to that seq.
+// stopUntilApplied stops dispatch from c until the batch is applied. Unless through is 0, it also adds an interruption of the
+// messages up to that seq to the batch.
 func (w *markWriter) stopUntilApplied(b *batch.Batch, c *cursor, through uint64) {
 	c.awaitsCommit = true
 	w.proposedStops = append(w.proposedStops, c)
@@ -233,6 +236,7 @@ func (w *markWriter) applied(b *batch.Batch) {
 			cur, _ := w.machine.Cursor(c.sub)
 			c.mark.byPriority = cur.PriorityMarks
 		}
+		// Likewise, keep wantedByPriority if request has queued the cursor again in the meantime.
 		if !c.mark.queued {
 			c.mark.wantedByPriority = nil
 		}

@@ -33,7 +33,7 @@ type outcomeQueue struct {
 
 	proposed            []*cursor
 	proposedDeadLetters []proposedDeadLetter
-	acking              []*member // members with acks to send
+	acking              []*member // the consumers whose member.acks are to be sent by applied
 }
 
 // cursorOutcomes is a cursor's state in the outcomeQueue.
@@ -72,7 +72,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 			// The outcome is already being committed, and the router has resent it in a new session. The acknowledgement follows
 			// that commit.
 		default:
-			// The router sets FlagOverdue when a delivery of the link has exceeded its ack-timeout.
+			// The router sets FlagOverdue when an ack-timeout has put or kept the link on probation (one delivery at a time).
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
 			// Remember whether the consumer missed the ack-timeout, for the stall report (stalls.go). Ignore a released outcome,
 			// because the router also releases deliveries that the consumer has never seen.
@@ -101,7 +101,9 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	q.dispatcher.wake(c)
 }
 
-// settleLate passes a late outcome to the core. An outcome is late if the ack-timeout had already revoked the delivery from x.
+// settleLate passes a late outcome to the core. An outcome is late if consumer x accepts or rejects a delivery that the
+// ack-timeout has already revoked. A late rejection takes effect only if the message is waiting to be sent again, and no
+// transaction has locked it (see dispatch.Cursor.Reclaim).
 func (q *outcomeQueue) settleLate(c *cursor, x *dispatch.Consumer, o *rpc.OutcomeItem) {
 	switch e := c.core.PastDelivery(x, o.Seq, o.Attempts); {
 	case e == nil:
@@ -312,7 +314,8 @@ func (q *outcomeQueue) collectReturn(b *batch.Batch, c *cursor, e *dispatch.Entr
 	case e.Outcome.Failed:
 		addFailure(b, c, e, e.Attempts+1, e.Failures)
 	case e.Outcome.Delay != 0:
-		// No count changes, but the operation also stores the retry time, which a new leader must know.
+		// The consumer has asked for a redelivery delay without failing the delivery. The counts stay the same, but addFailure
+		// also stores the retry time (e.RetryAt), which a new leader must know.
 		addFailure(b, c, e, e.Attempts, e.Failures)
 	}
 	q.collectAnnotations(b, c, e.Seq)
@@ -351,7 +354,8 @@ func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64)
 	b.Size += len(encoded) + batch.OpBytes
 }
 
-// applied acknowledges the batch's outcomes, and passes each new dead letter to the callback.
+// applied is called when the batch's command has been applied. It acknowledges the outcomes to the routers, and calls move for
+// each message that the command has flagged as a dead letter.
 func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
 	for _, c := range q.proposed {
 		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
@@ -385,7 +389,8 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 func (q *outcomeQueue) queueAck(e *dispatch.Entry) {
 	m := memberOf(e.Consumer())
 	if m == nil || m.link == nil {
-		return // if the router reattaches, it resends the outcome
+		// The consumer has no link at the moment. If the router reattaches, it resends the outcome.
+		return
 	}
 	if len(m.acks) == 0 {
 		q.acking = append(q.acking, m)

@@ -57,7 +57,9 @@ type cursorReads struct {
 	running bool
 	id      uint64 // identifies the latest read; the results of earlier reads are ignored
 	turn    replay.Turn
-	skipped int // the number of messages that were read but not sent since the scan's last send
+	// skipped counts the messages of ahead that the scan has passed without sending them since its last send, for example because
+	// no consumer's selector matched. When memory is short, readNew uses skipped to size the next read.
+	skipped int
 
 	// waitingCache holds, by seq, messages that the scan has passed but that still wait for a consumer. Consumers take waiting
 	// messages in any order, so each message would otherwise cost a read.
@@ -134,7 +136,8 @@ func (r *readAhead) passed(c *cursor, seq uint64) {
 	}
 }
 
-// waiting returns a waiting message with its current annotations, or nil if a read is needed.
+// waiting returns the message at seq, which the scan has passed and which waits for a consumer. It returns nil if memory has no
+// copy with the payload and the current annotations, so that a read is needed.
 func (r *readAhead) waiting(c *cursor, seq uint64) *message.Message {
 	for _, m := range [...]*message.Message{c.feed.recent.At(seq), c.reads.waitingCache[seq]} {
 		// Use a copy only if its annotations are current, because an outcome may have changed them since the message was read.
@@ -339,8 +342,8 @@ func (r *readAhead) admit(c *cursor) {
 	}
 	c.reads.postponed = nil
 	if c.links > 0 {
-		// Start the postponed read directly, instead of letting the core ask again. The core would ask on behalf of the next
-		// consumer in turn, so the consumer that this read is for could starve (G14).
+		// The core requested this read for a particular consumer, so start the read directly. If the core had to ask again, it
+		// would ask on behalf of the next consumer in turn, and the original consumer could starve (G14).
 		r.readWaiting(c, *read)
 	} else {
 		// The cursor has no link, so skip the read. Report it as done, because the core assumes that the read is running and
@@ -392,13 +395,15 @@ func (r *readAhead) awaitsTurn(c *cursor) bool {
 	if !r.isPaced(c) {
 		return false
 	}
+	// The pacer calls this function when the cursor's turn comes. A cursor that has no link by then declines the turn.
 	return !r.pacer.IsDue(&c.reads.turn, c.payer, func() bool {
 		r.wake(c)
 		return c.links > 0
 	})
 }
 
-// prefetch reads the next part of a replay while the current part is being sent, if memory is free.
+// prefetch reads the next part of the backlog while the current part is being sent, if memory is free. It applies to any cursor
+// that is too far behind for the feed's cache (isReplaying below), and not only to a replay after a seek.
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
 	isReplaying := cr.scanned > cr.after && cr.scanned < c.feed.head && !c.feed.recent.Covers(cr.scanned)
@@ -514,7 +519,8 @@ func (r *readAhead) bufferWaiting(c *cursor, messages []message.Message, deleted
 	}
 	for _, seq := range deleted {
 		if e := c.find(seq); e != nil && e.State == dispatch.Waiting {
-			// Usually the message was dropped during the read, and the cursor is about to be notified of the drop.
+			// The core still wants to send this message, but storage no longer has it. Usually the message was dropped during the
+			// read, and the cursor is about to be notified of the drop. If the message is not settled, it should still exist.
 			c.core.Withhold(e)
 			if !r.machine.IsSettled(c.sub, seq) {
 				r.log.Error("a message of the backlog is missing from storage", "subscription", c.name, "seq", seq)
@@ -533,7 +539,7 @@ type tailFetch struct {
 const maxFetches = 256
 
 // fetchTail queues a router's request for part of a tail. It does not check that this leader delivered the message, because an
-// earlier leader may have.
+// earlier leader may have. If the link has ended (it is unknown, or only an implicit stand-in), the answer is Gone.
 func (r *readAhead) fetchTail(s *session, m *pb.FetchTail) {
 	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
 	if l == nil || l.implicit {
@@ -595,8 +601,9 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
-	// cursor.payloadID needs only the seq, and whether other feeds store the message too. If the message is not cached, use a
-	// stub, which assumes that they do not.
+	// A nonzero PayloadID lets the router cache a chunk that several subscriptions receive. cursor.payloadID needs the message's
+	// seq, and whether other feeds store the message too (Message.Shared). If the feed's cache lacks the message, pass a stub in
+	// which Shared is false.
 	m := cmp.Or(l.cursor.feed.recent.At(f.seq), &message.Message{Seq: f.seq})
 	l.session.Send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,

@@ -53,8 +53,8 @@ func (r *rebinder) collect(b *batch.Batch, publishesWait bool) {
 	}
 }
 
-// step adds the next operation of a request to the batch, and returns false. If the request has already succeeded or has failed,
-// step adds nothing and returns true.
+// step adds the next operation of a request, a Fork or the final Rebind, to the batch, and returns false. If the request has
+// already succeeded or has failed, step adds nothing and returns true.
 func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	cur, ok := r.machine.Cursor(job.Sub)
 	switch {
@@ -65,8 +65,9 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	case job.Address == "" || cur.IsHistory() || cur.IsQueue():
 		return true, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a subscription, or its new address is empty", cur.Name)
 	}
-	// The fork must catch up with a feed that is still growing. Half of each command is enough at any publish rate, because
-	// copying a record takes fewer bytes than the publish that created it.
+	// ReadFork returns the next records to copy, or nil if the cursor is ready for the Rebind. The fork must catch up with a feed
+	// that is still growing. Using half of each command for that is enough at any publish rate, because copying a record takes
+	// fewer bytes than the publish that created it.
 	fork, size, err := r.machine.ReadFork(job.Sub, r.cfg.CommandBytes/2)
 	if err != nil {
 		return true, &rpc.UnavailableError{Text: err.Error()}
@@ -101,7 +102,8 @@ func (r *rebinder) applied() {
 	}
 }
 
-// failAll fails all requests when this replica stops leading. The error must leave open whether a request has taken effect.
+// failAll fails all requests when this replica stops leading. A proposed Rebind may still take effect, so unknown must be an
+// error that says that the outcome is unknown.
 func (r *rebinder) failAll(unknown error) {
 	for _, job := range r.pending {
 		job.reply(nil, unknown)

@@ -52,7 +52,8 @@ func newAttachReport(m *pb.Attach) attachReport {
 	return r
 }
 
-// holds reports whether the router has the current delivery attempt of e.
+// holds reports whether the report lists e as unsettled, with the same attempt count as e. A reported delivery with another count
+// is not the current delivery of the message.
 func (r *attachReport) holds(e *dispatch.Entry) bool {
 	u := r.unacked[e.Seq]
 	return u != nil && u.Attempts == e.Attempts
@@ -96,8 +97,9 @@ func (lm *linkManager) reconcile(l *link) {
 func (lm *linkManager) applyReport(l *link, e *dispatch.Entry) {
 	switch {
 	case l.report.holds(e):
-		// Adopt the message only if it is waiting. Otherwise either l already has the message, or the router was presumed dead
-		// and another link got the message.
+		// If the entry is waiting, the core does not know yet that l has the message, so record that. Otherwise there is nothing
+		// to adopt: for example, the core already has the message in flight on l, or l's router was presumed dead and another
+		// link got the message.
 		if e.State == dispatch.Waiting {
 			lm.adopt(l, e)
 		}
@@ -121,13 +123,15 @@ func (lm *linkManager) appendIfUnknown(unknown []uint64, c *cursor, seq uint64) 
 	return unknown
 }
 
-// appendEarlyUnknown appends the unknown messages that the link's early outcomes refer to. An outcome is early if it arrives
-// before the link is activated. Each call examines only the outcomes that have arrived since the previous call.
+// appendEarlyUnknown appends the messages that have no entry and are not in the link's report, but for which the link has sent an
+// early outcome. An outcome is early if it arrives before the link is activated. Each call examines only the outcomes that have
+// arrived since the previous call.
 func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
 	for _, m := range l.earlyOutcomes[l.earlyChecked:] {
 		for i := range m.Items {
 			if m.Items[i].Flags&rpc.FlagLate != 0 {
-				continue // The ack-timeout had revoked this delivery, so the link does not hold the message and must not adopt it.
+				// The ack-timeout had revoked this delivery, so the link does not hold the message and must not adopt it.
+				continue
 			}
 			if seq := m.Items[i].Seq; l.report.unacked[seq] == nil && !l.report.refused[seq] {
 				unknown = lm.appendIfUnknown(unknown, l.cursor, seq)
@@ -162,8 +166,8 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 				return
 			}
 			if l.state == linkLoading && c.feed.id != feed {
-				// The subscription now reads from another feed (log of stored messages), and the old feed may have deleted the
-				// messages, so read again.
+				// During the read, a change of the subscription's address or selector has moved the cursor to another feed (log
+				// of stored messages). The old feed may have deleted the messages, so read again from the new feed.
 				lm.load(l, unknown)
 				return
 			}

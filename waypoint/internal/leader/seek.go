@@ -31,10 +31,10 @@ type seeker struct {
 	onSought    func(*shard.Cursor) // called after a batch has moved a cursor
 
 	pending  []*seekJob // to be decided in the next batch
-	proposed []*seekJob
+	proposed []*seekJob // in the current batch; answered when the batch is applied
 
-	// mustYield is set after a seek, whose batch can take no publishes. If publishes are waiting, the seeker then skips one
-	// batch, so that continual seeks cannot starve publishers (G15).
+	// mustYield makes the seeker skip the next batch if publishes are waiting. It is set after each seek: a batch with a seek
+	// cannot carry publishes, so a series of seeks would otherwise starve the publishers (G15).
 	mustYield bool
 }
 
@@ -171,8 +171,8 @@ func (s *seeker) blockedReason(b *batch.Batch, c *cursor) string {
 	flagsDeadLetter := func(f shard.FailDelivery) bool {
 		return f.Sub == c.sub && f.Failures&(shard.FlagRejected|shard.FlagExhausted) != 0
 	}
-	// Dead letters block a seek at any stage: their move is running, they are flagged in the state machine, or this batch flags
-	// them.
+	// A dead letter blocks a seek at each of three stages: while it is being moved to the dead-letter address, while it is
+	// flagged in the state machine and waits for that move, and while this batch is about to flag it.
 	moving := s.deadLetters.moving(c.sub) > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0 ||
 		slices.ContainsFunc(b.Cmd.FailDelivery, flagsDeadLetter)
 	switch {

@@ -66,7 +66,8 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	}
 	for _, m := range c.members {
 		if m.link == nil || m.link.implicit {
-			// Count only the consumers that are attached. An implicit link is a stand-in for a link that has already ended.
+			// Count only the consumers that are attached. A member has no link after its session is lost. An implicit link gets
+			// no deliveries, and exists only to process the last outcomes or the detach of a link that has already ended.
 			continue
 		}
 		s.Consumers++
@@ -74,7 +75,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 		case !c.shared:
 			s.Router = m.Router
 		case c.limits.MaxActiveConsumers == 0:
-			// All consumers are active, so there are no roles to report.
+			// Without max-active-consumers no consumer is a standby, so s.Standby and s.ActiveNodes stay empty.
 		case m.consumer.Standby():
 			s.Standby++
 		case !slices.Contains(s.ActiveNodes, m.Router):
@@ -93,8 +94,8 @@ func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
 	}
 }
 
-// hasDiagnosis reports whether dispatch may know why the backlog of c is stalled: c has a subscriber, or has had a message that
-// was too large for one. c may be nil.
+// hasDiagnosis reports whether dispatch may know why the backlog of c is stalled. That is the case if c has a subscriber, or if a
+// message has exceeded the max-message-size of a subscriber, which may have detached since. c may be nil.
 func (c *cursor) hasDiagnosis() bool { return c != nil && (c.hasSubscriber() || c.warnedOversized) }
 
 // diagnosis is the state of one cursor's dispatch at one moment.
@@ -131,8 +132,8 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		// A consumer has credit and is below max-in-flight, but the router has no memory for more deliveries.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
-		// The missing router may hold messages from an earlier leader, or own the message groups that the attached consumers wait
-		// for.
+		// Either the core cannot send yet, because the missing router may still hold messages that were delivered earlier. Or the
+		// attached consumers are blocked, and may be waiting for message groups that the missing router's consumers own.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
 		s := x.unacked(rpc.StallConsumerBusy)
@@ -292,8 +293,9 @@ func (x *diagnosis) held() *pb.Stall {
 	return s
 }
 
-// hold describes the messages that wait behind failing messages. An ordered cursor stops reading at a failing message, so the
-// unread rest of the backlog is added to the core's count.
+// hold describes the messages that wait behind a failing message of their message group. backlog is the number of messages in the
+// backlog. In an ordered cursor the whole backlog waits, but the core stops scanning at the failing message, and counts only the
+// messages that it has scanned. So hold adds the unscanned messages.
 func (c *cursor) hold(backlog uint64) dispatch.Hold {
 	h := c.core.Hold()
 	if h.Groups > 0 && c.core.IsOrdered() {

@@ -240,12 +240,12 @@ func (s *leaderState) Step() time.Duration {
 	case more:
 		return 0
 	case s.epoch.Proposing():
-		// The result of the command wakes the loop. Ignore the next message expiry, because expired messages can be dropped only
-		// by the next batch.
+		// A command is in flight, and its result will wake the loop. Do not wake for the next message expiry (UntilNextExpiry),
+		// because dropping an expired message takes a new batch, which must wait for that result anyway.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case linger > 0:
-		// The next batch is being delayed so that more publishes can join it. Other work waits too, because the publishes would
-		// have to wait behind a separate command for that work.
+		// The next batch is being delayed so that more publishes can join it. Do not wake early for other work that needs a
+		// batch: that work would get a command of its own, and the publishes would have to wait behind that command.
 		return min(linger, s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
 		return 0 // These components need a batch, and no incoming event would wake the loop for them, so do not sleep.
@@ -279,7 +279,8 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 		s.control.collectOperations(b)
 		s.alarms.Collect(b)
 		s.lastValues.Collect(b)
-		// The limits precede publishes, so that a new leader first brings the backlogs back within their limits.
+		// The drops for limits precede publishes, so that a new leader brings the backlogs back within their limits before it
+		// admits more messages.
 		s.limiter.CollectDrops(b)
 		s.deadLetters.collectDisposals(b)
 	}
@@ -298,8 +299,8 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.ingest.CollectCleanup(b)
 	if !s.ingest.WaitsForLogSpace() {
 		if mayDrop && !b.ChangesSubscriptions() {
-			// A batch takes either redeliveries of dropped messages or publishes. Each predicts the positions that its new
-			// messages will get, and the other's messages would make that prediction wrong.
+			// A batch takes either redeliveries of dropped messages or publishes, but not both. The redeliverer and ingest each
+			// predict the feed positions that their new messages will get, without counting the messages that the other adds.
 			if !s.redeliverer.Collect(b, s.ingest.HasPublishes()) {
 				s.ingest.CollectPublishes(b)
 			}
@@ -342,7 +343,8 @@ func (s *leaderState) propose() {
 	b.Reset()
 	s.buildBatch(b)
 	if b.Cmd.Empty() {
-		// Any requests that were collected change nothing, so answer them without a command.
+		// buildBatch may have taken requests that turned out to need no operation. No command will be applied, so answer these
+		// requests now.
 		s.deadLetters.applied()
 		s.control.applied(b, new(shard.Result))
 		return

@@ -30,9 +30,10 @@ const statusInterval = time.Second
 
 // statusReport is the status that was last sent to a cursor's links.
 type statusReport struct {
-	last    *pb.SubscriptionStatus
-	sentAt  time.Time
-	reading bool // the oldest message is being read for the next update
+	last   *pb.SubscriptionStatus
+	sentAt time.Time
+	// reading is set while statusNotifier.update reads the time of the backlog's oldest message from disk.
+	reading bool
 }
 
 // markDirty records that the status of a subscription of t may have changed.
@@ -95,8 +96,8 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	if c.end == noEnd {
 		return false
 	}
-	// The subscription is suspended (full), and counts new messages as dropped without raising the gap version. So compare the
-	// counts.
+	// The subscription is suspended (full), so it drops every new message, but these drops do not change GapVersion. Compare the
+	// numbers of dropped messages instead.
 	cur, _ := n.machine.Cursor(c.sub)
 	return differs(last.Dropped, cur.Dropped.Messages)
 }

@@ -56,8 +56,8 @@ func (e *Epoch) Post(f func()) {
 	})
 }
 
-// PostOr is like Post, but runs the second callback instead of f if the epoch is over by then. If the loop is already closed,
-// that callback runs on the caller's goroutine.
+// PostOr is like Post, but calls ended instead of f if the epoch is over by then. If the loop is already closed, ended runs on
+// the caller's goroutine.
 func (e *Epoch) PostOr(f, ended func()) {
 	queued := e.loop.inbox.put(func() {
 		if e.ended {
@@ -138,7 +138,8 @@ func (e *Epoch) proposalDone(result any, err error) {
 	}
 }
 
-// retryProposal submits the proposal again if its retry is due, and returns the time until the next retry.
+// retryProposal submits the proposal again if Raft was overloaded and the retry is due. If the retry is not due yet, it returns
+// the remaining time, and otherwise the constant forever.
 func (e *Epoch) retryProposal() time.Duration {
 	switch {
 	case e.retryAt.IsZero():

@@ -73,7 +73,7 @@ type Loop struct {
 
 	mu struct {
 		sync.Mutex
-		leadership raft.Leadership // the latest report to Lead
+		leadership raft.Leadership // the argument of the latest call of Lead
 		posted     bool            // a call of followLeadership is waiting in the inbox
 	}
 
@@ -200,9 +200,9 @@ func (l *Loop) followLeadership() {
 	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
 		l.endEpoch(reasonNotLeader)
 	}
-	// Begin an epoch only if Raft's epoch number is new. After a failed proposal has ended an epoch, the latest report may still
-	// show the old number, which Raft no longer accepts, so the loop must wait for the next report. Epoch.Restart bypasses this
-	// check by lowering lastID.
+	// Begin an epoch only if Raft's epoch number is new. When a failed proposal ends an epoch, l.mu.leadership may still say that
+	// this replica leads, under the number of the ended epoch. Raft no longer accepts that number, so the loop must wait for the
+	// next call of Lead. Epoch.Restart bypasses this check by lowering lastID.
 	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
 		l.lastID = leadership.Epoch
 		now := time.Now()

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CheckEdit returns an *rpc.Error if the address, selector or sharing of s may not be edited as asked. The caller passes the
-// limits that the operator and the client have requested for s.
+// CheckEdit returns an *rpc.Error if the address, selector or sharing of s may not be edited as the request asks. The parameter
+// requested holds the limits that the operator and the client have asked for on s, before the policy is applied.
 func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Limits, in *pb.EditSubscriptionRequest) error {
 	refuse := func(format string, args ...any) error {
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, format, args...)
@@ -37,8 +37,9 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	}
 	var addedBindings []string
 	for element := range model.Elements(in.Address) {
-		// The address of a bound queue (s.Bound) is a list of bindings, which are the addresses whose messages the queue
-		// receives. Check only new bindings, because unbinding must always be possible.
+		// A bound queue (s.Bound) is a queue that a client has bound to an exchange. Its address is a list of bindings, which are
+		// the addresses whose messages the queue receives. Check only the bindings that this edit adds, because removing a
+		// binding must always be possible. IsUnbound skips the placeholder that stands for an empty list.
 		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
 		if !s.Bound || !isNew {
 			continue
@@ -158,8 +159,8 @@ func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubs
 		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "subscription %q cannot remember more than %d earlier selectors "+
 			"and removed addresses, which its consumers may still ask for; create another subscription", s.Name(), maxFormer))
 	case refusal != nil && !as.quotas.isExact():
-		// The refusal may be wrong, because an operation in flight can be counted twice: as reserved and as applied. Retry after
-		// the current Raft command.
+		// The refusal may be wrong, because the quota ledger can count an operation twice while its Raft command is in flight:
+		// once as reserved, and once as applied. Retry after that command, when the ledger is exact.
 		as.fairQueue.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))

@@ -206,7 +206,7 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	}
 	if s.Retiring && s.Identity.Bound {
 		// The bound queue is retiring: its shard is checking whether the queue is unused, and may already have ended its cursor.
-		// A longer expires-after could then no longer keep the queue, so wait for the shard's answer.
+		// If this request raises expires-after, it could succeed and yet fail to save the queue. So wait for the shard's answer.
 		as.lifecycle.await(s.ID, q, func() { as.setLimits(q, in) })
 		return
 	}
@@ -263,8 +263,9 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 // awaitLimits responds once the subscription is active and its shard has the current limits.
 func (as *adminService) awaitLimits(q *request, id uint64) {
 	s := as.machine.sub(id)
-	// Equal versions normally show that the shard has the current limits. But after an edit, the limits for the new address are
-	// proposed separately, and the versions stay equal until that proposal is applied. So also wait while a change is in flight.
+	// The shard normally has the current limits if ShardLimitsVersion equals LimitsVersion. But after an edit has changed the
+	// subscription's address, the limits for the new address are proposed separately, and the two versions stay equal until that
+	// proposal is applied. So also wait while a change of limits is in flight.
 	_, isChanging := as.lifecycle.changing[id]
 	switch {
 	case s == nil:
@@ -470,8 +471,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		q.fail(err)
 		return
 	}
-	// Check the user's caps, in which the old max-bytes must fit in full. The cluster's bounds need no check, because they also
-	// count deleted subscriptions.
+	// Check that the restored subscription fits into the user's caps without a reduction of its max-bytes. The cluster's bounds
+	// need no check, because they already count deleted subscriptions.
 	restored := &Subscription{Identity: s.Identity, Limits: s.Limits}
 	if _, ok := as.admission.admitToCaps(q, restored, true, func() { as.undelete(q, in) }); !ok {
 		return

@@ -42,8 +42,9 @@ type admission struct {
 	expirer   *expirer
 }
 
-// admit reports whether c may be proposed now, and reduces c's max-bytes to the user's free quota. If strict is set, admit
-// refuses instead of reducing. If the result is false, admit has either failed the request or arranged to call retry later.
+// admit reports whether the creation c may be proposed now. If c asks for a higher max-bytes than is left of the user's cap,
+// admit lowers max-bytes in c.Limits to the remainder. It refuses instead if strict is set, or if the remainder is below
+// minGrantBytes. If the result is false, admit has either failed the request q or arranged to call retry later.
 func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
 	if refusal := ad.checkShard(c.Address); refusal != nil {
 		// The address's shard is stopped (it has no leader). A new subscription would take quota, but could be neither activated
@@ -52,7 +53,8 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 		return false
 	}
 	if ad.quotas.creating[nameKeyOf(c.Identity)] != nil {
-		// A subscription with this name is being created. The retry will find that subscription, and so need no quota.
+		// Another request is already creating a subscription with this name. Retry q after the Raft command: q will then find
+		// that subscription, and needs no quota of its own.
 		ad.fairQueue.afterCommand(q, retry)
 		return false
 	}
@@ -82,7 +84,8 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	user := s.payer()
 	caps := policy.CapsFor(user)
 	if s.Identity.Queue && policy.IsDeadLetterAddress(s.Address) {
-		// A user who has reached the caps still needs a dead-letter queue for each queue, so double the caps.
+		// s is a dead-letter queue. A user whose ordinary queues have used up the caps may still need a dead-letter queue for
+		// each of them, so check s against twice the caps.
 		for _, limit := range []*uint64{&caps.MaxQueues, &caps.MaxSubscriptions, &caps.MaxBytes} {
 			*limit += min(*limit, model.Unlimited-*limit) // saturates at model.Unlimited
 		}
@@ -127,8 +130,9 @@ func refusalByCaps(s *Subscription, held usage, caps model.UserCaps) *account.Re
 	)
 }
 
-// addedQueues returns how many queues the creation of s adds. A queue that a client binds to an exchange adds none, because it is
-// created as a subscription that replaces an existing queue; see bound.go.
+// addedQueues returns how much the creation of s adds to the number of queues: 1 for a queue, and 0 for a subscription. When a
+// client binds an existing queue to an exchange, meta replaces the queue with a subscription (see bound.go), so that creation
+// adds 0 too.
 func (s *Subscription) addedQueues() uint64 {
 	if s.Identity.Queue {
 		return 1
@@ -136,7 +140,8 @@ func (s *Subscription) addedQueues() uint64 {
 	return 0
 }
 
-// checkBounds returns nil if the cluster has room for the new subscription s, and the payer of s may take that room.
+// checkBounds returns nil if the cluster has room for the new subscription s, and the payer of s (the user that s is charged to)
+// may take that room.
 func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
 	cost := s.usage()
 	held := ad.quotas.held(s.payer())
@@ -174,8 +179,9 @@ func errRefused(refusal *account.Refusal) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", refusal)
 }
 
-// evictEnded purges one ended subscription that holds the resource for which s was refused, and calls retry when the purged
-// record is gone. It returns false if no subscription can be evicted.
+// evictEnded makes room for s, which checkBounds has refused. It purges one ended subscription that still holds the resource
+// named in the refusal, and calls retry when that subscription's record is gone. It returns false if no subscription can be
+// evicted.
 func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Refusal, retry func()) bool {
 	candidates := slices.DeleteFunc(ad.machine.endedSubs(), func(ended *Subscription) bool {
 		return !isEvictable(ended, s, refusal) || ad.checkShard(ended.Address) != nil // a stopped shard cannot end a cursor
@@ -214,8 +220,9 @@ func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Re
 // isEvictable reports whether an ended subscription may be purged to make room for s.
 func isEvictable(ended, s *Subscription, refusal *account.Refusal) bool {
 	claim := refusal.Claim
-	// A purge ends the time in which a deleted subscription can be restored. A user who would hold more than half of the bound
-	// must not do that to other users. This rule does not restrict anonymous clients or the system, for which IsUser is false.
+	// A purged subscription can no longer be restored. So a user who, with s, would hold more than half of the cluster's bound
+	// may evict only that user's own subscriptions. This rule does not restrict anonymous clients or the system, for which IsUser
+	// is false.
 	holdsMajority := claim.Held+claim.Amount > claim.Bound/2
 	if ended.payer() != s.payer() && holdsMajority && account.IsUser(s.payer()) {
 		return false

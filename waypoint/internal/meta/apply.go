@@ -36,8 +36,8 @@ const (
 	codeOK        outcomeCode = iota // applied, by this operation or earlier
 	codeNotFound                     // the subject does not exist, or is in the wrong state
 	codeNameTaken                    // another subscription has the name
-	codeStale                        // superseded by a newer link, report or entry
-	codeTooEarly                     // the deadline has not been reached
+	codeStale                        // the state has changed since the leader decided, e.g. a newer link has attached
+	codeTooEarly                     // a deadline has not been reached, or this log entry cannot create any more subscriptions
 	codeInUse                        // existing subscriptions forbid the change
 )
 
@@ -47,7 +47,7 @@ type applyContext struct {
 	index    uint64 // the log entry's index
 	time     int64  // the log entry's time
 	timeline *clustertime.Timeline
-	created  int // subscriptions that the entry has created so far
+	created  int // the number of subscriptions that the entry has created so far; part of the next ID (subscriptionID)
 
 	headerChanged, policyChanged, authChanged, editsChanged, slotsChanged bool
 
@@ -159,7 +159,8 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
 	if old.Identity.Bound && s.State != old.State {
-		// A change of state may take or release the bound queue's name, and routers track those names.
+		// A queue that is bound to an exchange may take or release its name when its state changes. Routers track these names,
+		// and learn of the change from the interest log.
 		a.logInterestChange(old.queueAddress())
 	}
 	for _, address := range addresses {

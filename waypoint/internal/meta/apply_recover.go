@@ -47,8 +47,9 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 	// Treat every subscription as just detached, so that its expiry starts over. Otherwise, restoring a week-old backup would
 	// expire every subscription with a shorter timeout.
 	//
-	// Using a.time as the time of the detach would not be enough. The next leader notices the missing week, and adds it to the
-	// age of every timestamp at or before a.time (see clustertime.Jump). So use a slightly later time.
+	// Using a.time, the group's elapsed time, as the time of the detach would not be enough. The next leader records the week
+	// since the backup as a clock jump, and adds it to the age of every timestamp at or before a.time (see clustertime.Jump). So
+	// use a slightly later time.
 	restart := a.time + clustertime.Tolerance
 	for _, id := range slices.Sorted(maps.Keys(a.subs)) {
 		a.update(id, func(s *Subscription) {

@@ -24,8 +24,8 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeNotFound}
 	}
 	deadline, expires := s.expiresAt(a.timeline)
-	// Each attach raises the generation, Gen. The shard found a shared subscription unused at generation o.Gen, which says
-	// nothing about a link that attached later.
+	// Each attach raises the generation, s.Gen. For a shared subscription, o.Gen is the generation at which the shard found the
+	// subscription unused. If the two differ, a link has attached since that check, so the subscription must not expire.
 	attachedSinceCheck := s.Identity.Shared && o.Gen != s.Gen
 	if !expires || attachedSinceCheck {
 		return outcome{code: codeStale} // a link has attached
@@ -85,7 +85,8 @@ func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
 		s.State = Deleted
 		s.Reason = reason
 		s.Deletion = deletion{a.time, a.time + windowMS}
-		s.LimitsVersion = a.index // the shard learns of the deletion along with the limits
+		// Raising LimitsVersion makes meta send the limits to the shard again, and that update also carries the deletion.
+		s.LimitsVersion = a.index
 	})
 }
 
@@ -112,10 +113,12 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		s.State = Active
 		s.Reason = ""
 		s.Deletion = deletion{}
-		// The subscription may have become shared after the leader built o.Identity, and must then stay shared.
+		// An operator may have made the subscription shared (Revision.WasExclusive) after the leader built o.Identity. The
+		// outdated identity must not undo that edit.
 		s.Identity = proto.CloneOf(o.Identity)
 		s.Identity.Shared = s.Identity.Shared || s.Revision.GetWasExclusive()
-		s.LimitsVersion = a.index // the shard learns of the restore along with the limits
+		// As in softDelete, the update of the limits tells the shard of the change.
+		s.LimitsVersion = a.index
 		s.DetachedAt = a.time
 		s.DetachEvent = connectionClosed
 		// The subscriber may not reattach soon, so turn off the expiry in the stored terminus (the link's AMQP source). The next
@@ -155,8 +158,8 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	// Normally only a subscription in the state Removing loses its interest. An Active queue can too, in two cases:
 	//
 	//   - The policy no longer allows the queue.
-	//   - Routers must stop publishing before the shard checks whether the queue is idle. This does not apply to an auto-created
-	//     queue; see beginRetiring.
+	//   - Meta is retiring a declared queue, and routers must stop publishing before the shard checks whether the queue is idle.
+	//     An auto-created queue keeps its interest during that check; see beginRetiring.
 	if s == nil || (s.State != Removing && !(s.State == Active && s.Identity.Queue)) {
 		return outcome{code: codeNotFound}
 	}
@@ -174,8 +177,9 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	return outcome{}
 }
 
-// releaseInterest undoes holdInterest. If routing changes, it returns the index of this log entry as the epoch, which routers
-// acknowledge to show that they know of the change. Otherwise it returns 0.
+// releaseInterest removes one subscription from the interest in an address or pattern, which undoes holdInterest. If routing
+// changes, it returns the index of this log entry as the epoch, which routers acknowledge to show that they know of the change.
+// Otherwise it returns 0.
 func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest.Count--; interest.Count == 0 {

@@ -95,12 +95,13 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		total += c.Messages
 		counts[c.Address] += c.Messages
 	}
-	// A final report turns this router's unknown losses into upper bounds. An incomplete report comes from a router that crashed
-	// during the partition, so the counts are too low.
+	// A final report turns this router's unknown losses into upper bounds. An incomplete report is not final: it comes from a
+	// router that crashed during the partition, so the counts may be too low.
 	final := !o.Incomplete
 	if o.Period != 0 {
-		// A registered router numbers its periods without a lease, so that a repeated report can be detected. Period 0 comes from
-		// an edge or from an earlier incarnation (run) of a router, for which meta may have no record.
+		// o.Period numbers the periods that a registered router has spent without a lease, so that a repeated report can be
+		// detected. A report with period 0 skips these checks, because it comes from an edge or concerns an earlier incarnation
+		// (run) of a router, for which meta may have no record.
 		r := a.routers[router]
 		if r == nil {
 			return outcome{code: codeNotFound}
@@ -155,8 +156,9 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(missed)) {
-		// An incomplete report makes a loss unknown again, but only if the report also raises the count. Of two states with the
-		// same count, rpc.PartitionLoss.Latest prefers the one with fewer unknown losses, and so would ignore the change.
+		// An incomplete report makes a loss unknown again, but only if the report also raises the count. rpc.PartitionLoss.Latest
+		// decides which of two values of a subscription's loss is newer. At equal counts it picks the value with fewer unknown
+		// losses, so its callers would discard the reopened loss as out of date.
 		reopen := o.Incomplete && missed[id] > 0
 		a.update(id, func(s *Subscription) {
 			s.Losses = addLoss(s.Losses, router, min(missed[id], maxReportedLoss), final, reopen)

@@ -24,8 +24,8 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	replacement, beingReplaced := a.replacements[name]
 	switch {
 	case beingReplaced:
-		// Another subscription is already being created to replace the name's holder, and only one may be. The requester waits
-		// for that replacement and then decides again.
+		// Another subscription is already being created to replace the one that has this name, and only one replacement may be in
+		// progress. The requester waits for that replacement and then decides again.
 		return outcome{code: codeNameTaken, id: replacement}
 	case taken && current != o.Replaces:
 		return outcome{code: codeNameTaken, id: current}
@@ -79,7 +79,8 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		a.update(o.Id, func(s *Subscription) { s.Retiring = false })
 	}
 	if s.HasInterest {
-		// The operation is a retry, or an auto-created or bound queue has kept its interest while retiring.
+		// The interest is already counted. Either the operation is a retry, or s is a retiring queue of a kind that keeps its
+		// interest (see Subscription.Retiring).
 		return outcome{}
 	}
 	var epoch uint64
@@ -96,8 +97,9 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	return outcome{}
 }
 
-// holdInterest counts another subscription on an address or pattern. It returns the epoch from which routers know of the
-// interest.
+// holdInterest adds one subscription to the interest in an address or pattern, and creates the interest if necessary. It returns
+// the epoch that routers must acknowledge before the subscription becomes active. For a queue, that is the epoch at which the
+// address became a queue.
 func (a *applyContext) holdInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest == nil {
@@ -106,7 +108,8 @@ func (a *applyContext) holdInterest(address string, isQueue bool) (epoch uint64)
 		a.logInterestChange(address)
 	}
 	interest.Count++
-	// Routers need only have acknowledged the epoch at which the interest appeared, so a second subscription rarely waits.
+	// Routers need only have acknowledged the epoch at which the interest appeared. They have usually done so by the time a
+	// second subscription to the address is created, which then need not wait.
 	epoch = interest.Since
 	if isQueue {
 		if interest.Queues++; interest.Queues == 1 {
@@ -133,8 +136,8 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	old := a.subs[s.Replaces]
 	hasOld := old != nil && !old.State.ended()
 	if s.Identity.Bound && s.Replaces != 0 && !hasOld {
-		// s is a queue with bindings to exchanges, and was to replace an existing queue. That queue has been deleted since the
-		// leader checked; see endUnboundQueue.
+		// A client has given an ordinary queue its first binding to an exchange, so the bound queue s was created to replace that
+		// queue. The ordinary queue has been deleted since the leader checked, so s must not take its place; see endUnboundQueue.
 		return outcome{code: codeStale}
 	}
 	if hasOld {
@@ -154,9 +157,9 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	return outcome{}
 }
 
-// unknownLosses returns a record that an unknown number of messages may be missing, one for each lost router, because such a
-// router may be accepting publishes without storing them. If a router has restarted and registered again, its earlier run is
-// skipped. That process must be dead, because only one process can hold a data directory.
+// unknownLosses returns one routerLoss for each lost router, because such a router may be accepting publishes without storing
+// them. Each routerLoss says that an unknown number of messages may be missing. If a router has restarted and registered again,
+// its earlier run is skipped. That process must be dead, because only one process can hold a data directory.
 func (a *applyContext) unknownLosses() []routerLoss {
 	var losses []routerLoss
 	for id, r := range a.routers {
@@ -221,7 +224,8 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 	}
 	a.update(o.Id, func(s *Subscription) {
 		if s.DetachEvent != routerLost {
-			// expires-after counts from the end of the link, even if its session or connection ends later.
+			// This report may be a later event of the same detach, such as the end of the connection, and overwrites DetachedAt
+			// below. expires-after counts from the end of the link, so keep that time in FirstDetachedAt.
 			s.FirstDetachedAt = s.unlinkedSince()
 		}
 		s.DetachedAt = a.time
@@ -240,7 +244,8 @@ func (a *applyContext) setInUse(o *pb.MetaSetInUse) outcome {
 	case o.InUse:
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = 0, 0 })
 	case s.DetachedAt == 0:
-		// The last link has left. A repeated answer skips this case, and so does not restart the expiry.
+		// The shard reports that the last link has left. If a later poll reports the same, DetachedAt is already set, so the
+		// expiry does not restart.
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = a.time, connectionClosed })
 	}
 	return outcome{}

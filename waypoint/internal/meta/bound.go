@@ -29,7 +29,7 @@ import (
 // queueAddress returns the address at which clients know a queue, bound or not.
 func (s *Subscription) queueAddress() string { return model.QueueAddress(s.Identity.Name) }
 
-// hasQueueName reports whether i is a queue, bound or not.
+// hasQueueName reports whether i identifies an ordinary queue or a bound queue.
 func hasQueueName(i *pb.Identity) bool { return i.GetQueue() || i.GetBound() }
 
 // isBoundLocked reports whether address is the name of a bound queue.
@@ -38,9 +38,10 @@ func (m *Machine) isBoundLocked(address string) bool {
 	return s != nil && s.Identity.Bound
 }
 
-// bind gives a queue its first binding. bind does not block, but is called again after each wait: for admission to allow the
-// creation, for the creation to be applied, or for the replacement subscription to start. awaited is the ID of the replacement
-// that the request last waited for, or 0, and is used to report a creation that has failed.
+// bind gives the ordinary queue in.Binds its first binding, by creating the bound queue that replaces it. bind cannot block, so
+// it registers a callback and runs again from the top after each wait: for admission to allow the creation, for the creation to
+// be applied, or for the replacement to start. awaited is the ID of the replacement that the request last waited for, or 0. If
+// the start of that replacement was refused, the request fails with the same error.
 func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, awaited uint64) {
 	if q.answered {
 		return
@@ -97,7 +98,8 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 	})
 }
 
-// asksForReject reports whether a client or an operator has chosen the overflow mode reject for the queue s.
+// asksForReject reports whether the queue s has the overflow mode reject by choice rather than by inheritance: a client or an
+// operator has requested reject, or the policy's rule for the queue's name sets it (ownRule).
 func (s *Subscription) asksForReject(policy *model.Policy) bool {
 	return s.Limits.Overflow == model.OverflowReject &&
 		cmp.Or(s.requested().Overflow, ownRule(policy, s.queueAddress()).Defaults.Overflow) == model.OverflowReject
@@ -145,7 +147,8 @@ func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective 
 	return !isRequested && !isFromOwnRule
 }
 
-// renew restarts the expiry of a bound queue. As in RabbitMQ, a client can keep a queue alive by declaring it again.
+// renew applies a client's repeated declaration of a bound queue, which keeps the queue alive as in RabbitMQ. If the queue has no
+// link (DetachedAt is set), the time until its expiry starts again.
 func (a *applyContext) renew(o *pb.MetaRenew) outcome {
 	s := a.subs[o.Id]
 	if s == nil || s.State != Active || s.Retiring {
@@ -179,7 +182,8 @@ func checkBindings(policy *model.Policy, list string) error {
 }
 
 // CheckBindable returns an error that says why the policy does not allow the queue at address to be bound, or nil. A bound queue
-// accepts no messages that are sent to its name. The policy must be prepared (see model.Policy.Prepare).
+// accepts no messages that are sent to its name, so the name must not be one that dead letters or a broker rule use. The policy
+// must be prepared (see model.Policy.Prepare).
 func CheckBindable(policy *model.Policy, address string) error {
 	switch {
 	case policy.IsDeadLetterAddress(address):
@@ -197,7 +201,7 @@ func (as *adminService) checkBoundQueues(policy *model.Policy) error {
 	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Identity.Bound && !s.State.ended() }) {
 		list := s.Address
 		if s.Pending != nil {
-			list = s.Pending.Address // a binding is being added or removed
+			list = s.Pending.Address // a binding is being added or removed, so check the new list
 		}
 		if err := CheckBoundQueue(policy, s.Name(), list); err != nil {
 			return err

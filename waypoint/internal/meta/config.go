@@ -55,10 +55,11 @@ type Config struct {
 	Removed func(router string) bool
 	// Audit writes to the audit log; see auth.Guard.Audit.
 	Audit func(actor auth.Actor, message string, attrs ...any)
-	// DeletionLimiter limits the rate of one user's audit records; see auth.Guard.DeletionLimiter.
+	// DeletionLimiter returns the limiter that paces the deletions of a user's subscriptions, because each deletion writes an
+	// audit record; see auth.Guard.DeletionLimiter.
 	DeletionLimiter func(user string) *rate.Limiter
-	// Keys serves the requests to refresh the keys of token issuers and to list the fetches. It may be nil only if no such
-	// request is ever sent.
+	// Keys fetches the keys of token issuers. The leader calls Keys for two requests: to refresh the keys, and to list the
+	// fetches. Keys may be nil only if neither request is ever sent.
 	Keys KeyFetcher
 
 	// TestHook, if set, is called with "loop" before each iteration of the loop. A test can block in the hook to stall the
@@ -81,8 +82,8 @@ type Config struct {
 
 	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
 	UndeleteWindow time.Duration
-	// DiskPressure reports whether a shard's disks need the space that deleted subscriptions take. It must not
-	// block.
+	// DiskPressure reports whether a shard's disks are nearly full. The leader then purges that shard's deleted subscriptions
+	// before their UndeleteWindow ends. DiskPressure must not block.
 	DiskPressure func(shard uint32) bool
 
 	// Events is called when a subscription is created, removed or restored. It must not block.

@@ -52,8 +52,9 @@ type env struct {
 	fairQueue  *fairQueue
 }
 
-// audit writes a committed change that can drop the backlog of s to the audit log, naming the owner of s. So that one user cannot
-// flood that log, the caller must apply the owner's rate limit, through allowDeletion or auditRequest.
+// audit writes an audit record about a committed change that can drop the backlog of s, such as an expiry or a lowered limit. The
+// record names the owner of s. audit has no rate limit of its own, so the caller must check allowDeletion first, or use
+// auditRequest instead. Otherwise one user could flood the audit log.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
 		return // Dropping a non-durable backlog is routine: that happens whenever the last link ends.
@@ -62,7 +63,9 @@ func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	e.cfg.Audit(auth.Actor{Via: auth.ViaAMQP}, message, append(subject, attrs...)...)
 }
 
-// auditRequest calls audit for a change that a link has requested, and then calls resume when the owner's rate limit allows.
+// auditRequest calls audit for a change that an attaching link has caused, such as replacing a subscription. The record is
+// written at once, and the owner's rate limit delays the attach instead: resume, which continues the attach, runs on the loop
+// when the limit allows.
 func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs ...any) {
 	e.audit(s, message, attrs...)
 	if e.allowDeletion(s) {
@@ -76,7 +79,8 @@ func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs
 	})
 }
 
-// allowDeletion takes one audit record from the rate limit of the subscription's owner. It returns false if the limit is used up.
+// allowDeletion reports whether the rate limit of the owner of s allows another audit record now, and if so counts that record
+// against the limit.
 func (e *env) allowDeletion(s *Subscription) bool {
 	return s.Identity.Volatile || e.cfg.DeletionLimiter(s.Identity.Owner).Allow() // volatile subscriptions are not audited
 }

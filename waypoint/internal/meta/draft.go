@@ -16,7 +16,8 @@ import (
 // All errors are *rpc.Error. A Draft is not safe for concurrent use.
 type Draft struct {
 	policy *model.Policy
-	used   map[string]usage        // by the user who is charged (payerOf)
+	// used is what each payer's live subscriptions and queues count against the payer's caps, including the simulated requests.
+	used   map[string]usage
 	limits map[uint64]model.Limits // of the existing subscriptions, by ID
 	topics map[string]bool         // the addresses that have durable subscriptions
 }
@@ -117,8 +118,8 @@ func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error 
 }
 
 // OverCaps returns the deleted subscriptions that meta may purge (remove for good) under the draft's policy before their undelete
-// window ends. They belong to users who would exceed a cap by restoring all their deleted subscriptions; see
-// quotaLedger.overQuota.
+// window ends. A deleted subscription is at risk if its payer would exceed a cap with the live and all the deleted subscriptions
+// counted together; see quotaLedger.overQuota.
 func (d *Draft) OverCaps(deleted []*pb.SubscriptionInfo) (over []*pb.SubscriptionInfo) {
 	total := maps.Clone(d.used)
 	for _, s := range deleted {

@@ -68,7 +68,9 @@ func (qs *queueService) removeAbandoned() {
 	}
 }
 
-// removeExclusive removes a queue if it is still abandoned, and calls done. backlog is nil if the shard has not responded.
+// removeExclusive removes an exclusive queue if the queue is still abandoned, and calls done in either case. The check is
+// repeated because the router may have regained its lease while countBacklogs waited for the shard. backlog tells the audit log
+// how many messages the queue had, and is nil if the shard has not responded.
 func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats, done func()) {
 	current := qs.machine.sub(s.ID)
 	_, isStillAbandoned := qs.machine.abandonedSince(s)
@@ -93,8 +95,9 @@ func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats
 func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subscription, retry func()) bool {
 	switch {
 	case s == nil && !in.Declare && (strings.HasPrefix(in.Address, generatedPrefix) || qs.machine.wasExclusive(in.Address)):
-		// The address belonged to an exclusive queue that has ended. Do not let a late reply recreate the queue: the new queue
-		// would never be deleted, and would prevent the client from declaring the name again.
+		// The address belonged to an exclusive queue that has ended, or has a generated name, and the request is not a
+		// declaration. Typically a server is sending a late reply to a client that has left. Do not create a queue for that
+		// reply: the new queue would never be deleted, and would prevent the client from declaring the name again.
 		q.fail(rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has ended with its connection; only a declaration creates it", in.Address))
 	case s == nil || !in.Declare || proto.Equal(s.Identity.Claim, in.Claim):
 		return true

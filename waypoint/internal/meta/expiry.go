@@ -37,7 +37,7 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 			continue
 		}
 		if now.Sub(ex.loop.Started()) < leaderGrace(s) {
-			continue // the subscriber may have been unable to attach for lack of a leader
+			continue // the election was recent, and without a leader the subscriber could not attach
 		}
 		onlyIfEmpty := s.expiresOnlyIfEmpty(policy)
 		isAudited := !onlyIfEmpty // the expiry of an empty queue drops nothing, so it is only logged
@@ -97,7 +97,8 @@ func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 		s := ex.machine.sub(id)
 		if s != nil && s.Retiring {
 			// s is a queue that will be removed only if the shard finds it unused. If the queue stays, its expiry deadline is
-			// still in the past, and every tick would try again. To prevent that, leave s in ex.pending for recheckInterval.
+			// still in the past, and every tick would try again. To prevent that, leave s in ex.pending, from which
+			// expireIfConfirmed removes it after recheckInterval.
 			ex.lifecycle.advance(id)
 			return
 		}
@@ -150,12 +151,13 @@ const maxLeaderGrace = 5 * time.Minute
 // during which the subscriber could not attach. So the expiry timeout of s starts again at the election, but for at most
 // maxLeaderGrace: the grace is 30 s for a timeout of 30 s, and 5 minutes for a timeout of an hour.
 func leaderGrace(s *Subscription) time.Duration {
-	at, _ := s.expiresAt(nil) // nil ignores clock jumps, so that the difference below is the plain timeout
+	at, _ := s.expiresAt(nil) // without a timeline, expiresAt ignores clock jumps, so the difference below is the timeout
 	return min(time.Duration(at-s.unlinkedSince())*time.Millisecond, maxLeaderGrace)
 }
 
 // purgeDeleted purges the deleted subscriptions whose undelete window has closed. A deleted subscription is purged early if its
-// shard is low on disk space, or, oldest first, if its user exceeds a cap.
+// shard is low on disk space. Also, if a user's live and deleted subscriptions together exceed a cap, that user's deleted
+// subscriptions are purged, oldest first, until the rest fit.
 func (ex *expirer) purgeDeleted() {
 	list := ex.machine.deletedSubs()
 	if len(list) == 0 {
@@ -183,7 +185,8 @@ func (ex *expirer) purgeDeleted() {
 	}
 }
 
-// purge proposes to remove a deleted subscription permanently, and then calls done, if not nil.
+// purge proposes to remove a deleted subscription permanently. earlyReason says why the undelete window is closed early; if it is
+// empty, the purge fails while the window is open. done, if not nil, is called when the proposal has a result.
 func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	if _, ok := ex.pending[s.ID]; ok && done == nil {
 		// A purge is already in flight. Only a caller that needs a callback proposes a second purge, which is harmless.

@@ -83,14 +83,14 @@ type routerLease struct {
 	session *rpc.Session // nil while disconnected
 	// registered means that the applied state lists the router as not lost, so activations wait for the router.
 	registered bool
-	leased     bool      // the router may have held a lease since it registered
+	leased     bool      // the router may have got its first lease since registering; see grant
 	expires    time.Time // when the lease has certainly ended
 	expiring   bool      // the expiry is being committed; no lease is granted meanwhile
 
 	registering    bool // the registration is being committed
 	ackedEpoch     uint64
 	sentEpoch      uint64      // the epoch that the router will have once it has processed this session's updates
-	sentEpochKnown bool        // the session's first renewal has arrived
+	sentEpochKnown bool        // sentEpoch is valid, because the session's first renewal has arrived
 	sentAuth       *auth.State // the users last sent on the session, or nil
 }
 
@@ -173,8 +173,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		return
 	}
 	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
-	// Only the first renewal of a session says reliably which epoch the router has. A later renewal may have been sent while
-	// updates were still in flight.
+	// sentEpoch decides which changes sendLease sends next. Take it from the session's first renewal, which says reliably which
+	// epoch the router has. A later renewal may have been sent while updates were still in flight.
 	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
 		lease.sentEpoch = renew.AckedEpoch
 		lease.sentEpochKnown = true
@@ -195,8 +195,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		// without a lease.
 		lt.sendLease(lease, renew.Id, 0)
 	case !lease.registering:
-		// The router is up to date. If a registration is already being committed, the renewal that started the registration gets
-		// the response.
+		// The router has the newest epoch, so it can register. If lease.registering is already set, no case matches and this
+		// renewal gets no response; the renewal that started the registration gets one.
 		lt.register(lease, respond)
 	}
 }
@@ -205,8 +205,8 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 // not obtain its first lease within the length of one lease, the registration expires.
 func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
-	// If an expiry of this lease is pending, that expiry was queued earlier and is applied first. So the callback can safely
-	// reset the lease.
+	// The router may be registering again while the expiry of its previous lease is still being committed. That expiry was queued
+	// earlier and is applied first, so its callback cannot overwrite the fields that this callback sets.
 	lt.proposer.add(registerOp(lease.id), func(outcome) {
 		lease.registered = true
 		lease.leased = false
@@ -227,7 +227,8 @@ func (lt *leaseTable) disconnect(lease *routerLease, reason string) {
 	}
 }
 
-// grant responds to a renewal that arrived at the given time. The caller has verified the leadership since then.
+// grant responds to a renewal that arrived at the given time. The caller must have verified since then that this replica still
+// leads.
 func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) {
 	if lease.expiring || !lease.registered {
 		// The lease has ended during the verification. Grant nothing, because activations are about to stop waiting for this
@@ -257,7 +258,7 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 // sendLease sends a router the changes up to the current epoch. If durationMS is not 0, the update also grants the renewal.
 func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS uint32) {
 	delta := lt.machine.deltaSince(lease.sentEpoch)
-	lt.sendAuth(lease) // sendAuth reads the users after deltaSince, so they are at least as new as delta.epoch.
+	lt.sendAuth(lease) // This must follow deltaSince, so that the users sent are at least as new as delta.epoch.
 	since := lease.sentEpoch
 	if delta.full {
 		since = 0
@@ -376,8 +377,8 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 			lt.disconnect(lease, "lease expired") // a live router reconnects
 		}
 	})
-	// Delete the record of a removed member at once. Otherwise later activations would expect a report of partition loss, which
-	// such a member never sends.
+	// If the router's node was removed from the cluster, delete the router's record at once. Otherwise later activations would
+	// expect a report of partition loss, which a removed node never sends.
 	if removed {
 		lt.proposer.add(forgetOp(lease.id), nil)
 	}

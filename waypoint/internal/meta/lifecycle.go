@@ -98,7 +98,8 @@ func (lc *lifecycle) advance(id uint64) {
 		limits := lc.quotas.allowedLimits(s) // the policy or the user's free quota has changed
 		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
 	case (s.isRunning() || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
-		// The shard lacks the latest limits. The same update tells the shard of a deletion or a restoration.
+		// The shard lacks the latest limits. sendLimits is also how the shard learns that s was deleted or undeleted, because
+		// pb.CursorLimits carries that flag.
 		lc.sendLimits(t, s)
 	case s.State == Creating:
 		// The interest is committed. Activate s once every router with a lease knows of the interest, so that no later publish is
@@ -119,7 +120,7 @@ func (lc *lifecycle) advance(id uint64) {
 		// No step is left until s is purged or restored.
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
-		// The policy stopped allowing the queue during its creation, so start to retire the queue.
+		// The policy stopped allowing the queue while the queue was being created. Start to retire it, by removing its interest.
 		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
 	case s.isRetiring():
 		lc.retire(t, s)
@@ -208,8 +209,8 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
 	shard := lc.machine.Shard(s.Address)
 	if lc.machine.sub(s.ID) == nil {
-		// A newer leader has already removed s, so skip the call. An address without subscriptions can move, and may now belong
-		// to a shard that never had the cursor.
+		// A newer leader has already removed s, so skip the call. The call could reach a shard that never had the cursor, because
+		// an address without subscriptions can be assigned to another shard.
 		done(nil)
 		return
 	}
@@ -258,7 +259,7 @@ func (lc *lifecycle) unpark(id uint64) {
 	}
 }
 
-// dropFinishedWaiters discards the parked requests that have failed.
+// dropFinishedWaiters discards the parked requests that were answered while they waited, for example with a timeout error.
 func (lc *lifecycle) dropFinishedWaiters() {
 	for id, list := range lc.parked {
 		if list = slices.DeleteFunc(list, func(p parked) bool { return p.q.answered }); len(list) == 0 {
@@ -269,12 +270,13 @@ func (lc *lifecycle) dropFinishedWaiters() {
 	}
 }
 
-// planLimits returns the wanted limits, reduced to the quota of the user who is charged for s. If the result depends on pending
-// operations, planLimits returns false and calls retry later.
+// planLimits returns the limits in wanted, reduced to the quota of the user who is charged for s. The parameter requested serves
+// only for the check against a pending edit. If the result depends on pending operations, planLimits returns false and calls
+// retry later.
 func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
 	policy, _ := lc.machine.Policy()
-	// If s is moving to an address where the requested limits would come out lower, wait until the move has finished, and then
-	// check the limits against the new address.
+	// An edit may be changing the address of s, and the policy may grant less of the requested limits at the new address. In that
+	// case, wait until the edit has finished, and then check the limits against the new address.
 	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil
 	if _, changing := lc.changing[s.ID]; changing || dependsOnEdit {
 		lc.park(s.ID, q, retry)
@@ -298,9 +300,9 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	})
 }
 
-// logLoweredRequests warns when a cap (the highest allowed value) has lowered a limit that was requested for a subscription.
-// known lists the warnings that were logged before. logLoweredRequests is called only when limits are committed, so reattaching
-// with the same request logs nothing.
+// logLoweredRequests warns when a cap (the highest allowed value) has lowered a limit that was requested for a subscription. The
+// parameter known lists the requests that were already lowered before this change, which are not logged again.
+// logLoweredRequests is called only when limits are committed, so reattaching with the same request logs nothing.
 func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest) {
 	s := lc.machine.sub(id)
 	if s == nil {
@@ -314,7 +316,8 @@ func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest)
 	}
 }
 
-// await is like park, and also makes sure that the subscription takes a step.
+// await is like park, but also schedules a call to advance if the subscription has no task, so that the request is retried even
+// if no step is under way.
 func (lc *lifecycle) await(id uint64, q *request, retry func()) {
 	lc.park(id, q, retry)
 	if lc.tasks[id] == nil {
@@ -350,7 +353,9 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 			q.fail(rpc.Errorf(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
 			return
 		}
-		if o.Reason == removedByOperator || o.Reason == removedOnRequest { // a link that has itself unsubscribed needs no notice
+		// If the removal came through the admin service, a link may still be attached, so tell its router to detach the link. A
+		// link that has itself unsubscribed needs no such notice.
+		if o.Reason == removedByOperator || o.Reason == removedOnRequest {
 			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)

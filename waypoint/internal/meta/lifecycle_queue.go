@@ -33,8 +33,9 @@ func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 	}
 }
 
-// retire removes a retiring queue if the shard finds neither links nor a backlog. A queue that is in use returns to service if
-// the policy allows the queue. Otherwise the queue stays as an orphan until it is empty, removed or declared again.
+// retire removes a retiring queue if the shard finds no links, backlog or recoverable drops. A queue that is in use returns to
+// service if the queue is bound to an exchange or the policy allows it. Otherwise the queue stays as an orphan until it is empty,
+// removed or declared again.
 func (lc *lifecycle) retire(t *task, s *Subscription) {
 	lc.whenEpochAcked(t, s, func() {
 		lc.callShard(t, s, &pb.UpdateCursorsRequest{EndIdle: []uint64{s.ID}}, func(busy *rpc.Error) {
@@ -71,7 +72,7 @@ func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 		})
 		return
 	}
-	t := &task{busy: true} // blocks other steps
+	t := &task{busy: true} // keeps lifecycle.advance from starting another step for s
 	lc.tasks[s.ID] = t
 	lc.proposer.add(beginRetiring(s), func(outcome) {
 		lc.leases.whenAcked(lc.machine.Epoch(), func() {
@@ -106,8 +107,8 @@ func (lc *lifecycle) queueRemoval(s *Subscription, reason string) *pb.MetaRemove
 		// that the subscription should get.
 		return o
 	}
-	// An unused declared queue leaves no tombstone. It is removed only to free the record, and the next publish recreates the
-	// queue.
+	// Setting UndeleteMs requests the tombstone. A declared queue that is removed as unused gets none, because that removal only
+	// frees the queue's record, and the next publish should recreate the queue.
 	if s.autoCreated() || reason != removedAsUnused {
 		o.UndeleteMs = lc.cfg.UndeleteWindow.Milliseconds()
 	}

@@ -162,8 +162,9 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current == nil && isByName(o.in):
 		q.fail(errNotFound(displayName(o.in.Identity)))
 	case current == nil:
-		// JMS keeps subscriptions without a client ID (NamedByLink) in a separate set of names, so they cannot clash with a
-		// subscription that has a client ID.
+		// There is no such subscription, so create one, unless a name such as "app/orders" would clash with the subscription of
+		// container-id "app" and link name "orders". A JMS subscription without a client ID (NamedByLink) is exempt, because JMS
+		// keeps such subscriptions in a separate set of names.
 		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.Identity.NamedByLink {
 			q.fail(err)
 			return
@@ -218,8 +219,9 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 	}
 }
 
-// needsAddressCheck reports whether the router must still authorize the user for the address of s. The router has authorized only
-// the address that the link asked for and, if this request is a retry, the address in OpenRequest.MayReplace.
+// needsAddressCheck reports whether the router must still authorize the user for the address of s, before the link may attach to
+// s or replace s. The router has authorized only the address that the link asked for and, if the router is repeating the request
+// after errUncheckedAddress, the address in OpenRequest.MayReplace.
 func needsAddressCheck(s *Subscription, in *pb.OpenRequest) bool {
 	return s.Address != in.Address && s.Address != in.MayReplace
 }
@@ -270,7 +272,9 @@ func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscriptio
 	}
 	named, _ := m.find(&pb.Identity{Owner: i.GetOwner(), Name: displayName(i)})
 	if named == nil || !hasExplicitName(named.Identity) {
-		return nil, nil // Any match is a JMS subscription without a client ID, which has this name by coincidence.
+		// The fallback accepts only an explicit name. A JMS subscription without a client ID takes its Name from the link, and
+		// can have the name CONTAINER-ID/LINK-NAME by coincidence.
+		return nil, nil
 	}
 	return named, nil
 }
@@ -322,7 +326,8 @@ func errSharing(s *Subscription) *rpc.Error {
 		s.Name(), kind, remedy)
 }
 
-// await continues an open request after the next step of subscription id.
+// await parks an open request until the subscription with the given id has taken its next step (lifecycle.advance), and then
+// calls continueOpen again.
 func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 	o.awaited = id
 	ls.lifecycle.await(id, q, func() { ls.continueOpen(q, o) })
@@ -339,7 +344,8 @@ func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "the link lost its position in %q while its edge router was disconnected; "+
 			"attach again, starting after the last sequence number that you received", in.Address)
 	case in.Reattach && (!in.Identity.Volatile || in.Start != ""):
-		// A non-durable link without a start position is let through, because it may miss messages anyway.
+		// This case excludes a non-durable link without a start position. Such a link may miss messages anyway, so it may get a
+		// new subscription.
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed or expired while the link's edge router was "+
 			"disconnected; attach again to create a new one", displayName(in.Identity))
 	case in.NoCreate && reader:
@@ -493,8 +499,8 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		}
 		if hasExplicitName(in.Identity) {
-			// An explicit name means that this is not a JMS client. The link may want to receive, so a subscription in use is not
-			// refused.
+			// A link that gives an explicit name is not a JMS client that is unsubscribing, and may go on to receive from the
+			// subscription. So respond even if the subscription is in use.
 			q.respond(response)
 			return
 		}

@@ -62,7 +62,8 @@ func (ck *linkChecker) check(shard uint32, subs []*Subscription, fence bool, don
 	})
 }
 
-// ifUnused runs the callback if s has no link, and otherwise fails the request with refusal.
+// ifUnused calls then if no link is attached to s, and otherwise fails the request with refusal. The request also fails if the
+// shard does not answer. A caller that will remove or replace s sets fence; see linkChecker.
 func (ck *linkChecker) ifUnused(q *request, s *Subscription, fence bool, refusal *rpc.Error, then func()) {
 	// Meta need not ask the shard if s never had a link, if s is not Active, or if the only link has detached.
 	onlyLinkDetached := !s.Identity.Shared && s.attachedRouter() == (routerID{})
@@ -88,8 +89,8 @@ func errInUse(s *Subscription) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondResourceLocked, "subscription %q is in use; close its consumers before you unsubscribe", s.Name())
 }
 
-// pollIntervalPerSubscription spaces out the polls. Up to 10,000 shared subscriptions are polled at every tick, and 100,000 every
-// 10 s.
+// pollIntervalPerSubscription, multiplied by the number of shared subscriptions, is the minimum time between two polls: 1 s for
+// 10,000 subscriptions, and 10 s for 100,000.
 const pollIntervalPerSubscription = 100 * time.Microsecond
 
 // poll asks the shards which shared subscriptions have links, and commits each change. Losing the last link starts a

@@ -47,21 +47,24 @@ type Machine struct {
 	encodedPolicy []byte // as stored and as sent to routers
 	auth          *auth.State
 	encodedAuth   []byte
-	edits         recentEdits
-	slots         Slots
-	subs          map[uint64]*Subscription
-	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
-	replacements  map[nameKey]uint64 // the Creating subscription that will take over each name
-	interests     map[string]*pb.MetaInterestRecord
-	tombstones    map[string]*pb.MetaTombstoneRecord // markers of removed queues, by address; see tombstones.go
-	exchanges     map[string]*pb.MetaExchangeRecord  // by name
-	routers       map[routerID]*pb.MetaRouterRecord
+	// edits holds the IDs of the latest edits of the policy and the users, so that a retried edit is recognized.
+	edits        recentEdits
+	slots        Slots
+	subs         map[uint64]*Subscription
+	names        map[nameKey]uint64 // the Creating or Active subscription that has each name
+	replacements map[nameKey]uint64 // the Creating subscription that will take over each name
+	interests    map[string]*pb.MetaInterestRecord
+	tombstones   map[string]*pb.MetaTombstoneRecord // markers of removed queues, by address; see tombstones.go
+	exchanges    map[string]*pb.MetaExchangeRecord  // by name
+	routers      map[routerID]*pb.MetaRouterRecord
 
 	// Indexes, derived from the fields above, so that the controller need not scan all subscriptions.
-	unfinished         map[uint64]struct{}              // subscriptions with a lifecycle step left
-	expiring           map[uint64]struct{}              // subscriptions that have no link and will expire
-	nextExpiry         int64                            // a lower bound on the deadlines in expiring
-	nextExpiryTimeline *clustertime.Timeline            // the record of clock jumps that nextExpiry is valid for
+	unfinished map[uint64]struct{} // subscriptions with a lifecycle step left
+	expiring   map[uint64]struct{} // subscriptions that have no link and will expire
+	nextExpiry int64               // a lower bound on the deadlines in expiring
+	// nextExpiryTimeline is the record of clock jumps with which nextExpiry was computed. A jump moves the deadlines, so
+	// nextExpiry must be computed again when the timeline changes.
+	nextExpiryTimeline *clustertime.Timeline
 	deleted            map[uint64]struct{}              // subscriptions that can be restored
 	shared             map[uint64]struct{}              // Active subscriptions with Identity.Shared
 	exclusive          map[uint64]struct{}              // Active queues with Identity.Claim
@@ -236,7 +239,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	k := nameKeyOf(s.Identity)
 	switch {
 	case s.State == Creating && s.Replaces != 0:
-		// The old subscription keeps the name until s is active.
+		// s is being created to replace another subscription with the same name, which keeps the name until s is active.
 		m.replacements[k] = s.ID
 	case !s.State.ended():
 		m.names[k] = s.ID
@@ -279,7 +282,8 @@ func (m *Machine) addToIndexes(s *Subscription) {
 func (m *Machine) removeFromIndexes(s *Subscription) {
 	m.accounts.refund(s.payer(), s.usage())
 	k := nameKeyOf(s.Identity)
-	// Several subscriptions may have this name, so an entry is deleted only if it points to s.
+	// Another subscription may hold the entry for this name, for example if s is Deleted and the name has been reused. So delete
+	// an entry only if it points to s.
 	if m.replacements[k] == s.ID {
 		delete(m.replacements, k)
 	}

@@ -59,7 +59,8 @@ func (as *adminService) checkDeadLetterChains(policy *model.Policy) error {
 }
 
 // checkAnycastConflicts refuses a policy that makes an address anycast (balanced or closest) while the address has durable
-// subscriptions, which would silently stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles queues.
+// subscriptions, which would silently stop receiving messages. A queue at such an address does not cause a refusal here, because
+// retireUndeclaredQueues takes the queues that the new policy does not allow out of service.
 func (as *adminService) checkAnycastConflicts(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
@@ -99,8 +100,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	encoded := policy.Encode()
 	if as.machine.hasAppliedEdit(in.EditId) {
-		// This is a retry of a request that has already been applied, so skip the checks below. The first attempt may have
-		// changed any history, so wait for all histories.
+		// This is a retry of a request that has already been applied, so skip the checks below. The previous policy is gone, so
+		// there is no telling which histories the first attempt changed. Passing nil makes the response wait for all of them.
 		as.respondWhenInForce(q, encoded, nil)
 		return
 	}
@@ -133,9 +134,9 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	var unaffected map[uint64]bool
 	// A stopped shard (one that has had no leader for a while) cannot update its histories. So checkStopped refuses a policy that
-	// changes such a history, and otherwise lists those histories as unaffected, so that the response does not wait for them. If
-	// the requested policy is already the current one, the request is a repeat. It then waits for all histories, because there is
-	// no telling which ones the first request changed.
+	// changes the retention in such a shard. Otherwise it returns the histories of the stopped shards as unaffected, so that the
+	// response does not wait for them. If the requested policy is already the current one, the request is a repeat, and there is
+	// no telling which histories the first request changed. unaffected then stays nil, and the response waits for all histories.
 	if isRepeated := bytes.Equal(current, encoded); !isRepeated {
 		var refusal *rpc.Error
 		if unaffected, refusal = as.historyReconciler.checkStopped(policy); refusal != nil {

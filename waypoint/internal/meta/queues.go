@@ -31,7 +31,9 @@ type queueService struct {
 	admission *admission
 	lifecycle *lifecycle
 
-	abandoned map[uint64]struct{} // the exclusive queues that are being removed
+	// abandoned holds the IDs of the exclusive queues that are being removed because the router of their connection is gone. It
+	// keeps the periodic check from starting the same removal again.
+	abandoned map[uint64]struct{}
 }
 
 // Values of Subscription.CreatedBy.
@@ -98,8 +100,9 @@ func queueIdentity(address string) *pb.Identity {
 }
 
 // open finds or creates the queue at an address, and responds when the queue is known to every router that holds a lease from
-// meta. created is the ID of the subscription that this request has created, and awaited is the ID that the request last waited
-// for. Either may be 0.
+// meta. open calls itself again after each wait. created is the ID of the queue that this request has created, which sets Created
+// in the response. awaited is the ID of the queue that the request last waited for, and is used to report that the shard has
+// refused the queue's cursor. Both are 0 in the first call.
 func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, awaited uint64) {
 	if q.answered {
 		return
@@ -128,13 +131,14 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		// An older router would mistake s for an ordinary queue.
 		q.fail(rpc.Errorf(amqp.ErrCondNotImplemented, "the queue %q is bound or exclusive; upgrade this router to use it", s.Name()))
 	case replacement != nil:
-		qs.lifecycle.await(replacement.ID, q, retry) // the queue is getting its first binding
+		// The queue is getting its first binding, so a bound queue is being created to replace it. Wait for the bound queue.
+		qs.lifecycle.await(replacement.ID, q, retry)
 	case s == nil:
 		policy, _ := qs.machine.Policy()
 		c := newQueue(policy, address, in.User)
 		if qs.isDeadLetterQueueOfUser(policy, address) {
 			// A user's dead-letter queue is charged to no user. Otherwise the quota of whichever user first needs the queue would
-			// decide its size. Such queues cannot multiply, because their number is bounded by the number of users.
+			// decide its size. No quota is needed to limit the number of these queues, because each belongs to an existing user.
 			c.Creator = ""
 		}
 		c.Identity.Claim = in.Claim
@@ -165,6 +169,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.Shard(address), Loss: s.loss().Proto(),
 			AckedLoss: s.AckedLoss.Proto(), Created: s.ID == created, Bound: s.Identity.Bound, Claim: s.Identity.Claim,
 		}
+		// As in RabbitMQ, declaring a bound queue again restarts its expiry timer.
 		if _, expires := s.expiresAt(nil); expires && in.Declare {
 			qs.proposer.add(&pb.MetaRenew{Id: s.ID}, func(out outcome) {
 				if out.code != codeOK {
@@ -227,8 +232,8 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
 	case policy.Brokered(in.Address) != "":
-		// A broker rule has changed the address's distribution, which rules out a queue. Give the broker rule as the reason,
-		// because the operator would not find that distribution in the policy.
+		// A broker rule has changed the address's distribution, which rules out a queue. whyNoAutoCreation would blame the
+		// distribution, but the operator would not find that setting in the policy. So name the broker rule instead.
 		reason = "a broker rule passes its messages directly to a broker; use it without declaring it, " +
 			"or remove the rule, create the queue, and add a rule with the mode out or in"
 	case reason != "":
@@ -236,7 +241,9 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 		// The policy no longer declares the old queue, but would let the client auto-create a new queue. The old queue is removed
 		// if it is unused, and otherwise stays as an orphan.
 		if !qs.lifecycle.isOrphan(s.ID) {
-			return nil // queueService.open waits for the old queue's removal, and calls again if the queue becomes an orphan instead.
+			// queueService.open waits for the old queue's removal. If the queue becomes an orphan instead, open calls checkQueue
+			// again, and gets the error below.
+			return nil
 		}
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.hasSubscribers(in.Address):
@@ -317,8 +324,9 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 		// tells the client the limits in force.
 		return nil
 	case !in.AutoCreate && requested != model.Limits{}:
-		// The user may not choose limits. Refuse instead of creating the queue without them, because the client's later
-		// declarations would all conflict with such a queue.
+		// The client asks for limits, but AutoCreate is false, which here means that the user lacks the create-queue permission.
+		// Refuse instead of creating the queue without the limits, because the client's later declarations would all conflict
+		// with such a queue.
 		return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"the queue %q does not exist, and choosing its limits requires the create-queue permission", c.Address)
 	default:
@@ -366,8 +374,9 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
 	} else {
 		if kind.hasLength {
-			// A queue with a declared max-messages drops the oldest messages by default, as in RabbitMQ. This default is not
-			// stored in ClientLimits, so that the queue can still get the overflow mode reject from later bindings.
+			// A queue with a declared max-messages drops the oldest messages by default, as in RabbitMQ. This default is applied
+			// here instead of being stored in ClientLimits. If the client later binds the queue to an exchange, a stored value
+			// would override the policy's overflow mode for the bound addresses, which may be reject.
 			requested = requested.Or(model.Limits{Overflow: model.OverflowDropOldest})
 		}
 		limits, adjusted = policy.ResolveQueue(kind.queue, requested)

@@ -51,7 +51,8 @@ func (ql *quotaLedger) reserve(user string, cost usage) (release func()) {
 	return func() { ql.reserved.refund(user, cost) }
 }
 
-// reserveCreation reserves the name and the cost of a new subscription. The caller must pass the outcome to release.
+// reserveCreation reserves the name and the cost of a new subscription, and adds its view to ql.views. The caller must call
+// release with the outcome of the create operation.
 func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func(outcome)) {
 	s := newSubscription(c)
 	name := nameKeyOf(c.Identity)
@@ -62,7 +63,8 @@ func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func(outcome))
 		delete(ql.creating, name)
 		releaseCost()
 		if out.code != codeOK {
-			// The creation failed, so undo views.add. After a success, lifecycle.endCursor does that when s is removed.
+			// The creation failed, so undo views.add. After a successful creation, the view stays in the index until
+			// lifecycle.endCursor removes it at the end of the subscription's life.
 			ql.views.remove(s)
 		}
 	}
@@ -120,7 +122,8 @@ func errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
 		owner, caps.MaxBytes, left)
 }
 
-// capLimits reduces new limits for s to what the caps of the paying user leave.
+// capLimits takes the limits that s is about to get, and restricts an increase of max-bytes to the unused quota of the user who
+// pays for s. If s is volatile, capLimits also applies restrictVolatile.
 func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Limits {
 	policy, _ := ql.machine.Policy()
 	used := ql.held(s.payer())
@@ -177,7 +180,9 @@ func loweredRequests(i *pb.Identity, requested, granted model.Limits) []model.Lo
 		return nil
 	}
 	if i.Volatile {
-		requested.KeepDroppedMS = 0 // turned off by restrictVolatile, and not by a cap
+		// A volatile subscription never keeps dropped messages (restrictVolatile). No cap is the cause, so clear the request to
+		// leave it out of the report.
+		requested.KeepDroppedMS = 0
 	}
 	return model.LoweredRequests(requested, granted)
 }

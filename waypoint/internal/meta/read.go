@@ -22,8 +22,8 @@ func (m *Machine) sub(id uint64) *Subscription {
 	return m.subs[id]
 }
 
-// find returns the subscription that currently has the name in i, and the subscription that is being created to take over that
-// name. Either may be nil.
+// find looks up the name in the identity i. current is the subscription that has the name now, and replacement is the
+// subscription that is being created to take over the name. Either may be nil.
 func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -174,7 +174,8 @@ func (m *Machine) supersededLocked(h routerID) bool {
 	return false
 }
 
-// deadRouters returns the incarnations in list that hold no lease and must register again to get a lease.
+// deadRouters returns the incarnations in list that are unknown, lost, or superseded by a later incarnation. Such a router holds
+// no lease, and must register again to get a lease.
 func (m *Machine) deadRouters(list []*pb.RouterIncarnation) (dead []*pb.RouterIncarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -187,15 +188,16 @@ func (m *Machine) deadRouters(list []*pb.RouterIncarnation) (dead []*pb.RouterIn
 	return dead
 }
 
-// lossTotals returns how many unstored publishes the routers have reported, and in how many reports.
+// lossTotals returns the totals of the routers' reports of partition loss: the publishes that were not stored, and the number of
+// reports.
 func (m *Machine) lossTotals() (messages, reports uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.header.LossMessages, m.header.LossReports
 }
 
-// interestDelta updates a router's table of the addresses whose publishes must be stored, to the version epoch (see
-// Machine.Epoch). If full is set, the delta replaces the whole table.
+// interestDelta holds the changes that bring a router's table of stored addresses (the addresses whose publishes must be stored)
+// up to date. epoch is the table's version afterwards (see Machine.Epoch). If full is set, the delta replaces the whole table.
 type interestDelta struct {
 	epoch       uint64
 	full        bool
@@ -207,10 +209,10 @@ type interestDelta struct {
 	policy      []byte      // nil if unchanged
 }
 
-// include adds the current state of an address. The caller holds m.mu.
+// include adds an address to the list of d that matches the address's current state. The caller holds m.mu.
 func (d *interestDelta) include(m *Machine, address string) {
-	// A tombstone is a temporary marker at the address of a removed queue. Its case comes before the cases for topics, so that
-	// routers reject publishes even if the address has subscriptions.
+	// A tombstone is a temporary marker at the address of a removed queue. Check for a tombstone before choosing between d.add
+	// and d.remove, so that routers reject publishes to the address even if the address has subscriptions.
 	switch interest := m.interests[address]; {
 	case m.isBoundLocked(address):
 		d.queues = append(d.queues, address)
@@ -227,7 +229,8 @@ func (d *interestDelta) include(m *Machine, address string) {
 	}
 }
 
-// deltaSince returns the changes since an epoch, or the full state if the epoch is 0 or too old.
+// deltaSince returns the changes since an epoch. It returns the full state if the epoch is 0, or so old that m.interestLog no
+// longer has all later changes.
 func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -311,8 +314,8 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	defer m.mu.RUnlock()
 	names := m.names
 	if !ref.AnyOwner && ref.Owner == Operator {
-		// The owner Operator has only queues, whose key in m.names follows from the name. Any client can make this lookup, so it
-		// must not scan all names.
+		// The owner Operator has only queues, and a queue's key in m.names can be computed from the name alone. Any client can
+		// cause this lookup, so look the key up directly, and skip the scan below even if the key is missing.
 		if id, found := m.names[nameKeyOf(queueIdentity(ref.Name))]; found {
 			return []*Subscription{m.subs[id]}
 		}
@@ -393,8 +396,9 @@ func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	return list
 }
 
-// withLossFor returns the subscriptions whose partition loss a router must know: all shared subscriptions with a loss, and any
-// other whose latest link is or was on that router.
+// withLossFor returns the subscriptions whose partition loss must be sent to the router h, because h may have one of their links.
+// These are the subscriptions whose latest link is or was on h, and all queues and shared subscriptions, whose links meta does
+// not know. Subscriptions without a loss are omitted.
 func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -478,7 +482,7 @@ func (m *Machine) DropQuota(user string) uint64 {
 	return used.remaining(policy.CapsFor(user).MaxBytes) / max(used.subs, 1)
 }
 
-// totalUsage returns what all users hold.
+// totalUsage returns the sum of usageOf over all users.
 func (m *Machine) totalUsage() usage {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -28,9 +28,10 @@ import (
 // Recovery describes a recovery or restore to Machine.Recover.
 type Recovery struct {
 	ID      uint64              // marks this recovery in the log; see pb.ShardRecover
-	Seed    Seed                // applies if meta is empty
+	Seed    Seed                // the initial policy and shards, used only if meta has not been seeded
 	Cursors map[uint32][]Cursor // by shard
-	// Consistent means that all groups were captured at the same instant, as in a backup. Meta's limits are then the newest.
+	// Consistent means that all groups were captured at the same instant, as in a backup. Meta's records then cannot be older
+	// than the cursors, so their limits are not raised.
 	Consistent bool
 	// Apply applies a command to the Machine, and returns the result of Machine.Apply.
 	Apply func(command []byte) (any, error)
@@ -44,8 +45,8 @@ type Cursor struct {
 	Definition        string // from Subscription.definition
 	Limits            model.Limits
 	Messages, Bytes   uint64 // the size of the backlog
-	Seeks             uint64
-	BindingVersion    uint64
+	Seeks             uint64 // the number of seeks that the cursor has had
+	BindingVersion    uint64 // the version of the last edit of Address and Selector, or 0
 	Shared            bool
 	History           bool // the subscription retains messages for replay
 	Removed           bool // the subscription is deleted, but can still be restored
@@ -168,8 +169,8 @@ func (r *recoverer) adoptCursors() error {
 			all = append(all, placedCursor{&cursors[i], id})
 		}
 	}
-	// IDs grow over time, so this sorts older cursors first. A later adoption takes the name from an earlier one, so if several
-	// cursors have the same name, the newest gets the name.
+	// IDs grow over time, so this sorts older cursors first. If several cursors without a record have the same name, each new
+	// record (MetaAdopt) takes the name from the previous one, so the newest cursor ends up with the name.
 	slices.SortFunc(all, func(a, b placedCursor) int { return cmp.Or(cmp.Compare(a.Sub, b.Sub), cmp.Compare(a.shard, b.shard)) })
 
 	var ops []op
@@ -258,8 +259,8 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	return create, nil
 }
 
-// hasQueueWithBacklog reports whether any shard has messages in the named queue. Queues that are bound to an exchange do not
-// count: the owner Operator identifies the ordinary queues.
+// hasQueueWithBacklog reports whether any shard has messages in an ordinary queue (one that is not bound to an exchange) with the
+// given name. Such a queue is recognized by its owner, Operator.
 func (r *recoverer) hasQueueWithBacklog(name string) bool {
 	for _, cursors := range r.Cursors {
 		for i := range cursors {
@@ -291,7 +292,9 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 			//   - Only the policy sets the limits of a history (a hidden subscription for replay).
 			continue
 		}
-		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // an edit proves that s had become active in the lost log
+		// Only an active subscription can be edited. So if the cursor shows an edit, s had become active in the lost part of
+		// meta's log.
+		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared()
 		if s.State == Creating && (c.Seeks > 0 || wasEdited) {
 			// The record says that s is still being created, but the cursor has already moved to its start position. Activate s
 			// now, or the next leader would continue the creation by seeking to the start position again. If the cursor has had
@@ -321,7 +324,8 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		limits, _ := resolveFor(policy, address, operator.Or(s.ClientLimits), s.limitsKind())
 		return limits
 	}
-	// needed returns the cursor's value for each limit in l that is too low to keep the backlog.
+	// needed finds the limits in l that would drop part of the backlog, and returns the cursor's own values for them. The other
+	// fields of the result are unset.
 	needed := func(l model.Limits) (higher model.Limits) {
 		own := unbounded(c.Limits)
 		if l.MaxMessages < min(own.MaxMessages, c.Messages) {
@@ -339,7 +343,8 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		}
 		return higher
 	}
-	// Two sets of limits can drop messages: the limits in force, and the limits that the next leader will derive from the policy.
+	// Check both sets of limits that could drop messages: those that the next leader will derive from the policy (resolve), and
+	// those that the record has now (s.Limits).
 	higher := needed(resolve(s.OperatorLimits)).Or(needed(s.Limits))
 	if higher == (model.Limits{}) {
 		return nil
@@ -394,7 +399,9 @@ func (r *recoverer) updateCursors() {
 		s := r.machine.sub(id)
 		c := r.cursors[id]
 		if s.State == Removing || (c == nil && s.isRetiring()) {
-			continue // the lifecycle ends the cursor, or has done so
+			// s is being removed, or is a queue that is being retired as unused. Meta's leader will delete the cursor, or had
+			// already done so, so the cursor must not be recreated.
+			continue
 		}
 		update := r.update(r.machine.Shard(s.Address))
 		if c == nil {

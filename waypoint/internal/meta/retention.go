@@ -33,8 +33,9 @@ type historyReconciler struct {
 
 func (s *Subscription) isHistory() bool { return s.Identity.Owner == model.RetentionOwner }
 
-// isRunning reports whether the subscription stores new messages within its limits. A new history already does so while it is
-// Creating, a state in which it can spend a long time inheriting older messages.
+// isRunning reports whether the subscription stores new messages within its limits. That is so for an Active subscription, and
+// also for a history that is still Creating but already has its interest. A history can stay in that state for a long time, while
+// it inherits older messages.
 func (s *Subscription) isRunning() bool {
 	return s.State == Active || (s.State == Creating && s.HasInterest && s.isHistory())
 }
@@ -60,7 +61,8 @@ func (r *historyReconciler) reconcile() []*Subscription {
 			continue
 		}
 		if anyNested(maps.Keys(inheriting), s.Address) {
-			// A new history may still inherit from s.
+			// The policy no longer wants s, but a new history with a wider or narrower pattern is not Active yet, and may still
+			// inherit messages from s.
 			isSettled = false // a later tick removes s
 		} else if r.begin(s.Address) {
 			r.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: "the policy no longer retains these messages"}, func(outcome) {
@@ -122,8 +124,9 @@ func (r *historyReconciler) tick() {
 	}
 }
 
-// whenInForce calls done once the shards retain exactly what the policy says, unless q has been answered by then. It does not
-// wait for the histories whose IDs are in except.
+// whenInForce calls done once the shards retain exactly what the policy says, unless the request q has been answered by then. It
+// does not wait for the histories whose IDs are in except. Those are in stopped shards, which cannot apply any change; see
+// checkStopped.
 func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done func()) {
 	retry := func() { r.whenInForce(q, except, done) }
 	existing := r.reconcile()
@@ -137,8 +140,8 @@ func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done
 			continue
 		}
 		if s.State == Deleted {
-			// A history is Deleted only if a recovery has found a newer history of the same pattern. s stays unchanged until its
-			// undelete window closes, so do not wait for s.
+			// A history is Deleted only if a cluster recovery has found two histories of the same pattern, and s is the older. s
+			// stays unchanged until its undelete window closes, so do not wait for s.
 			continue
 		}
 		// Wait for a history that is still starting or being removed, or whose shard lacks the policy's limits.
@@ -150,7 +153,8 @@ func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done
 	done()
 }
 
-// retentionLimits returns the limits that the policy gives the history s. A history that is about to be removed keeps s.Limits.
+// retentionLimits returns the limits that the policy gives the history s. If the policy no longer retains the pattern of s, the
+// result is s.Limits, so that s stays unchanged until it is removed.
 func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
 	if rule := policy.For(s.Address); rule.Pattern == s.Address {
 		if limits, ok := rule.Retention(); ok {

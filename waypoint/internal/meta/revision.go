@@ -16,8 +16,8 @@ import (
 // the application is not updated yet, or was rolled back. So a subscription remembers its former addresses and selectors, and a
 // link that asks for one of these attaches to the subscription as it is now.
 
-// maxFormer bounds the former addresses and selectors of a subscription. None is ever evicted, because an offline client may
-// still use it.
+// maxFormer bounds how many former addresses and selectors a subscription remembers, in total. An edit that would exceed the
+// bound is refused. Evicting an old value is not an option, because a client that is offline now may still ask for that value.
 const maxFormer = 1024
 
 func hashText(text string) uint64 {
@@ -40,8 +40,9 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	next.Revision = revision
 	next.Pending = nil
 	if s.Identity.Bound {
-		// The addresses of a bound queue are its RabbitMQ-style bindings (bound.go). Former bindings are not remembered, because
-		// consumers ask only for the queue's name, and bindings may change any number of times.
+		// s is a queue that a client has bound to exchanges, as in RabbitMQ, so its addresses are its bindings (bound.go). Former
+		// bindings are not remembered, because consumers ask only for the queue's name, and bindings may change any number of
+		// times.
 		return &next
 	}
 	remember := func(hashes *[]uint64, text string) {
@@ -99,7 +100,8 @@ func (s *Subscription) serves(in *pb.OpenRequest) bool {
 	})
 }
 
-// servesSharing reports whether a link may attach to s with the requested sharing and durability.
+// servesSharing reports whether a link may attach to s with the requested sharing and durability. If an operator has made an
+// exclusive subscription shared (WasExclusive), links that still ask for an exclusive subscription may attach too.
 func (s *Subscription) servesSharing(in *pb.OpenRequest) bool {
 	link := in.Identity
 	isSharingUnspecified := isByName(in) && !link.Shared

@@ -46,8 +46,9 @@ type shardQueue struct {
 	retryAt  time.Time
 }
 
-// shardOp is one operation on the cursor of sub, in the form of a request that has only that operation. done is called when the
-// shard has applied the operation, or has refused it permanently.
+// shardOp is one operation on the cursor of the subscription with the ID sub. request holds only that operation, and
+// shardCaller.call merges the requests of a batch into one. done is called with nil when the shard has applied the operation, or
+// with the refusal when the shard has refused the operation permanently.
 type shardOp struct {
 	sub     uint64
 	request *pb.UpdateCursorsRequest
@@ -177,8 +178,9 @@ func (e *env) cursorStats(shard uint32, subs []uint64) (map[uint64]*pb.CursorSta
 	return stats, err
 }
 
-// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed, and passes each subscription to
-// the callback, on the loop's goroutine. backlog is nil if the shard has not responded.
+// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed, and returns without waiting. It
+// later calls the function each once per subscription, on the loop's goroutine. The argument backlog is nil if the call to the
+// shard has failed, or if the shard has no cursor for the subscription.
 func (e *env) countBacklogs(shard uint32, subs []*Subscription, each func(s *Subscription, backlog *pb.CursorStats)) {
 	for chunk := range slices.Chunk(subs, maxOpsPerCall) {
 		var ids []uint64

@@ -69,10 +69,11 @@ type Subscription struct {
 	// creation, edit or removal continues.
 	HasInterest    bool
 	Epoch          uint64
-	ActivatedIndex uint64 // the index of the activating entry, or 0
+	ActivatedIndex uint64 // the index of the log entry that made the subscription Active, or 0
 
-	// Retiring marks a queue that is to be removed if the shard finds it unused. HasInterest stays set meanwhile. The queue is
-	// either auto-created, or bound (fed by RabbitMQ-style exchanges).
+	// Retiring marks a queue that is to be removed if the shard finds it unused, and that keeps HasInterest meanwhile. Such a
+	// queue is either auto-created, or bound (fed by RabbitMQ-style exchanges). Any other queue loses HasInterest instead while
+	// it is being retired; isRetiring covers both cases.
 	Retiring bool
 
 	Gen        uint64   // the generation (number) of the latest attach, or 0
@@ -89,8 +90,10 @@ type Subscription struct {
 	CreatedAt int64
 	CreatedBy string // "link", "operator" or "policy"
 	Creator   string // the user whose client caused a queue's creation, and who is charged for it
-	Replaces  uint64 // the subscription to remove on activation, or 0
-	Reason    string // why State is Removing or Deleted
+	// Replaces is the ID of an older subscription that this one replaces, or 0. The older subscription keeps the name until this
+	// one becomes Active, and is removed then.
+	Replaces uint64
+	Reason   string // why State is Removing or Deleted
 
 	// Losses holds, for each router, an upper bound on the publishes that the router accepted during a partition without storing
 	// them for this subscription. AckedLoss is how much of the total the subscriber has acknowledged.
@@ -180,7 +183,9 @@ const (
 	linkDetached     detachEvent = 1
 	sessionEnded     detachEvent = 2
 	connectionClosed detachEvent = 3
-	routerLost       detachEvent = 4 // The router's lease expired. This counts as connectionClosed until the router registers again.
+	// routerLost means that the lease of the link's router has expired, so meta presumes that the link has ended. For expiry,
+	// this counts as connectionClosed. If the router registers again, the link counts as attached again.
+	routerLost detachEvent = 4
 )
 
 // positionBits is the number of low bits in a subscription ID that distinguish the subscriptions that one log entry creates. The
@@ -206,7 +211,8 @@ func displayName(i *pb.Identity) string {
 // unlinkedSince returns when the latest link ended, or 0 if the link is attached.
 func (s *Subscription) unlinkedSince() int64 { return cmp.Or(s.FirstDetachedAt, s.DetachedAt) }
 
-// attachedRouter returns the router that has or may still have the link, or the zero value if the link has ended.
+// attachedRouter returns the router of the latest link, or the zero value if the link is known to have ended. A router whose
+// lease has expired (routerLost) is still returned, because that router may still have the link.
 func (s *Subscription) attachedRouter() routerID {
 	if s.DetachedAt == 0 || s.DetachEvent == routerLost {
 		return s.LinkRouter
@@ -263,6 +269,8 @@ type nameKey struct {
 
 func nameKeyOf(i *pb.Identity) nameKey {
 	if i.GetBound() {
+		// A queue that is bound to an exchange can have a user as its owner, but shares one set of names with the ordinary
+		// queues, whose owner is Operator.
 		return nameKey{owner: Operator, name: i.Name, queue: true}
 	}
 	if i.GetName() != "" {
@@ -271,7 +279,8 @@ func nameKeyOf(i *pb.Identity) nameKey {
 	return nameKey{owner: i.GetOwner(), container: i.GetContainerId(), link: i.GetLinkName()}
 }
 
-// endsWithLink reports whether s is non-durable and expires on detach, so that the backlog need not outlive the link.
+// endsWithLink reports whether the terminus of s is non-durable and expires as soon as the link detaches. The backlog need not
+// outlive the link then, so softDelete does not keep s for an undelete.
 func (s *Subscription) endsWithLink() bool {
 	return s.Terminus.GetDurable() == 0 && s.Terminus.GetExpiryPolicy() == "link-detach" && s.Terminus.GetTimeout() == 0
 }

@@ -25,10 +25,11 @@ import (
 // two cases. A frozen node may resume, get a new lease, and only then read an old attach from its client. And a slow leader
 // delays requests without ending any lease.
 
-// attachID returns a token that identifies one attach.
+// attachID returns a token that identifies one attach. sub is the subscription's ID, and gen is the link's generation.
 func attachID(sub, gen uint64) string { return fmt.Sprintf("%d/%d", sub, gen) }
 
-// hasExclusiveLink reports whether s has, or may still have, a link that the next attach would end.
+// hasExclusiveLink reports whether s is not shared and has a link, which the next attach would end. A link at a router whose
+// lease has expired counts too, because that router may still have the link.
 func (s *Subscription) hasExclusiveLink() bool {
 	return !s.Identity.Shared && s.attachedRouter() != (routerID{})
 }

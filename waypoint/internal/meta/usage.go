@@ -20,11 +20,11 @@ type usage struct {
 	queues    uint64
 	high, low uint64 // the sum of max-bytes, in 128 bits because any term may be model.Unlimited
 
-	// The next two fields count every subscription until its record is gone.
+	// The next two fields also include Removing and Deleted subscriptions, until meta deletes their records.
 	records uint64
-	memory  uint64 // in bytes, on each member
+	memory  uint64 // the sum of Subscription.memory: the estimated bytes on each member
 
-	endedMemory uint64 // the part of memory that Removing and Deleted subscriptions take
+	endedMemory uint64 // the part of the field memory that Removing and Deleted subscriptions take
 
 	exchanges uint64
 }
@@ -45,7 +45,8 @@ func (s *Subscription) usage() (u usage) {
 	return u
 }
 
-// liveUsage returns what a subscription or queue counts against the policy's caps.
+// liveUsage returns what one live (neither Removing nor Deleted) subscription or queue counts against its payer's caps. It leaves
+// records and memory at zero.
 func liveUsage(queue bool, maxBytes uint64) usage {
 	u := usage{subs: 1, low: maxBytes}
 	if queue {
@@ -65,9 +66,9 @@ func (s *Subscription) memory() uint64 {
 		recordBytes    = 7168 // the record, the cursor with its gap, the shard's delivery state, and index entries
 		viewBytes      = 1024 // the index entries of a pattern, a selector or an element of a list
 		formerBytes    = 32   // an address or selector that an edit has replaced, in the record and the cursor
-		nameCopies     = 4    // in meta, the cursor, the cursor's definition and the shard's leader
-		addressCopies  = 8    // as for names, plus the shard's feed, the router's table and file, and pattern indexes
-		selectorCopies = 4    // as for names
+		nameCopies     = 4    // a name is held by meta, the cursor, the cursor's definition and the shard's leader
+		addressCopies  = 8    // those four, plus the shard's feed, the router's table and file, and pattern indexes
+		selectorCopies = 4    // a selector is held in the same four places as a name
 	)
 	id := s.Identity
 	names := len(s.payer()) + len(id.Name) + len(id.ContainerId) + len(id.LinkName) + capabilityBytes(s.Terminus)
@@ -77,6 +78,7 @@ func (s *Subscription) memory() uint64 {
 		bytes += viewBytes*model.CountElements(s.Address) + selector.CostOf(s.Selector).Memory
 	}
 	if s.Pending != nil {
+		// An edit of the address or selector is unfinished, so count s both as it is now and as it will be after the edit.
 		return uint64(bytes) + s.rebound(s.Pending).memory()
 	}
 	return uint64(bytes)
@@ -162,7 +164,7 @@ func (u usage) reservedBytes() uint64 {
 	return u.low
 }
 
-// remaining returns how many bytes are left under maxBytes.
+// remaining returns how much of maxBytes, a user's cap on the sum of max-bytes, u leaves unused.
 func (u usage) remaining(maxBytes uint64) uint64 {
 	if u.high > 0 || u.low >= maxBytes {
 		return 0
@@ -175,9 +177,9 @@ func (u usage) exceeds(caps model.UserCaps) bool {
 	return u.subs > caps.MaxSubscriptions || tooManyBytes
 }
 
-// grant returns the max-bytes to give a subscription that wants to change its current value. u must include the current value. An
-// increase is limited to the unused part of the user's cap. A lowered cap never shrinks the limit, because that would drop
-// messages.
+// grant returns the max-bytes to give a subscription whose max-bytes is to change from current to wanted. u is the usage of the
+// subscription's payer, and must include current. An increase is limited to the unused part of caps.MaxBytes. If the cap was
+// lowered and the payer now exceeds it, grant does not reduce max-bytes on that account, because that would drop messages.
 func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 	if wanted <= current || caps.MaxBytes == model.Unlimited {
 		return wanted

@@ -40,8 +40,8 @@ func (s *Subscription) view() view { return view{s.Address, s.Selector} }
 // filtered reports whether v has a selector or a pattern. Unfiltered views are not counted, because an address has at most one.
 func (v view) filtered() bool { return v.selector != "" || model.IsPattern(v.address) }
 
-// pathOf returns the segments of an address or pattern, each followed by '/'. Treating '.' and '/' alike is safe, because that
-// can only raise a peak.
+// pathOf returns the segments of an address or pattern, each followed by '/', so both "a.b" and "a/b" become "a/b/". Giving such
+// views the same path is safe, because it can only overestimate the load.
 func pathOf(address string) string { return strings.ReplaceAll(address, ".", "/") + "/" }
 
 func (v view) load() load {
@@ -106,13 +106,13 @@ func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	shapes := account.Claim{Resource: resourceShapes, Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments}
 	shapes.Amount = uint64(own.shapeGrowth(v))
 	if x.all.refs[v] > 0 {
-		// An existing view adds no load. Its shapes are still charged to the user of s, because s may outlive the other users'
-		// subscriptions that have the view.
+		// Another subscription already has this view, so s adds no load. The view's shapes are still charged to the user who pays
+		// for s, because the other subscriptions may belong to other users, and may be deleted before s.
 		return []account.Claim{shapes}
 	}
 	var onlyThisView viewSet
 	onlyThisView.add(v)
-	cost := onlyThisView.peakThrough(v) // more than v.load() if elements of a list overlap
+	cost := onlyThisView.peakThrough(v) // exceeds v.load() if one address can match several elements of v's list
 	held := own.peakThrough(v)
 	total := x.all.peakThrough(v)
 	return []account.Claim{
@@ -128,7 +128,7 @@ func (x *viewIndex) peakOf(user string) load { return viewNode{paths: x.byUser[u
 // viewSet is a set of views. The zero value is empty and ready for use.
 type viewSet struct {
 	refs   map[view]int   // the number of subscriptions with each view
-	paths  []pathLoad     // sorted, so each node of the tree is a range
+	paths  []pathLoad     // sorted by path, so the paths below any node of the tree are adjacent
 	shapes model.ShapeSet // the shapes of the views' patterns
 }
 
@@ -197,7 +197,8 @@ func (vs *viewSet) remove(v view) {
 	}
 }
 
-// shapeGrowth returns the segments that v's patterns would add to the set's shapes.
+// shapeGrowth returns by how much vs.shapes.Segments would grow if v were added. A shape that the set already has adds nothing,
+// and a shape that occurs several times in v counts once.
 func (vs *viewSet) shapeGrowth(v view) int {
 	var added model.ShapeSet
 	for address := range model.Elements(v.address) {
@@ -249,7 +250,8 @@ func (n viewNode) peak() load {
 	case 1:
 		return n.paths[0].load
 	}
-	// Skip the nodes that have a single branch, so that long paths cost little.
+	// Advance n.depth past the segments that all paths share, so that a long common prefix costs no recursion. The paths are
+	// sorted, so it is enough to compare the first path with the last.
 	first := n.paths[0].path
 	last := n.paths[len(n.paths)-1].path
 	for i := n.depth; i < len(first) && first[i] == last[i]; i++ {
@@ -275,7 +277,8 @@ func (n viewNode) literalPeak() load {
 	return highest
 }
 
-// wildcardPeak sums the peaks of the wildcard branches, other than the given branch.
+// wildcardPeak sums the peaks of n's wildcard branches, leaving out the branch except ("*/" or "#/"). If except is empty, both
+// branches count.
 func (n viewNode) wildcardPeak(except string) (sum load) {
 	for _, segment := range wildcardSegments {
 		if segment != except {

@@ -46,8 +46,8 @@ type Config struct {
 	Leaders     rpc.Caller // reaches the leaders of meta and of the shards, on any node
 	Guard       *auth.Guard
 	Logger      *slog.Logger
-	// UndeleteWindow is this node's setting of how long a deleted subscription can be restored. It is only reported, because
-	// meta's leader enforces its own setting.
+	// UndeleteWindow is this node's setting of how long a deleted subscription can be restored. Admin only reports the value. The
+	// window that is enforced is the setting of the node that leads meta.
 	UndeleteWindow time.Duration
 
 	BrokerRules BrokerRules // nil on an edge
@@ -62,7 +62,8 @@ type Member struct {
 	Meta    *meta.Machine
 	Shards  []*shard.Machine
 	Backups *Backups // shared by all Admins of the node
-	// Volume returns the disk size in bytes, or 0 if unknown. In every shard, a majority of the voters have at least this size.
+	// Volume returns the disk size in bytes that every shard can count on, or 0 if unknown. The members' disks may differ, so
+	// this is the largest size that a majority of the voters reach in every shard.
 	Volume func() uint64
 	// MaxDedupMessages is the largest deduplication window that this node's memory allows, in messages of one producer.
 	MaxDedupMessages uint64
@@ -94,8 +95,8 @@ func New(cfg Config, nodes NodeView) *Admin {
 	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger, applying: make(chan struct{}, 1), listing: make(chan struct{}, 1)}
 }
 
-// translate replaces *err with an *admin.Error, and is deferred by each operation. If no leader responded, the message names the
-// missing nodes, when known.
+// translate replaces *err, unless it is nil, with an *admin.Error. Each operation defers a call to translate. If no leader
+// responded, the error's message names the missing nodes, when known.
 func (a *Admin) translate(ctx context.Context, err *error) {
 	if _, ok := errors.AsType[*admin.Error](*err); ok || *err == nil {
 		return
@@ -223,8 +224,8 @@ func invalidf(format string, args ...any) error {
 // year in every time zone.
 var latestTime = time.Date(9999, time.December, 31, 0, 0, 0, 0, time.UTC)
 
-// optionalTime converts Unix milliseconds to a time, and 0 to nil. A client may have chosen ms, so the result is clamped to the
-// range from 1970 to latestTime.
+// optionalTime converts Unix milliseconds to a time, and 0 to nil. ms may come from a client, and so can have any value. The
+// result is therefore clamped to the range from 1970 to latestTime.
 func optionalTime(ms int64) *time.Time {
 	if ms == 0 {
 		return nil

@@ -40,18 +40,18 @@ const (
 	stageAccess stage = iota
 	// stageHold keeps the new policy from dropping messages halfway through the plan. For example, if the policy lowers a
 	// subscription's max-messages from 1,000 to 100 and a later stage raises it to 2,000, this stage pins the limit at 1,000
-	// (limitsToHold). This stage also makes a subscription shared if it is about to get priority-delivery, which requires
-	// sharing.
+	// (limitsToHold). This stage also makes a subscription shared if a later stage sets its limit priority-delivery, because that
+	// limit requires a shared subscription.
 	stageHold
 	stagePolicy
 	// stageRelease, stageClaim and stageRemainder are ordered by their use of a quota: the policy caps the sum of max-bytes over
 	// a user's backlogs. stageRelease makes the limit changes that keep or lower max-bytes, which leaves the most quota for the
 	// next two stages. It also creates queues, before a new subscription can turn a queue's address into a topic.
 	stageRelease
-	// stageClaim creates subscriptions and sets limits where the manifest gives an explicit max-bytes. Such a request fails
-	// unless the quota covers the whole amount.
+	// stageClaim creates subscriptions and makes the limit changes that raise max-bytes, in both cases only if the manifest gives
+	// an explicit max-bytes. Such a request fails unless the quota covers the whole amount.
 	stageClaim
-	// stageRemainder creates the other subscriptions and sets the other limits, which accept whatever remains of the quota.
+	// stageRemainder does the same where the manifest gives no max-bytes. Such a request accepts whatever remains of the quota.
 	stageRemainder
 	// stageEdit changes the addresses, selectors and sharing of subscriptions. The limits are set earlier, so that the edited
 	// subscription already has the manifest's limits.
@@ -95,10 +95,12 @@ type plan struct {
 
 	added          []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
 	addedAddresses []string               // the addresses that the plan adds to existing subscriptions
-	mayPurge       []string               // the deleted subscriptions for which the plan leaves no room under the users' caps
-	changes        []*admin.Change
-	stages         [numStages][]step
-	result         admin.ApplyResult // Apply adds Changes at the end
+	// mayPurge names the deleted subscriptions whose backlogs meta may purge early, because after the plan has run, restoring
+	// them would take their user over a cap.
+	mayPurge []string
+	changes  []*admin.Change
+	stages   [numStages][]step
+	result   admin.ApplyResult // Apply adds Changes at the end
 }
 
 // Apply validates a manifest and, unless the request is a dry run, changes the cluster to match the manifest. If the manifest has
@@ -111,7 +113,8 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	case <-ctx.Done():
 		return admin.ApplyResult{}, admin.Errorf(admin.ErrLimitExceeded, "this node is busy with other manifests; try again")
 	}
-	// Clone these lists, because planning adds a subscription for each outbound forwarding rule, and edits the rule (splitFeed).
+	// Clone these lists, so that planning does not modify the caller's manifest. For an outbound forwarding rule that names no
+	// subscription, planning adds a subscription, and edits the rule to consume from that subscription (splitFeed).
 	req.Manifest.BrokerRules = slices.Clone(req.Manifest.BrokerRules)
 	req.Manifest.Subscriptions = slices.Clone(req.Manifest.Subscriptions)
 	p := &plan{a: a, caller: caller, req: &req, manifest: &req.Manifest}
@@ -234,7 +237,9 @@ func checkSections(m *admin.Manifest) error {
 	return nil
 }
 
-// addEffect reports what the plan does to stored messages. rules are the broker rules after the plan has run.
+// addEffect adds to p.result what the plan does to stored messages. It also adds the risks of each rule that takes messages from
+// a broker, if the rule is new or changed, or fills a backlog that the plan adds. rules are the broker rules after the plan has
+// run.
 func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err error) {
 	if p.result.Effect, err = p.a.policyEffect(ctx, &p.current, p.policy, p.subs, p.deleted); err != nil {
 		return err
@@ -332,8 +337,8 @@ func (p *plan) has(section string) bool { return slices.Contains(p.manifest.Sect
 
 func (p *plan) prunes(section string) bool { return p.req.Prune && p.has(section) }
 
-// deletes reports whether the request deletes an object that the manifest does not list. Either the object's section is pruned,
-// or req.Delete names the object.
+// deletes reports whether the request deletes the given object, which the manifest does not list. That is the case if the
+// object's section is pruned, or if req.Delete names the object.
 func (p *plan) deletes(section, kind, name string) bool {
 	return p.prunes(section) || p.req.Delete == admin.ObjectRef{Kind: kind, Name: name}
 }

@@ -39,6 +39,7 @@ func (p *plan) planAccess(ctx context.Context) error {
 			return err
 		}
 		return editAuth(ctx, p.a.cfg.Leaders, func(s *auth.State) error {
+			// editAuth has already incremented s.Version, so any other value means that the state has changed since planning.
 			if s.Version != planned.Version+1 {
 				return admin.Errorf(admin.ErrConflict, "another request has changed the users, roles, tokens, issuers, grants or brokers meanwhile")
 			}
@@ -135,8 +136,8 @@ func userEntries(u, previous *auth.User) []model.Entry {
 	}
 }
 
-// planUsers plans the manifest's users. Comparing passwords is slow, so planUsers compares at most two per existing user, and
-// stops when ctx is done.
+// planUsers plans the manifest's users. For an existing user, it compares up to two passwords of the manifest (password and
+// old-password) with the stored hashes. That is slow, so planUsers stops when ctx is done.
 func (p *plan) planUsers(ctx context.Context) error {
 	listed := nameSet{}
 	for i, wanted := range p.manifest.Users {
@@ -295,7 +296,8 @@ func unlisted[Object, Entry any](table map[string]Object, list []Entry, name fun
 	return slices.Sorted(maps.Keys(rest))
 }
 
-// pruneAccess deletes the unlisted users, roles, issuers, grants and brokers. rules are the broker rules after the plan has run.
+// pruneAccess plans the deletion of the users, roles, issuers, grants and brokers that the manifest does not list. rules are the
+// broker rules that will exist after the plan has run. Deleting a user or broker that such a rule needs is reported as a problem.
 func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()

@@ -60,8 +60,8 @@ func isConfigured(s *pb.SubscriptionInfo) bool {
 	return meta.CreatedByOperator(s) || rpc.Limits(s.OperatorLimits) != model.Limits{}
 }
 
-// limitEntries returns the limits as fields for plan.record. The result is never nil, which would mean that the object does not
-// exist.
+// limitEntries returns the limits as fields for plan.record. The result is never nil, even if no limit is set, because
+// plan.record takes nil to mean that the object does not exist.
 func limitEntries(l model.Limits) []model.Entry {
 	var entries []model.Entry
 	for _, f := range model.LimitFields() {
@@ -85,12 +85,14 @@ type backlogPlan struct {
 	restorable map[backlogKey]*pb.SubscriptionInfo // the newest deleted subscription of each name
 	restored   map[uint64]bool                     // by ID
 	listed     map[backlogKey]bool
-	// claims holds the draft requests that count against users' caps. planBacklogs runs them last, stage by stage, because the
-	// order decides which request no longer fits.
+	// claims holds, for each stage, the functions that try a request on the draft and so count it against a user's caps.
+	// planBacklogs calls them last, in the order of the stages. If the requests exceed a cap together, the order decides which
+	// request is refused.
 	claims [numStages][]func()
 }
 
-// planBacklogs plans the creation and the limits of subscriptions and queues. It updates the requested limits in p.subs.
+// planBacklogs plans the creation and the limits of subscriptions and queues. Where the plan changes the limits of an existing
+// backlog, planBacklogs also updates the backlog's RequestedLimits in p.subs.
 func (p *plan) planBacklogs() {
 	b := &backlogPlan{
 		plan: p, draft: meta.NewDraft(p.policy, p.subs), keepsRules: !p.changesPolicy(),
@@ -117,7 +119,8 @@ func (p *plan) planBacklogs() {
 			p.manifest.Subscriptions = append(p.manifest.Subscriptions, *feed) // so that the subscription is not pruned
 		}
 	}
-	// Pruning never deletes a queue, or a subscription that a client has created. Pruning only removes the operator's limits.
+	// Prune the unlisted queues, and the unlisted subscriptions that clients have created. These are not deleted, and only lose
+	// the operator's limits. pruneBacklogs deletes the subscriptions that an operator has created.
 	for _, s := range p.subs {
 		section := admin.SectionSubscriptions
 		if s.HasQueueName() {
@@ -162,8 +165,8 @@ func (b *backlogPlan) list(at manifestLocation, key backlogKey) bool {
 	return true
 }
 
-// checkCaps records a problem for each of the manifest's limits that the policy has refused, and returns whether the backlog can
-// still be planned. For a new backlog, existing is nil.
+// checkCaps records a problem for each element of refused, which lists the manifest's limits that the policy does not allow. It
+// returns whether the backlog can still be planned. For a new backlog, existing is nil.
 func (b *backlogPlan) checkCaps(at manifestLocation, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
 	// If the backlog already has these limits and the policy stays the same, the problem is only a warning. A cap may have been
 	// lowered after the limits were set, and a manifest exported from that state must still be accepted.
@@ -211,7 +214,8 @@ func (b *backlogPlan) planSubscription(at manifestLocation, wanted *admin.Create
 	case meta.CreatedByOperator(s):
 		b.check(at, conflict)
 	default:
-		// A client has taken the name, which is not the manifest's fault. Let the earlier stages run, and fail in stageConflict.
+		// A client has created a subscription with this name, which cannot be edited to match the manifest. That is not the
+		// manifest's fault, so let the earlier stages run, and fail only in stageConflict.
 		failure := admin.Errorf(admin.ErrConflict, "a client of %s has created another subscription %q: %v", s.Owner, s.Name, conflict)
 		if b.req.DryRun {
 			b.warnf("the file can be applied only in part: %v", failure)
@@ -252,8 +256,8 @@ func (b *backlogPlan) checkInterimLimits(e subscriptionEdit, operator model.Limi
 	return nil
 }
 
-// scheduleEdit schedules an edit, and adds the edited fields to c, which already describes the change of the subscription's
-// limits.
+// scheduleEdit schedules the change of a subscription's address, selector or sharing. operator holds the manifest's limits for
+// the subscription. c is the result of setLimits for the same subscription, and scheduleEdit adds the edited fields to c.
 func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c *admin.Change) {
 	fields := e.changes()
 	if len(fields) == 0 {
@@ -293,7 +297,8 @@ func isDefinedAs(s *pb.SubscriptionInfo, wanted *pb.CreateSubscriptionRequest) b
 	return !belongsToOneClient(s) && s.Address == wanted.Address && s.Selector == wanted.Selector && s.Shared == wanted.Shared
 }
 
-// claimingStage returns the stage for a request that uses more of the user's max-bytes cap.
+// claimingStage returns the stage for a request that uses more of the user's max-bytes cap. operator holds the manifest's limits.
+// A request with an explicit max-bytes needs that whole amount, so it runs before the requests that accept whatever remains.
 func claimingStage(operator model.Limits) stage {
 	if operator.MaxBytes != 0 {
 		return stageClaim
@@ -318,8 +323,8 @@ func (b *backlogPlan) createSubscription(at manifestLocation, create *pb.CreateS
 	switch old := b.restorable[keyOf(added)]; {
 	case old == nil:
 	case isDefinedAs(old, create) && rpc.Limits(old.OperatorLimits) == operator:
-		// Undelete the subscription, because applying the manifest again is the natural way to undo a deletion. A new
-		// subscription would leave the old backlog behind.
+		// A deleted subscription has the same name, definition and limits. Undelete it, because applying the manifest again is
+		// the natural way to undo a deletion. A new subscription would start without the old backlog.
 		request = &pb.UndeleteRequest{Ref: byID(old.Id)}
 		b.restored[old.Id] = true
 		b.warnf("%s was deleted, and is restored with its backlog; for an empty one, use `posthouse subscription purge`", old.Name)
@@ -350,7 +355,8 @@ func prefixRefusal(s *pb.SubscriptionInfo, err error) error {
 	return err
 }
 
-// setLimits replaces the operator's limits of an existing backlog.
+// setLimits plans the steps that replace the operator's limits of the existing backlog s with the limits in operator, and returns
+// the recorded change.
 func (b *backlogPlan) setLimits(at manifestLocation, s *pb.SubscriptionInfo, operator model.Limits) *admin.Change {
 	before := rpc.Limits(s.OperatorLimits)
 	c := b.recordBacklog(s, limitEntries(before), limitEntries(operator))

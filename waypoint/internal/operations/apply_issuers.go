@@ -40,7 +40,8 @@ func (p *plan) planIssuers() {
 		} else {
 			old = &auth.Issuer{}
 		}
-		// Add the issuer even if it is invalid. Otherwise every user who logs in with it would be reported as a problem too.
+		// Add the issuer even if it is invalid. Otherwise each user who logs in with it would be reported too, for a missing
+		// issuer.
 		issuer := &auth.Issuer{URL: wanted.URL, Audience: wanted.Audience}
 		p.access.Issuers[wanted.Name] = issuer
 		p.check(at, completeIssuer(issuer, wanted, old))
@@ -73,7 +74,8 @@ func losesSecret(old, i *auth.Issuer) bool {
 	return losesCA || losesKeys || losesConsoleSecret
 }
 
-// completeIssuer sets the optional fields of i, which replaces old, and validates i.
+// completeIssuer sets the optional fields of the new issuer i from the manifest's entry wanted, and validates i. old is the
+// stored issuer, or an empty Issuer if there is none, and supplies the secrets that the manifest asks to keep.
 func completeIssuer(i *auth.Issuer, wanted admin.ManifestIssuer, old *auth.Issuer) (err error) {
 	if i.CA, err = secretValue("ca", wanted.CA, old.CA); err != nil {
 		return err
@@ -105,7 +107,8 @@ func setKeys(i *auth.Issuer, keys admin.Secret, old *auth.Issuer) (err error) {
 			return fmt.Errorf("keys: %w", err)
 		}
 	case i.URL == old.URL:
-		// The provider is the same. Keep the fetched keys, so that logins continue even if the provider is down.
+		// The manifest has no static keys, so the keys come from the provider, whose URL has not changed. Keep the keys and
+		// endpoints that were fetched earlier, so that logins continue even if the provider is down.
 		i.Keys = old.Keys
 		i.AuthorizationEndpoint = old.AuthorizationEndpoint
 		i.TokenEndpoint = old.TokenEndpoint

@@ -133,7 +133,8 @@ func (p *plan) planAddressRules() {
 	}
 }
 
-// checkAddressRules records the problems of each rule and the conflicts between rules. Meta would report only the first problem.
+// checkAddressRules records the problems of each rule and the conflicts between rules, and reports whether the address rules have
+// no problems. The check is made here because meta's validation would report only the first problem.
 func (p *plan) checkAddressRules() (ok bool) {
 	for i, rule := range p.manifest.Policy.Rules {
 		p.check(manifestLocation{admin.SectionPolicies, i}, (&model.Policy{Rules: []model.Rule{rule}}).Validate())
@@ -184,7 +185,9 @@ func brokerRuleEntries(r *model.BrokerRule) []model.Entry {
 	}, limitEntries(r.Limits)...)
 }
 
-// describesRule reports whether wanted equals the existing rule once the defaults are filled in. Disabled is ignored.
+// describesRule reports whether wanted, a broker rule from the manifest, equals the cluster's existing rule once the fields that
+// the manifest may omit are filled in. A rule that a subscription feeds may omit the address and the owner, which are then taken
+// from the existing rule. Disabled is ignored.
 func describesRule(wanted, existing model.BrokerRule, broker *model.Broker) bool {
 	wanted.Address = model.CanonicalList(wanted.Address)
 	if wanted.Subscription != "" {
@@ -205,9 +208,9 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		p.check(wholeSection(admin.SectionBrokerRules), fmt.Errorf("at most %d broker rules are allowed", model.MaxBrokerRules))
 		return current
 	}
-	// Check each of the manifest's broker rules against a policy without broker rules. An existing broker rule can make its
-	// address balanced (each message goes to one consumer). completeBrokerRule skips its conflict checks for such an address, so
-	// the rule that is being replaced would hide conflicts.
+	// completeBrokerRule checks that a direct rule, which makes its address balanced (each message goes to one consumer), breaks
+	// no queue or subscription. It skips those checks if the address is balanced already, and the old version of the same rule
+	// may have made it so. Therefore give completeBrokerRule a copy of the policy without any broker rules.
 	addressRules := *p.policy
 	addressRules.BrokerRules = nil
 	addressRules.Prepare()
@@ -244,7 +247,8 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		if old.Forward && !hasSameBacklog(&old, &rule) {
 			c.Loss = fmt.Sprintf("takes the broker rule %s off its backlog; %s", rule.Name, abandonedBacklog(&old))
 		} else if lowered := old.Limits.LoweredBy(rule.Limits.Or(old.Limits)); old.Forward && lowered != "" {
-			// The backlog is at the hub (the remote cluster), so only the requested limits can be compared.
+			// A forwarding rule's backlog is at the sending side, which may be the remote cluster. So compare the limits that the
+			// old and the new rule request, rather than the limits in force.
 			c.Loss = fmt.Sprintf("lowers the limits that the broker rule %s requests for its backlog (%s)", rule.Name, lowered)
 		}
 		if old.Disabled && !rule.Disabled {
@@ -280,8 +284,8 @@ func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Ch
 		p.check(wholeSection(admin.SectionBrokerRules), meta.CheckPolicy(&next))
 	}
 	if len(changes) > 0 && len(p.result.Problems) == 0 {
-		// Check the bound queues against the new rules during planning. Meta would find a conflict only when the rules are
-		// committed, after the earlier stages have changed the cluster.
+		// Check now that the queues that are bound to an exchange are compatible with the new rules. Meta would find a conflict
+		// only when the rules are committed, after the earlier stages of the plan have changed the cluster.
 		for _, s := range p.subs {
 			if s.Bound && s.State != meta.Removing.String() {
 				p.check(wholeSection(admin.SectionBrokerRules), meta.CheckBoundQueue(&next, s.Name, s.Address))

@@ -107,7 +107,7 @@ func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.S
 	return list, nil
 }
 
-// changeAuth commits an edit, and returns the edit's result.
+// changeAuth commits an edit with editAuth, and returns the value that the last call of edit returned.
 func changeAuth[View any](ctx context.Context, a *Admin, edit func(*auth.State) (View, error)) (view View, err error) {
 	defer a.translate(ctx, &err)
 	err = editAuth(ctx, a.cfg.Leaders, func(s *auth.State) (err error) {
@@ -117,7 +117,8 @@ func changeAuth[View any](ctx context.Context, a *Admin, edit func(*auth.State) 
 	return view, err
 }
 
-// changeAuthOrCheck is changeAuth, except that a dry run commits nothing.
+// changeAuthOrCheck is like changeAuth. But if dryRun is true, it only applies edit to a copy of the state and validates the
+// result, and commits nothing.
 func changeAuthOrCheck[View any](ctx context.Context, a *Admin, dryRun bool, edit func(*auth.State) (View, error)) (view View, err error) {
 	if !dryRun {
 		return changeAuth(ctx, a, edit)
@@ -222,6 +223,7 @@ func updateUser(s *auth.State, name string, change admin.UpdateUserRequest) (adm
 // DeleteUser removes a user.
 func (a *Admin) DeleteUser(ctx context.Context, req admin.DeleteRequest) (admin.User, error) {
 	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.User, error) {
+		// An empty update changes nothing, but checks that the user exists, and returns the user for the response.
 		defer delete(s.Users, req.Name)
 		return updateUser(s, req.Name, admin.UpdateUserRequest{})
 	})
@@ -289,6 +291,7 @@ func updateRole(s *auth.State, name string, change admin.UpdateRoleRequest) (adm
 // DeleteRole removes a role that no user has.
 func (a *Admin) DeleteRole(ctx context.Context, req admin.DeleteRequest) (admin.Role, error) {
 	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.Role, error) {
+		// An empty update changes nothing, but refuses a missing or built-in role, and returns the role for the response.
 		view, err := updateRole(s, req.Name, admin.UpdateRoleRequest{})
 		delete(s.Roles, req.Name)
 		return view, cmp.Or(err, checkRoleUnused(s, req.Name))

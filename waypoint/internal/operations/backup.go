@@ -116,8 +116,8 @@ func (a *Admin) notMemberError(ctx context.Context) error {
 	return invalidf("node %s stores no replicas; take the backup from a member of the cluster%s", a.cfg.Node, hint)
 }
 
-// describe completes the header. It must run after the cut, because a feature level read earlier could be lower than the level of
-// the exported data.
+// describe fills in the rest of b.Header. It must run after raft's Cut has opened the exports. An operator can raise the feature
+// level at any time, so a level that was read before the cut could be lower than the level of the exported data.
 func (b *Backup) describe(guard *auth.Guard) {
 	h := &b.Header
 	roster, _ := b.member.Raft.Roster()

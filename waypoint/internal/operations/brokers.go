@@ -51,7 +51,8 @@ func (a *Admin) newBroker() *model.Broker {
 	return &model.Broker{ID: rand.Text()[:16], Site: defaultSite(a.cfg.Guard.Members().Names)}
 }
 
-// checkBrokerChange returns an error if b is invalid, or if a rule could lose its backlog when the broker changes from old to b.
+// checkBrokerChange returns an error if b is invalid, or if changing the broker's site or login from that of old to that of b
+// could make a rule lose its backlog.
 func checkBrokerChange(name string, old, b *model.Broker, rules []model.BrokerRule) error {
 	if err := checkSiteChange(rules, name, old, b.Site); err != nil {
 		return err
@@ -96,7 +97,7 @@ func (a *Admin) UpdateBrokerRule(ctx context.Context, req admin.UpdateBrokerRule
 		change = admin.BrokerRuleChange{BrokerRule: p.BrokerRules[i], DryRun: req.DryRun}
 		if !takesMessages(&change.BrokerRule) {
 			// A disabled or outbound rule brings in no messages, so it cannot make a backlog drop any. Returning here also means
-			// that disabling a rule never waits for listAll.
+			// that disabling a rule never has to wait for the list of all subscriptions (listAll).
 			return change, nil
 		}
 		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
@@ -148,8 +149,9 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 		return rule, nil
 	}
 
-	// If the address is a queue, the queue feeds the rule. Otherwise the address becomes balanced and stores nothing, so refuse
-	// the rule if a subscription would stop getting messages.
+	// If the address is a queue, an out rule takes its messages from that queue, and any other mode is refused. If the address is
+	// not a queue, it becomes balanced and stores nothing, so refuse the rule if a durable subscription would stop getting
+	// messages, or if the policy makes the address a topic.
 	queue := p.For(rule.Address).IsQueue()
 	var subscriber *pb.SubscriptionInfo
 	for _, s := range subs {
@@ -204,7 +206,7 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced(), s.Address})
 		}
 	}
-	if !hasQueue && !model.IsPattern(rule.Address) && p.For(rule.Address).IsQueue() { // the rule's first message creates the queue
+	if !hasQueue && !model.IsPattern(rule.Address) && p.For(rule.Address).IsQueue() { // the first message creates the queue
 		all = append(all, backlog{rule.Address, model.QueueOwner, meta.ResolveQueue(p, rule.Address).Enforced(), rule.Address})
 	}
 	return all
@@ -214,8 +216,8 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 // every backlog that would get the message is full (leader/ingest/broker.go). So a lone backlog drops nothing, but a full backlog
 // overflows if another backlog with room gets the same messages.
 func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
-	// Find out which backlogs get the same messages by comparing addresses. A forwarding rule, unlike other rules, can fill
-	// backlogs that have no address in common.
+	// The backlogs of one rule do not necessarily get the same messages, because a forwarding rule can fill backlogs that have no
+	// address in common. So compare the addresses to find out which backlogs overlap.
 	perAddress := map[string]int{}
 	var patterns []string
 	for _, b := range all {
@@ -284,8 +286,8 @@ func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address s
 // brokerProblems holds the broker rules that currently do not move messages.
 type brokerProblems []admin.BrokerRuleStatus
 
-// brokerProblems asks the nodes for the state of the rules, and returns the rules that have a problem. The result is empty if no
-// rule is relevant, or if this node is not a member.
+// brokerProblems asks the nodes for the state of the rules, and returns all rules that have a problem. It returns nil without
+// asking if the function relevant is false for every rule, or if this node is not a member.
 func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerRule) bool) brokerProblems {
 	found := false
 	if a.cfg.BrokerRules != nil {
@@ -298,10 +300,12 @@ func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerR
 	return slices.DeleteFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Problem() == "" })
 }
 
-// usesBacklog reports whether a rule can be the reason why a subscription is blocked.
+// usesBacklog reports whether a rule consumes from a queue or subscription, or brings in messages that may fill one. A problem
+// with such a rule can explain why a subscription delivers nothing (see blocksDelivery).
 func usesBacklog(rule *model.BrokerRule) bool { return rule.Stored() || rule.Mode == model.BrokerIn }
 
-// blocksDelivery reports whether a problem with rule would explain why s delivers no messages.
+// blocksDelivery reports whether a problem with rule would explain why s delivers no messages: either the rule consumes from s,
+// or s is empty and the rule should be filling it.
 func blocksDelivery(rule *model.BrokerRule, s *admin.Subscription) bool {
 	return rule.IsFedBy(s.Owner, s.Name) || (s.Messages == 0 && rule.Fills(s.Address))
 }

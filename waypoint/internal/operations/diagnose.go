@@ -16,8 +16,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// electionWait bounds the wait for a Raft group that may have no quorum. After that, this node reports from local state. Meta
-// itself waits a little less for a shard, so that meta's report of an unreachable shard arrives in time.
+// electionWait bounds the wait for a Raft group that may have no quorum. After that, this node reports what it knows locally.
+// When this node asks meta's leader about a subscription, that leader in turn asks the subscription's shard. It waits for the
+// shard a little less than electionWait, so that its report of an unreachable shard arrives before this node gives up.
 const electionWait = 4 * time.Second
 
 // Diagnose explains why no messages flow to a subscriber. It works without a quorum, if this node's replica of meta has
@@ -58,7 +59,8 @@ func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	} else {
 		text += fmt.Sprintf(", from user %s (container %q) at node %s: %s", r.User, r.ContainerID, r.Node, r.Error)
 	}
-	// Remove the reason "no messages yet", whose advice to check the address would mislead. Messages were published, but refused.
+	// The reason "no messages yet" advises the operator to check the address. That would mislead here, because messages were
+	// published, but refused. So remove the reason, unless it reports messages that the selector did not match (Unmatched).
 	s.BlockedReasons = slices.DeleteFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
 		return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
 	})
@@ -287,7 +289,7 @@ const emptyGracePeriod = 5 * time.Minute
 
 // noMessagesYetText describes a subscription that has never had a message.
 func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
-	if s.Count > 0 { // the messages that the selector has rejected recently
+	if s.Count > 0 { // s.Count is the number of recently published messages that the selector did not match.
 		return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s",
 			countMessages(s.Count), i.Address, i.Selector)
 	}
@@ -301,7 +303,9 @@ func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return "no message has matched a binding in " + elapsed(i.CreatedAt) + advise("its bindings and the routing keys")
 	}
 	what, suspects := "nothing", "the address"
-	if i.Selector != "" { // A Count of 0 does not prove that nothing was published, because each new leader counts from 0.
+	// If the subscription has a selector, messages may have been published without matching it although s.Count is 0, because
+	// each new leader counts from 0. So the text then claims only that nothing matching was stored.
+	if i.Selector != "" {
 		what, suspects = "nothing that matches "+i.Selector, "the address and the selector"
 	}
 	kind := "subscription"

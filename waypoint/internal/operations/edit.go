@@ -195,8 +195,8 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 	case s.Stats.GetForwarded():
 		return admin.Errorf(admin.ErrConflict, "%q belongs to a forwarding rule, and cannot be edited; add a rule with another name", s.Name)
 	case s.ShardUnreachable:
-		// The previous case relies on s.Stats, which come from the shard. Without them, a forwarding rule may be using the
-		// subscription unnoticed.
+		// The shard has not supplied s.Stats, so the previous case could not tell whether the subscription belongs to a
+		// forwarding rule. Refuse the edit, in case it does.
 		return admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.StatsError)
 	case e.to.Address != s.Address && model.CheckListSize(s.Stats.GetStoredAddresses()) != nil:
 		// The shard remembers earlier addresses while their messages are stored, to check the consumers' permissions. That list
@@ -213,7 +213,8 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could no longer attach: %v", e.from.Name, err)
 		}
 	}
-	// The messages of a removed address stay in the backlog, so the owner needs the permission until these messages are gone.
+	// When the edit removes an address, the messages from that address stay in the backlog. So the caller must be allowed to
+	// receive from the removed address, and so must the owner if the subscription still has any messages.
 	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
 		if err := caller.Check(auth.Receive, removed); err != nil {
 			return admin.Errorf(admin.ErrForbidden, "address: removing one requires the permission to read its backlog: %v", err)
@@ -224,8 +225,8 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 				"grant the permission until they are consumed, or replace the subscription", e.from.Name, err)
 		}
 	}
-	// As in checkCreation, a selector needs the receive permission, because the size of the backlog would reveal what the
-	// messages contain.
+	// If the edit changes the address or selector, and the result has a selector, the caller needs the receive permission, as in
+	// checkCreation. Otherwise the caller could learn what messages contain by trying selectors and watching the backlog's size.
 	if err := caller.Check(auth.Receive, e.to.Address); err != nil && e.rebinds() && e.to.Selector != "" {
 		return admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}

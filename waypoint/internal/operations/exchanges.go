@@ -78,8 +78,8 @@ func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest,
 		if err != nil {
 			return "", invalidf("%v", err)
 		}
-		// The queue's consumers need the permission for every binding, so another user could lock the consumers out by adding a
-		// binding.
+		// Only the user who bound the queue, or an operator, may change the bindings. A consumer must be allowed to receive from
+		// the address of every binding, so another user could otherwise lock the queue's consumers out by adding a binding.
 		belongsToOtherUser := s.Bound && s.Owner != q.User && !c.isOperator(q.User)
 		if belongsToOtherUser && list != s.Address {
 			return "", admin.Errorf(admin.ErrForbidden,
@@ -101,8 +101,9 @@ func bindingsOf(s *pb.SubscriptionInfo) string {
 	return ""
 }
 
-// rebind replaces a queue's bindings with the list that change returns. Several instances of an application often bind at the
-// same time, so rebind starts over whenever the queue has changed concurrently.
+// rebind looks up a queue with find, and replaces the queue's bindings with the list that change returns. Several instances of an
+// application often bind at the same time. When meta reports a conflict, rebind therefore starts over, and calls find and change
+// again.
 func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.SubscriptionInfo, error),
 	change func(*pb.SubscriptionInfo) (string, error)) *amqp.Error {
 	var refused *pb.SubscriptionInfo // the queue's state when meta last reported a conflict
@@ -129,8 +130,9 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 		case list == "":
 			return nil // there is nothing to unbind
 		default:
-			// Loop even after success. The next iteration finds the bound queue, which a concurrent request may have created with
-			// a different binding.
+			// The queue has no binding yet. Go round the loop again even if bindFirst succeeds, because a concurrent request may
+			// have created the bound queue with a different binding. The next iteration finds the bound queue, and applies change
+			// to its list.
 			err = c.bindFirst(ctx, s, user, list)
 		}
 		if err != nil && !isRefusal(err, admin.ErrConflict) {
@@ -150,8 +152,9 @@ func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo,
 		return err
 	}
 	policy.Prepare()
-	// The first binding needs the same rights as a deletion, because it takes the queue away from the clients that use the queue
-	// by name. The exception is an unused queue that an operator has prepared, with limits, for an application to bind.
+	// The first binding needs the same rights as a deletion, because it replaces the queue, and clients can then no longer
+	// publish to the queue by name. The exception (isPrepared) is a queue that an operator has created or configured, and that
+	// has not been used yet. This lets an operator set a queue's limits before the application binds the queue.
 	createdByOtherUser := queue.Creator != "" && queue.Creator != model.QueueOwner && queue.Creator != user
 	isPrepared := belongsToOperator(queue) && !createdByOtherUser && queue.Stats.Enqueued == 0 && queue.Stats.Seeks == 0
 	if reason := c.whyNotDeletable(queue, user); reason != "" && !isPrepared {

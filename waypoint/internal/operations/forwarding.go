@@ -26,12 +26,13 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	rule.Subscription = rule.Name
 	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
 	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
-	// The subscription never expires, and keeps no dropped messages. Set both limits at creation, because the rule's link
-	// requests them only once the hub has been reached.
+	// The subscription never expires, and keeps no dropped messages. The rule's link requests the same two limits, but attaches
+	// only once the hub has been reached, so set them at creation too.
 	feed.Limits.ExpiresAfterMS = model.Unlimited
 	feed.Limits.KeepDroppedMS = model.Off
-	// The limits now belong to the subscription, so clear them in the rule. An expiry or keep-dropped that the operator has set
-	// was overridden above. Leave these settings in the rule, so that validation refuses them and they are not silently ignored.
+	// The limits now belong to the subscription, so clear them in the rule. The exceptions are a finite expires-after and the
+	// keep-dropped limits, which cannot take effect because of the two lines above. If the operator has set any of them, leave
+	// them in the rule, so that validation refuses the rule instead of silently ignoring them.
 	rule.Limits = model.Limits{
 		ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS),
 		KeepDroppedMS:  rule.Limits.KeepDroppedMS, KeepDroppedBytes: rule.Limits.KeepDroppedBytes,
@@ -53,7 +54,8 @@ func defaultSite(members []string) string {
 	return name
 }
 
-// checkSiteChange refuses to rename the site while a rule's backlog at the hub is named after the site's old name.
+// checkSiteChange refuses to change Broker.Site from b.Site to site while a rule of that broker has a backlog at the hub under
+// the default name, which includes b.Site. name is the broker's name, and b is the broker before the change.
 func checkSiteChange(rules []model.BrokerRule, name string, b *model.Broker, site string) error {
 	i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == name && r.BrokerSubscription == r.DefaultBacklog(b) })
 	if i < 0 || site == b.Site {

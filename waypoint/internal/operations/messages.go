@@ -72,7 +72,8 @@ func checkSelector(text string) error {
 	return nil
 }
 
-// Export returns a page of a backlog's encoded messages. The caller needs the receive permission on the subscription's address.
+// Export returns a page of a backlog's encoded messages. If a message is cut short, page.Next and page.NextOffset say where the
+// next request continues within that message. The caller needs the receive permission on the subscription's address.
 func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.ExportRequest) (page admin.ExportPage, err error) {
 	defer a.translate(ctx, &err)
 	count := min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
@@ -160,8 +161,9 @@ func (a *Admin) Purge(ctx context.Context, req admin.PurgeRequest) (_ admin.Drop
 	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Through: req.Through, Erase: !req.Keep}, req.DryRun)
 }
 
-// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, drop sets req.Through to the newest
-// message's sequence number, so that a retry after a leader change does not drop messages that were published in the meantime.
+// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, the whole backlog is meant. drop then
+// sets req.Through to the newest message's sequence number, so that a retry after a leader change does not drop messages that
+// were published in the meantime.
 func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.DropMessagesRequest, dryRun bool) (admin.DropResult, error) {
 	s, err := a.findWithLastSeq(ctx, ref)
 	if err != nil {
@@ -182,8 +184,9 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	if err != nil {
 		return admin.DropResult{}, err
 	}
-	// The shard returns the total that operators have ever dropped, so subtract the total from before the request. Unlike a count
-	// per request, this difference stays correct if the request was retried.
+	// The shard returns how many messages operators have dropped from this subscription in total, so subtract the total from
+	// before the request, which is in s.Causes. A count per request would be wrong after a retry, because the first attempt may
+	// already have dropped the messages.
 	dropped := resp.DroppedByOperator - min(resp.DroppedByOperator, s.Causes[model.CauseOperator.String()])
 	if dropped > 0 || resp.Erased > 0 {
 		a.log.InfoContext(loglimit.Keep(), "operator dropped messages",
@@ -204,8 +207,8 @@ func (a *Admin) findWithLastSeq(ctx context.Context, ref admin.SubscriptionRef) 
 	return s, err
 }
 
-// DeadLetterQueues lists the queues of the policy's dead-letter addresses. An address without a queue yet is listed as written in
-// the policy's rule.
+// DeadLetterQueues lists the queues of the policy's dead-letter addresses. An address that has no queue yet is listed too,
+// without a Subscription, and spelled as in the policy's rule, for example "failed.${user}".
 func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue, err error) {
 	defer a.translate(ctx, &err)
 	policy, err := a.Policy(ctx)

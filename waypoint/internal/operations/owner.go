@@ -24,7 +24,7 @@ type OwnerView struct {
 // OwnedBy returns the view of a user.
 func (a *Admin) OwnedBy(user *auth.Permissions) OwnerView { return OwnerView{a, user} }
 
-// visible reports whether a subscription or queue belongs to the view.
+// visible reports whether the user may see a subscription or queue with the given owner and address.
 func (v OwnerView) visible(owner, address string) bool {
 	if owner == admin.QueueOwner {
 		return v.user.Check(auth.Receive, address) == nil
@@ -47,9 +47,9 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		}
 		s, err := v.admin.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Id: ref.ID, Name: ref.Name, Owner: owner}})
 		v.admin.translate(ctx, &err)
-		// Meta reports a conflict in two cases. Without an ID, several subscriptions have the name, and the user must choose.
-		// With an ID, the name does not match. Hide that error, because it quotes the real name of what may be another user's
-		// subscription.
+		// Meta reports a conflict in two cases. If ref has no ID, several subscriptions have the name, and the user gets the
+		// error in order to choose one. If ref has an ID, the subscription with that ID has another name. Hide this second error,
+		// because it quotes the real name of what may be another user's subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
 		// A queue with bindings to exchanges is visible to the users who may consume from it, even if another user is the owner.
 		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
@@ -70,8 +70,8 @@ func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscription
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
 	var infos []*pb.SubscriptionInfo
-	// Reuse the request for both owners, because it remembers the unreachable shards. The second list then does not wait for
-	// them.
+	// List the user's subscriptions and then the queues with the same request. listPage records the unreachable shards in the
+	// request, so the second listing does not wait for those shards again.
 	list := &pb.ListSubscriptionsRequest{Stats: true, Deleted: req.Deleted}
 	for _, owner := range v.owners() {
 		list.Owner = owner

@@ -58,7 +58,8 @@ func setPassword(u *auth.User, password string, keepOld bool) (err error) {
 	return nil
 }
 
-// revokedPasswords returns the credential names of the passwords that are valid before a change, but not after.
+// revokedPasswords returns the names (auth.User.PasswordCredential) of the passwords that are valid before a change to the user,
+// but not after.
 func revokedPasswords(before, after *auth.User) (credentials []string) {
 	for _, v := range before.Passwords() {
 		if !after.Accepts(v) {
@@ -82,8 +83,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 			return err
 		}
 	}
-	// "old-password: keep" is not an error if there is no old password, because a manifest exported during a rotation must still
-	// be accepted afterwards.
+	// A manifest that was exported during a rotation says "old-password: keep", and must still be accepted after the old password
+	// is retired. So skip newVerifier in that case, which would fail because there is nothing to keep.
 	if old == nil && !wanted.OldPassword.Keep {
 		if old, err = p.newVerifier("old-password", wanted.OldPassword, current); err != nil {
 			return err
@@ -114,8 +115,9 @@ func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier)
 	return u.FindPassword(secret.Value)
 }
 
-// newVerifier derives a verifier for secret, with the salt of the user's other verifier, if any. It returns nil if the manifest
-// omits the field.
+// newVerifier derives a verifier for a password of the manifest for which existingVerifier found none. "keep" is therefore an
+// error. newVerifier returns nil if the manifest omits the field. other is the verifier of the user's other password, or nil. The
+// new verifier reuses that salt, because a SCRAM login announces only one salt.
 func (p *plan) newVerifier(field string, secret admin.Secret, other *auth.Verifier) (*auth.Verifier, error) {
 	switch {
 	case secret.Keep:

@@ -48,7 +48,8 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 	return p, slots, nil
 }
 
-// policyEffect reports what a new policy would do to the live and the deleted subscriptions. Both lists must have statistics, and
+// policyEffect reports what replacing the current policy with a new one, the parameter to, would do to the subscriptions. The
+// list all has the live subscriptions, and the list deleted has those that can be restored. Both lists must have statistics, and
 // the new policy must be prepared (model.Policy.Prepare). The caller fills in PolicyChange.MayPurge.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
 	all, deleted []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
@@ -155,8 +156,8 @@ func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	return warnings
 }
 
-// queueAgeWarnings warns about the rules of a prepared policy that give queues a max-age without being queue rules. Operators
-// write such a rule for subscriptions, and do not expect jobs in queues to expire.
+// queueAgeWarnings warns about the rules that set a max-age, do not have the type queue, and yet may apply to queues. An operator
+// probably meant such a rule for subscriptions, and does not expect the jobs in queues to expire. The policy must be prepared.
 func queueAgeWarnings(p *model.Policy) (warnings []string) {
 	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
 		isDefault := rule.Pattern == "" // every queue rule inherits from the default rule
@@ -220,8 +221,9 @@ func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// declarationWarnings warns if a cap of the next policy newly forbids a limit with which a client has declared a queue. The
-// client notices nothing until the queue has to be created again. Each cap gets one warning.
+// declarationWarnings warns if a client has declared a queue with a limit that the current policy allows, but that a cap of the
+// next policy forbids. The client notices nothing while the queue exists, but its declaration may be refused once the queue has
+// to be created again. Each cap gets one warning, which names one of the affected queues.
 func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
 	warned := map[string]bool{}
 	for _, s := range all {
@@ -290,8 +292,9 @@ func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) 
 			continue
 		}
 		getsProtectedMessages := func(binding string) bool {
-			// Skip a binding whose own, narrower rule does not use reject. That may be an intended exception, and
-			// narrowerRuleWarnings warns if it looks accidental.
+			// If the binding falls under a narrower rule that does not use reject, the operator may have meant that rule as an
+			// exception, so do not count the binding. narrowerRuleWarnings warns if the narrower rule just omits
+			// default-overflow.
 			own := policy.For(binding)
 			isExempt := model.Match(rule.Pattern, own.Pattern) && own.Defaults.Overflow != model.OverflowReject
 			return model.Overlap(rule.Pattern, binding) && !isExempt
@@ -355,7 +358,8 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
 		mayBeExemptFromExpiry := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
-		// An expiring subscription loses the whole backlog. For any other subscription, ask the shard to count the drops.
+		// If the subscription has had no subscriber for longer than the new expires-after, it is removed and loses its whole
+		// backlog. Otherwise, if the new limits may drop messages, ask the shard to count them.
 		if c.Expires = expiresUnder(s, limits, mayBeExemptFromExpiry && onlyIfEmpty); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
@@ -447,8 +451,8 @@ func (a *Admin) Usage(ctx context.Context) (_ []admin.Usage, err error) {
 	return users, nil
 }
 
-// Explain reports the effective policy of an address. A partitioned node explains the cached policy, which is in force on that
-// node.
+// Explain reports the effective policy of an address. If this node is partitioned from meta, Explain uses the node's cached copy
+// of the policy, because that copy is in force on this node.
 func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.Explanation, err error) {
 	defer a.translate(ctx, &err)
 	address := amqp.CanonicalAddress(req.Address)
@@ -527,7 +531,9 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			field.Value = cmp.Or(f.Get(&builtin), f.Unset)
 			field.Source = "built in"
 		}
-		// A broker rule that sends to the broker without storing makes the address balanced, unless the policy makes it closest.
+		// A broker rule that sends the address's messages directly to the broker, without storing them, makes the address
+		// balanced. So show the broker rule as the source of the type and the distribution. The exception is a distribution of
+		// closest, which the broker rule leaves unchanged.
 		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
 			field.Value = cmp.Or(f.Get(effective), f.Unset)
 			field.Source = "broker rule"

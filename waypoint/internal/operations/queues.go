@@ -50,8 +50,9 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 	return a.find(ctx, byID(queue.Sub))
 }
 
-// withExpiryDefault makes an operator's queue permanent, unless the operator or the policy sets an expiry. Otherwise an unused
-// queue that the policy declares would be removed after a day, together with the operator's limits.
+// withExpiryDefault returns the limits for a queue that an operator creates, with expires-after set to unlimited unless the
+// operator or the policy sets an expiry. If expires-after stayed unset, meta would give a queue that the policy declares the
+// default expiry. That queue would be removed after a day without use, together with the operator's limits.
 func withExpiryDefault(policy *model.Policy, address string, limits model.Limits) model.Limits {
 	if defaults, _ := policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
 		return limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})
@@ -83,8 +84,8 @@ type clientQueues struct{ admin *Admin }
 
 // NewQueueAdmin returns the operations with which AMQP clients manage queues.
 func NewQueueAdmin(cfg Config, nodes NodeView) store.QueueAdmin {
-	// Disable logging, because Admin logs every purge, so any user could fill the log. The router audits the clients' requests,
-	// and throttles a flood.
+	// Admin logs every purge, so a client that purges repeatedly could fill the log. Disable this Admin's logging. The router
+	// audits the clients' requests instead, and throttles a flood.
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	return clientQueues{New(cfg, nodes)}
 }
@@ -144,8 +145,9 @@ func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 }
 
 func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (deleted store.MessageCount, _ *amqp.Error) {
-	// Repeat until the queue is gone. A queue's first binding replaces the queue with one that has another ID, so a deletion by
-	// ID can miss.
+	// Repeat until no queue with this connection's claim is left. When a queue is first bound to an exchange, meta replaces the
+	// queue with one that has another ID. If that happens between the lookup and the deletion, the new queue survives the
+	// deletion by ID.
 	for {
 		s, err := c.findRecord(ctx, q.Address)
 		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
@@ -241,7 +243,7 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 // whyNotDeletable returns why a user may not delete a queue, or "". s must have statistics.
 func (c clientQueues) whyNotDeletable(s *pb.SubscriptionInfo, user string) string {
 	switch {
-	case c.isOperator(user), s.Claim != nil: // The owner of an exclusive queue may always delete it, as closing the connection would.
+	case c.isOperator(user), s.Claim != nil: // An exclusive queue's owner could delete it anyway by disconnecting.
 		return ""
 	case rpc.IsPaused(s.Stats):
 		return "it is paused"
@@ -301,14 +303,15 @@ func (c clientQueues) find(ctx context.Context, address string) (*pb.Subscriptio
 	if err != nil {
 		return nil, err
 	}
-	// Ask the shard for the statistics directly, because this call waits for a new leader during an election. Meta would respond
-	// without statistics.
+	// Ask the shard for the statistics, instead of getting them through meta. If the shard is electing a leader, this call waits
+	// for the new leader, whereas meta would respond without statistics.
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
 	if err != nil {
 		return nil, err
 	}
 	if len(resp.Stats) == 0 {
-		// Meta has the queue but the shard does not, so the queue is being created, removed or bound. Retry until the two agree.
+		// Meta has the queue but the shard does not. The queue is being created or removed, or is being replaced because of its
+		// first binding to an exchange. Retry until meta and the shard agree.
 		if !tick.Sleep(ctx, 20*time.Millisecond) {
 			return nil, ctx.Err()
 		}

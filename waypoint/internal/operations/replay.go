@@ -133,8 +133,8 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 		if inherited > limits.MaxBytes {
 			limits.MaxBytes = max(uint64(float64(limits.MaxBytes)*float64(s.Stats.GetBytes())/float64(inherited)), 1)
 		}
-		// If several new rules cover s, report the most generous. A rule replaces the best so far only if both its retain-bytes
-		// and its retain-age are at least as high.
+		// If several new rules cover s, return the limits of the rule that keeps the most. A rule replaces the best rule so far
+		// (longest) only if both its retain-bytes and its retain-age are at least as high.
 		if !isCovered || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
 			longest = limits
 			isCovered = true
@@ -147,7 +147,7 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 // limits are high enough to keep all messages of these addresses.
 func rulesKeepingPart(s *pb.SubscriptionInfo, before, after map[string]model.Limits) (patterns []string) {
 	for _, pattern := range slices.Sorted(maps.Keys(after)) {
-		_, exists := before[pattern] // an existing rule inherits nothing
+		_, exists := before[pattern] // only a rule that the change adds can inherit messages
 		limits := after[pattern]
 		hasRoom := limits.MaxAgeMS >= rpc.Limits(s.Limits).MaxAgeMS && limits.MaxBytes >= s.Stats.GetBytes()
 		if !exists && hasRoom && model.Subscribes(s.Address, pattern) {

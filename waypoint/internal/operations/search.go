@@ -48,7 +48,9 @@ func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 		result.Total++
 		result.Backlog.Messages += s.Messages
 		result.Backlog.Bytes += s.Bytes
-		isQueue := s.Queue || s.Bound // as in `posthouse queue ls`
+		// A queue that is bound to exchanges (Bound) is stored as a shared subscription. Count it as a queue, as `posthouse queue
+		// ls` does.
+		isQueue := s.Queue || s.Bound
 		hasType := req.Type == "" || isQueue == (req.Type == "queue")
 		if hasType && containsAll(s, words) {
 			matches = append(matches, s)
@@ -88,7 +90,8 @@ func (a *Admin) scanSummaries(ctx context.Context) (rows []summary, err error) {
 	return rows, err
 }
 
-// containsAll reports whether each lower-case word occurs in one of the texts of s.
+// containsAll reports whether each word occurs in the name, address or owner of s, or in the reasons why s is blocked. The words
+// must be in lower case.
 func containsAll(s *summary, words []string) bool {
 	for _, word := range words {
 		contains := func(text string) bool { return strings.Contains(strings.ToLower(text), word) }
@@ -115,8 +118,9 @@ var searchOrders = map[string]func(x, y *summary) int{
 	"consumers": func(x, y *summary) int { return cmp.Compare(y.Consumers, x.Consumers) },
 }
 
-// secondsLeft returns the time until a backlog reaches a limit, capped at a day, for the order "risk". Without the cap, a backlog
-// that reaches max-age in a week would rank above a full backlog for which no limit is forecast.
+// secondsLeft returns the forecast time until a backlog reaches a limit, which is the first sort key of the order "risk". The
+// result is at most a day, and is also a day if there is no forecast, so that all these backlogs tie and are sorted by how full
+// they are. Without the cap, a backlog that reaches max-age in a week would rank above a full backlog with no forecast.
 func secondsLeft(s *summary) float64 {
 	const day = 24 * 60 * 60
 	if s.Limit == "" {
@@ -144,7 +148,7 @@ const (
 // a scan of 2 s is followed by a pause of at least 18 s. Without searches, nothing is scanned.
 type subscriptionIndex struct {
 	mu      sync.Mutex
-	latest  *indexSnapshot // the last finished scan, if large and successful
+	latest  *indexSnapshot // the last finished scan; nil if it failed, had at most largeIndex rows, or has expired
 	running *indexSnapshot
 	release *time.Timer // discards the snapshot after indexLifetime
 }

@@ -126,8 +126,8 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
 		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
-	// If logins are required, insist on an owner that exists. Names are scoped by owner, so with the wrong owner the subscriber
-	// would silently get a second subscription.
+	// If logins are required, insist on an owner that exists. Subscription names are scoped by owner. So after a typo in the
+	// owner, the subscriber would not find this subscription, and its attach would silently create a second one.
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.cfg.Guard
 	if guard.Required() && req.Owner == "" {
 		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
@@ -211,12 +211,14 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	return p, nil
 }
 
-// expiresUnder reports whether the limits l would remove a subscription for having had no subscriber for too long. The caller
-// sets isExemptFromExpiry for a bound queue (a queue that is bound to exchanges) that may expire only when empty, but is paused
-// or has messages.
+// expiresUnder reports whether the subscription i has already been without a subscriber for the expires-after of the limits l, so
+// that setting l would remove i. The caller sets isExemptFromExpiry if i is a bound queue (a queue that is bound to exchanges)
+// that may expire only when empty, and that is paused or still has messages, including recoverable ones.
 func expiresUnder(i *pb.SubscriptionInfo, l model.Limits, isExemptFromExpiry bool) bool {
 	if i.Queue {
-		return false // Only the shard knows how long a queue has been idle, and a queue's expiry loses neither messages nor bindings.
+		// The preview does not predict the expiry of an ordinary queue, because only the shard knows how long the queue has been
+		// idle. No warning is needed either, because such an expiry loses neither messages nor bindings.
+		return false
 	}
 	idle := time.Now().UnixMilli() - i.DetachedAt
 	return !isExemptFromExpiry && i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
@@ -231,7 +233,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	if err == nil {
 		err = a.checkFeedsNoRule(ctx, &s)
 	} else if req.Now && errors.Is(err, admin.ErrNotFound) {
-		// A permanent delete also applies to a subscription that is already deleted.
+		// No live subscription matches. But a permanent delete (req.Now) also applies to a subscription that is deleted and can
+		// still be restored, so search those. If that search fails too, keep the first error, unless ref was ambiguous.
 		deleted, e := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true, Deleted: true})
 		a.translate(ctx, &e)
 		if ambiguous := errors.Is(e, admin.ErrConflict); e == nil || ambiguous {
@@ -339,8 +342,8 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 	return a.find(ctx, byID(s.ID))
 }
 
-// patternWarning returns the warning for a queue whose address matches the pattern of a durable subscription, although the policy
-// does not make the address a queue.
+// patternWarning returns the warning for a queue whose address matches the pattern of a durable subscription, and is not declared
+// as a queue in the policy. The pattern's subscribers get nothing from that address.
 func patternWarning(address, pattern string) string {
 	return fmt.Sprintf("the queue %q matches the durable pattern %q, whose subscribers get nothing from it while it rejects publishes; "+
 		"remove it with `posthouse queue rm`, or declare it with type: queue in the policy", address, pattern)

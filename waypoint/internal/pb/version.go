@@ -38,8 +38,8 @@ var ErrNewer = storage.ErrNewer
 
 var errNoVersion = errors.New("min_version is missing")
 
-// CheckVersion returns an error that wraps ErrNewer if minVersion exceeds FeatureLevel. Zero means that the message is
-// malformed, and yields a different error.
+// CheckVersion returns an error that wraps ErrNewer if minVersion exceeds FeatureLevel. If minVersion is 0, the field is missing
+// and the message is malformed, so the error does not wrap ErrNewer.
 func CheckVersion(minVersion uint32) error {
 	switch {
 	case minVersion == 0:

@@ -122,7 +122,8 @@ func (c LeaderCaller) CallLeader(ctx context.Context, group uint32, req proto.Me
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
-		// Prefer the hint, which may be newer than the advertised leader. Each hint is used only once.
+		// If the previous attempt got a NotLeaderError that names a leader (the hint), try that node, because the hint may be
+		// newer than the advertised leader. Each hint is used only once.
 		node, ok := hint, hint != ""
 		hint = ""
 		if !ok {
@@ -178,8 +179,8 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 	wg.Go(func() {
 		for {
 			changed := h.networkChanged()
-			// If the call follows a hint, node differs from the advertised leader from the start. Abort only if the advertised
-			// leader changes.
+			// Abort if the advertised leader changes to another node during the call. Comparing with node alone would abort a
+			// call that follows a hint at once, because the hint can differ from the advertised leader from the start.
 			if leader, ok := h.Resolve(group); ok && leader != node && leader != before {
 				abort(ErrMoved)
 				return

@@ -30,10 +30,10 @@ type Dialer struct {
 	// Guarded by hub.mu.
 	closed   bool
 	session  *Session // the current session, even before the Welcome
-	term     uint64   // the highest term of any Welcome
+	term     uint64   // the highest Raft term of any Welcome; a leader with a lower term has been deposed
 	hint     string   // the leader named by the last NotLeader
 	tried    string   // the node of the last attempt
-	failures int      // attempts since the last session that lasted at least maxBackoff
+	failures int      // ended sessions, for the backoff; reset by a session that lasts at least maxBackoff
 	retryAt  time.Time
 }
 
@@ -127,7 +127,9 @@ func (s *Session) checkLeader() {
 	case !ok:
 		// No leader is advertised. Keep the session, which may still work, and which times out if it does not.
 	case node == s.node:
-		// The session's node is the advertised leader. Record that, so that the advertisement of any other node ends the session.
+		// The session's node is the advertised leader. If the Dialer followed a hint, s.resolved may still name the former
+		// leader. Update it, so that the next case ends the session if any other node is advertised, including that former
+		// leader.
 		s.resolved = node
 	case node != s.resolved:
 		// The advertised leader has changed, and is not the session's node. Comparing with s.node alone would be wrong: if the

@@ -75,10 +75,10 @@ func (e *UnavailableError) Error() string { return e.Text }
 // that address, and then repeats the request with the address in MayReplace.
 const InfoReplaces = "replaces"
 
-// InfoDisplaces is a key of Error.Info. Meta sets it when refusing a pb.OpenRequest that would take an exclusive subscription
-// over from an earlier link. The value identifies that link. The router checks that its own client is still connected, and then
-// repeats the request with the value in MayDisplace. This keeps a delayed request from ending the link of a client that has
-// reconnected. The router knows the key as store.InfoDisplaces.
+// InfoDisplaces is a key of Error.Info. A client may give up on an attach and reconnect, and the delayed pb.OpenRequest of the
+// abandoned attach must not end the client's new link. So meta refuses a request that would take an exclusive subscription over
+// from another link, and sets this key to a value that identifies that link. The router checks that the requesting client is
+// still connected, and then repeats the request with the value in MayDisplace. The router knows the key as store.InfoDisplaces.
 const InfoDisplaces = "displaces"
 
 // InfoLowers is a key of Error.Info. When a pb.OpenRequest is refused because it would lower a subscription's limits, the value

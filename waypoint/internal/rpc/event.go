@@ -27,8 +27,9 @@ type Event struct {
 	Causes       map[string]uint64
 	TotalDropped uint64
 
-	// For EventHeld: Seq is the failing message, and Messages counts the messages that wait behind it. For EventOutOfMemory,
-	// Messages counts the messages that the leader tracks in memory, because they are in flight or could not be delivered yet.
+	// For EventHeld: Seq is the sequence number of the failing message, and the field Messages above counts the messages that
+	// wait behind it. For EventOutOfMemory, Messages counts the messages that the leader tracks in memory, because they are in
+	// flight or could not be delivered yet.
 	Seq uint64
 
 	By     string // for EventCreated: "link", "operator" or "policy"
@@ -46,7 +47,7 @@ const (
 	EventLimitCleared EventKind = "limit-cleared"
 	EventDropped      EventKind = "dropped"
 	EventHeld         EventKind = "held"          // a failing message has blocked later messages for a minute
-	EventOutOfMemory  EventKind = "out-of-memory" // the subscription's share of the dispatch memory is used up
+	EventOutOfMemory  EventKind = "out-of-memory" // the subscription has used up its share of the memory for tracking messages
 	EventCreated      EventKind = "created"
 	EventRemoved      EventKind = "removed"
 	EventRestored     EventKind = "restored" // the subscription was undeleted

@@ -65,7 +65,7 @@ type Hub struct {
 
 	mu                sync.Mutex
 	closed            bool
-	changed           chan struct{} // closed and replaced when the network changes
+	changed           chan struct{} // closed and replaced by onNetworkChange, which wakes the calls that wait to retry
 	changedSinceSweep bool
 	services          map[uint32]*Service    // by group
 	served            map[servedKey]*Session // the sessions of this node's leaders
@@ -73,7 +73,7 @@ type Hub struct {
 	dialed            map[uint64]*Session     // the sessions of this node's client, by ID
 	handlers          map[uint32]Handler      // by group
 	calls             map[uint64]*pendingCall // by ID
-	probed            map[string]bool         // by node: whether a packet since the last Hub.Probe has shown that the path works
+	probed            map[string]bool         // by node: whether both directions have worked since the last Hub.Probe
 }
 
 // servedKey identifies a session at the leader.
@@ -162,8 +162,8 @@ func (h *Hub) addGroupLocked(group uint32) {
 }
 
 // send sends a copy of packet to node. Each group's packets have their own link between two nodes. A group that is not known to
-// exist uses the link of NodeGroup. Without that rule, a peer could make this node attach any number of links, by sending
-// requests to invented groups (G7).
+// exist uses the link of NodeGroup. Without that rule, a peer could send requests to invented groups, and this node would attach
+// a new link for each response (G7).
 func (h *Hub) send(node string, group uint32, packet []byte) bool {
 	if group > h.maxGroup.Load() {
 		group = NodeGroup
@@ -213,7 +213,7 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 	h.lastSweep = now
 	h.watchShards(now, wasPaused)
 
-	// Work on a snapshot, because owners are called without the lock.
+	// Copy the sessions and dialers, because the loops below call the sessions' owners, and must not hold h.mu then.
 	h.mu.Lock()
 	sessions := h.sessionsLocked()
 	dialers := slices.Collect(maps.Keys(h.dialers))

@@ -86,11 +86,12 @@ type PublishItem struct {
 	// User is the publisher's user, or empty for the system's own messages; see also MovedFor. Like Client, the field is normally
 	// encoded only when the value changes.
 	User string
-	// Resumes marks a Publisher's first item after a pause. The leader requests such a pause by telling the router to hold back
-	// that Publisher's messages.
+	// Resumes ends a deferral. Once the leader has deferred (refused for now) an item, it also defers the later items of the same
+	// Publisher, to keep them in order. The router resends these items, and sets Resumes on the first.
 	Resumes bool
-	// These apply only to messages from a broker rule. DiscardUnmatched lets the shard discard a message that no consumer would
-	// get. HasReceiver means that a non-durable receiver may get the message. See store.Publish.
+	// DiscardUnmatched and HasReceiver apply only to messages that a broker rule brings from an external broker. DiscardUnmatched
+	// lets the shard discard a message that no consumer would get, instead of leaving the message at the broker. HasReceiver
+	// means that a non-durable receiver may get the message. See store.Publish.
 	DiscardUnmatched, HasReceiver bool
 	// Key, if not nil, identifies the message for deduplication.
 	Key *model.DedupKey
@@ -156,8 +157,8 @@ func (e PublishException) Unmatched() bool { return e.Refusal == nil }
 // UploadPart carries part of the tail of a large message (client to leader). The parts of an upload are contiguous and in order;
 // a repeated part is acknowledged again.
 //
-// Admission control applies to the first part, instead of to the later publish. Further parts are refused only for lack of disk
-// space, or if the shard has dropped the upload.
+// The shard decides whether to admit a large message when the first part arrives, and not when the head is published later.
+// Further parts are refused only for lack of disk space, or if the shard has dropped the upload.
 type UploadPart struct {
 	Upload  uint64 // rises from 1 within a publish stream, and is never reused
 	Offset  uint64 // the byte offset of Payload within the tail
@@ -171,7 +172,7 @@ type Deliver struct {
 	Sub, Gen    uint64
 	Seq         uint64     // the message's position in the shard
 	Attempts    uint32     // unsuccessful attempts reported before this one; with Seq it identifies the delivery
-	Interrupted uint32     // further attempts that may have been lost with a router; delivery-count is Attempts plus this
+	Interrupted uint32     // how many lost routers may have held the message; delivery-count is Attempts plus this
 	Redelivered bool       // the consumer may have seen the message, so first-acquirer is false
 	Time        int64      // when the message was stored, in Unix milliseconds
 	Gap         *model.Gap // drops that no other outstanding delivery reports, or nil; byte counts are not sent
@@ -183,7 +184,7 @@ type Deliver struct {
 	// a session with the same ID must have the same bytes, and Payload must not be empty.
 	PayloadID   uint64
 	TailSize    uint64 // bytes that follow Payload, to be requested with pb.FetchTail
-	AgeMS       uint64 // the milliseconds since the message was stored, or 0 if the message has no TTL
+	AgeMS       uint64 // the message's age in milliseconds, which the router subtracts from the TTL; 0 without an expiry
 	Annotations []byte // the annotations that earlier outcomes added to the message, encoded as a modified outcome
 	// Bucket identifies the message group in a shared subscription or queue. It is the hash of the group-id, from 1 to
 	// dispatch.Buckets, or 0 if the subscription is exclusive or the message has no group-id.
@@ -251,7 +252,7 @@ func (s OutcomeState) String() string {
 const (
 	FlagFailed        uint8 = 1 // delivery-failed: raises delivery-count and, without FlagUncounted, the failure count
 	FlagUndeliverable uint8 = 2 // undeliverable-here: the message must not go to this link again
-	FlagUncounted     uint8 = 4 // the consumer did not report the failure, so it does not count toward max-deliveries
+	FlagUncounted     uint8 = 4 // with FlagFailed: the message may not be at fault, so max-deliveries ignores the failure
 	// With FlagUndeliverable: the router did not send the message, which exceeds the link's max-message-size.
 	FlagOversized uint8 = 8
 	// FlagOverdue means that an ack-timeout has put or kept the link on probation, where the link gets one delivery at a time.

@@ -193,8 +193,9 @@ func parseMessages(b []byte) ([]Message, error) {
 }
 
 // isResult reports whether a packet holds only the result of a node query: a pb.Response with a pb.NodeQueryResponse. Hub.receive
-// accepts no other large packet from an edge router. A result is safe because its content is a byte string, which does not expand
-// in memory when decoded. The packet must be at least headerSize bytes long.
+// rejects any other large packet from an edge router, because decoding could take many times the packet's size in memory. A
+// result is exempt because its content is a byte string, which does not expand when decoded. The packet must be at least
+// headerSize bytes long.
 func isResult(packet []byte) bool {
 	const fieldResponse, fieldType, fieldBody = 17, 1, 2
 	typeName := string(proto.MessageName(new(pb.NodeQueryResponse)))

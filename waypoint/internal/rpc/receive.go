@@ -48,7 +48,7 @@ func (h *Hub) rejectPacket(from string, hd header, err error) {
 		s.abort(err, err.Error())
 		s.notifyClosed()
 	case hd.dir != call || !errors.Is(err, pb.ErrNewer):
-		// There is nobody to notify, so drop the packet.
+		// The packet belongs to no known session, and is not a request or response in a newer format, so just drop it.
 	case isResponse:
 		// The packet responds to a call from this node. Fail that call with a permanent error, because a retry would not help.
 		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})

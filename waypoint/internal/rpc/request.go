@@ -24,7 +24,7 @@ const UntilResumed = math.MaxInt64
 const (
 	// MaxPeekMessages is the maximum number of messages for a pb.PeekRequest or pb.RequeueRequest.
 	MaxPeekMessages = 100
-	// MaxPeekBytes bounds the payload of a pb.PeekedMessage.
+	// MaxPeekBytes is the length to which the payload of a pb.PeekedMessage is truncated, unless pb.PeekRequest.Whole is set.
 	MaxPeekBytes = 16 << 10
 	// WholePeekBytes bounds the total size of the payloads in the response to a pb.PeekRequest that asks for untruncated payloads
 	// (Whole).

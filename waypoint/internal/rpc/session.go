@@ -24,7 +24,7 @@ type Session struct {
 
 	// callbackMu serializes calls to the owner. It is acquired before mu.
 	callbackMu       sync.Mutex
-	notified         bool         // the owner's Closed has been called, or deliberately skipped
+	notified         bool         // notifyClosedLocked has reported the end to the owner, or has chosen not to
 	receivedSeq      uint64       // the number of the last packet received
 	receivedPayloads payloadCache // payloads that the leader need not send again; only at the client's end
 
@@ -39,7 +39,9 @@ type Session struct {
 	silent       bool  // do not call the owner's Closed
 	welcomed     bool  // client's end: Welcome has arrived
 	welcomedAt   time.Time
-	resolved     string // client's end: the advertised leader last seen; if that changes, the session ends
+	// resolved is the advertised leader that the Dialer last saw; only at the client's end. It can differ from node if the Dialer
+	// followed a hint. The Dialer ends the session when the advertised leader is neither resolved nor node.
+	resolved string
 }
 
 func newSession(h *Hub, node string, group uint32, id uint64, dir pb.Direction) *Session {
@@ -79,8 +81,9 @@ func (s *Session) Send(m Message) {
 			return
 		}
 		if len(packet) > BatchBytes && start > headerSize {
-			// m does not fit, and goes into the next packet. The loop encodes m again, because the first encoding may have
-			// omitted a payload as cached, and the flush may evict that payload from the cache.
+			// m does not fit, so send the packet without m, and put m into the next packet. The loop encodes m again, because the
+			// first encoding may have omitted a payload that the client has cached, and the flush may evict that payload from the
+			// cache.
 			s.packet.b = packet[:start]
 			s.flushLocked()
 			continue
@@ -186,7 +189,8 @@ func (s *Session) abortLocked(err error, reason string) {
 	}
 }
 
-// sendKeepaliveLocked sends a Ping or Pong, in a packet that repeats the last sequence number.
+// sendKeepaliveLocked sends a Ping or Pong in a packet of its own. That packet repeats the number of the last packet sent, so
+// that the peer can detect a lost packet; see receive.
 func (s *Session) sendKeepaliveLocked(m Message, now time.Time) {
 	hd := s.header()
 	hd.seq = s.sentSeq
@@ -208,8 +212,9 @@ func (s *Session) checkAlive(now time.Time) {
 		s.abortLocked(ErrTimeout, ErrTimeout.Error())
 		return
 	}
-	// Shorten the interval by a tenth to allow for jitter. If the sweep that sent the last Ping ran late, slightly less than
-	// pingInterval has passed by now, and the next Ping would otherwise wait for a further sweep.
+	// The hub's sweep calls checkAlive periodically, but not at exact times. If the sweep that sent the last Ping ran late,
+	// slightly less than pingInterval has passed by now, and the next Ping would be put off to a later sweep. To avoid that,
+	// shorten the interval by a tenth.
 	interval := s.hub.scaled(pingInterval) * 9 / 10
 	idle := now.Sub(s.lastSent) >= interval || now.Sub(s.lastReceived) >= interval
 	if s.dir == toLeader && idle && now.Sub(s.lastPing) >= interval {

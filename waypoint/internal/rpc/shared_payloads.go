@@ -19,8 +19,9 @@ import "fmt"
 const (
 	// MaxPayloadCacheBytes bounds pb.Hello.PayloadCacheBytes. Both ends clamp a larger value to this maximum.
 	MaxPayloadCacheBytes = 8 << 20
-	// payloadEntryBytes is the overhead that each cache entry counts towards the cache's limit. The leader stores entries but no
-	// payloads, so overstating the overhead keeps the leader's real memory use well below the limit.
+	// payloadEntryBytes is the overhead that each cache entry counts towards the cache's limit. It is deliberately more than the
+	// real size of an entry. The leader's cache holds only entries and no payload bytes, so the leader's real memory use stays
+	// well below the limit.
 	payloadEntryBytes = 512
 )
 
@@ -64,8 +65,8 @@ type cachePosition struct {
 	packetStart uint64
 }
 
-// has reports whether the cache has a payload of the given size under key. The key alone is not enough, because the size of a
-// TailChunk depends on the range that was requested.
+// has reports whether the cache has a payload of the given size under key. The key alone is not enough: two subscriptions may
+// request different ranges of a large message, and so get TailChunks with the same offset but different sizes.
 func (c *payloadCache) has(key payloadKey, size int) bool {
 	p, ok := c.entries[key]
 	return ok && p.size == size
@@ -95,8 +96,8 @@ func (c *payloadCache) endPacket(size int) {
 	}
 }
 
-// encode appends m to the current packet, and omits the payload if the client has it cached. Once m is certain to stay in that
-// packet, the caller must call payloadCache.sent.
+// encode appends m to packet, and omits the payload if the client has it cached. encode does not change the cache, because the
+// caller may still take m out of this packet. Once m is certain to stay in the packet, the caller must call payloadCache.sent.
 func (c *payloadCache) encode(packet []byte, m Message) ([]byte, error) {
 	if key, field := sharedPayload(m); key.id != 0 && c.has(key, len(*field)) {
 		// m belongs to the caller, so the payload is removed only while m is encoded.
@@ -107,7 +108,7 @@ func (c *payloadCache) encode(packet []byte, m Message) ([]byte, error) {
 	return appendMessage(packet, m)
 }
 
-// sent records that m is in the current packet.
+// sent records at the leader that m is in the current packet, so that later messages can omit m's payload if it is shared.
 func (c *payloadCache) sent(m Message) {
 	if key, field := sharedPayload(m); key.id != 0 {
 		c.add(key, cachedPayload{size: len(*field)})

@@ -7,8 +7,8 @@ import (
 )
 
 // Values of pb.Stall.Reason. A stall tells operators why a subscription's messages are not being delivered. In the comments
-// below, Count, Limit, Seq, Size, Since, Until, Router and Detail are fields of pb.Stall. The values appear in the admin API and
-// in metrics.
+// below, Count, Limit, Seq, Size, Since, Until, Router and Detail are fields of pb.Stall. The reason strings appear in the admin
+// API and in metrics.
 const (
 	StallPaused        = "paused"          // an operator has paused delivery until Until
 	StallSuspended     = "suspended"       // a limit has suspended the subscription; Count messages were dropped while suspended
@@ -17,11 +17,11 @@ const (
 	StallFull          = "full"            // the backlog's size (Count) is so near Limit that an average message does not fit
 	StallPoison        = "poison"          // message Seq has failed Count times
 	StallEmpty         = "empty"           // there is nothing to deliver
-	StallNoMessagesYet = "no-messages-yet" // no message has ever matched; the selector recently rejected Count messages
+	StallNoMessagesYet = "no-messages-yet" // there has never been a message; the selector recently rejected Count messages
 	StallNoConsumer    = "no-consumer"     // no consumer is attached
 	StallConsumerBusy  = "consumer-busy"   // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
-	// StallUnacked means that Count messages are in flight, of which Seq is the oldest, and that either nothing else can be sent
-	// or max-in-flight (Limit) is reached.
+	// StallUnacked means that the subscription waits for acknowledgments: either no other message can be sent, or max-in-flight
+	// (Limit) is reached. Count messages are in flight, of which Seq is the oldest.
 	StallUnacked = "unacknowledged"
 	// StallHeld means that Count messages wait behind failing messages. The first failing message, Seq, has been failing since
 	// Since. Limit holds the number of blocked message groups, or 0 if the whole subscription is ordered.

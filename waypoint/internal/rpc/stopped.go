@@ -38,7 +38,8 @@ type shardState struct {
 // Shards returns the ShardWatch for the shards that this node has opened sessions to or handles requests for.
 func (h *Hub) Shards() *ShardWatch { return &h.shards }
 
-// watchShards updates the ShardWatch from the network's routes.
+// watchShards tells the ShardWatch, in every sweep, which shards have a leader according to Hub.Resolve. wasPaused means that
+// this process was suspended or starved of CPU since the previous sweep.
 func (h *Hub) watchShards(now time.Time, wasPaused bool) {
 	lastShard := min(h.maxGroup.Load(), Slots)
 	// Find out whether any group has a leader. Checking meta is not enough: with half of the members down, meta has no quorum,
@@ -47,8 +48,8 @@ func (h *Hub) watchShards(now time.Time, wasPaused bool) {
 	for shard := uint32(1); shard <= lastShard && !anyHasLeader; shard++ {
 		_, anyHasLeader = h.Resolve(shard)
 	}
-	// If no group has a leader, the whole cluster or this node's network has failed. If this process was paused, the routes are
-	// out of date. Neither case shows that a particular shard has stopped.
+	// If no group has a leader, the whole cluster or this node's network has failed. If this process was paused, its knowledge of
+	// the leaders is out of date. Neither case shows that a particular shard has stopped.
 	inDoubt := !anyHasLeader || wasPaused
 	for shard := uint32(1); shard <= lastShard; shard++ {
 		_, hasLeader := h.Resolve(shard)

@@ -15,7 +15,7 @@ type applyContext struct {
 	batch  batch
 	result *Result
 
-	lastBefore counters         // the counters before the command
+	lastBefore counters         // Machine.last before the command; end writes the header record if it has changed
 	cursors    []*cursor        // dirty
 	feeds      []*feed          // dirty
 	streams    []*publishStream // dirty
@@ -114,7 +114,8 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
-	// A transaction part must not continue into the next command.
+	// If the last publishes belonged to a transaction part, end that part now, because a part must not continue into the next
+	// command.
 	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
 	each(c.DeleteSource, ac.deleteSource)
@@ -201,13 +202,15 @@ func (ac *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {
 	ac.batch.Set(ac.key, value)
 }
 
-// setReference writes a record that points to a payload in the Raft entry.
+// setReference writes a record that points to a payload in the Raft entry. The key consists of kind and two numbers: a feed's ID
+// and a seq for keyMessage, or the ID of a list of parts and a byte offset for keyPart.
 func (ac *applyContext) setReference(p storage.Pointer, value []byte, kind keyKind, first, second uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first, second)
 	ac.batch.SetReference(ac.key, p, value)
 }
 
-// deleteReferences deletes the records that setReference wrote, for the keys whose second number is in [from, through].
+// deleteReferences deletes the records that setReference wrote with the given kind and first number, and with a second number in
+// [from, through]. For example, it deletes a range of seqs from one feed.
 func (ac *applyContext) deleteReferences(kind keyKind, first, from, through uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first, from)
 	ac.upper = appendKeyAfter(ac.upper[:0], kind, first, through)

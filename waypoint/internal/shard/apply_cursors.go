@@ -37,8 +37,9 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		m.historyCursors = append(m.historyCursors, c)
 		c.truncation.Time = m.time
 	}
-	// The backlog starts empty, so no message can exceed max-age until that long from now. No TTL check is needed until a message
-	// with a TTL arrives.
+	// Schedule the expiry checks. The backlog starts empty, so its oldest message will have been stored no earlier than now,
+	// which gives the first max-age deadline. The TTL check is parked (has no deadline) until the feed stores a message with a
+	// TTL.
 	m.Expiries.setOldestBound(c, m.time)
 	m.Expiries.park(c, ruleTTL)
 	ac.touch(c, dirtyCursor|dirtyProgress)
@@ -118,8 +119,8 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	// A suspended cursor drops every new message, but adds those drops to its drop log only later. Add them now, because the old
 	// limits must decide whether these messages are recoverable.
 	ac.logDroppedWhileSuspended(c, c.feed.head)
-	// The max-age deadline must be recomputed from the age of the backlog. Read that first, because oldestBound depends on the
-	// old max-age.
+	// The max-age deadline must be recomputed from the time at which the backlog's oldest message was stored. Get the bound on
+	// that time before replacing c.limits, because oldestBound may derive the bound from the old max-age.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.feed.updateHeaps(c)
@@ -258,7 +259,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 	if c == nil {
 		return
 	}
-	// This only queues the cursor for writing. The calls below mark the changed records as dirty.
+	// With no dirty flags, touch only queues the cursor for writeCursor. The calls below mark the records that they change.
 	ac.touch(c, 0)
 	floor := c.floor
 	for _, r := range ranges {
@@ -267,7 +268,8 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			ac.fault(op, item, sub, "range totals are inconsistent with the cursor")
 			continue
 		}
-		// The pieces exclude messages that are already settled, so the first outcome of a message wins.
+		// ac.pieces holds the parts of r that are not settled yet. So if a message is both acknowledged and dropped, only the
+		// operation that is applied first counts.
 		for _, piece := range ac.pieces {
 			c.count(piece, cause, ac.result.Index)
 			ac.markSettled(c, piece)
@@ -304,7 +306,8 @@ func (ac *applyContext) markSettled(c *cursor, r Range) {
 	// r is the oldest part of the backlog, so the floor moves past r.
 	c.floor = r.end()
 	if c.ranges.len() > 0 {
-		// The floor may have reached the first settled range. It cannot reach a second range, because adjacent ranges are merged.
+		// If the floor now touches the first settled range, move the floor past that range too. The floor cannot reach a second
+		// range, because adjacent ranges are merged.
 		c.floor = ac.rangesOf(c).absorb(c.floor)
 	}
 	ac.pruneFailed(c, 0, c.floor.Seq)

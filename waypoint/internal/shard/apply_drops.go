@@ -18,7 +18,7 @@ import (
 // precision of the times in a drop log.
 const (
 	extentPeriod          = 10 * time.Second
-	compactedExtentPeriod = time.Hour // replaces extentPeriod in dropWriter.shrink
+	compactedExtentPeriod = time.Hour // used instead when the log has too many extents (dropWriter.shrink)
 )
 
 // ensureDropLog returns the drop log of c, creating it if necessary.
@@ -34,8 +34,9 @@ func (ac *applyContext) deleteDropLog(c *cursor) {
 	if c.drops == nil {
 		return
 	}
-	// An empty drop log has no records in storage, so c.drops can be nil on a replica that has restarted and non-nil on the
-	// others. All replicas must write the same deletions, so the deletions below depend only on the log's contents.
+	// All replicas must write the same deletions. But an empty drop log has no records in storage, so a replica that has
+	// restarted has a nil c.drops, and has returned above without deleting anything. To match that replica, delete only the
+	// records that the log really has.
 	if c.drops.len() > 0 {
 		ac.deleteAll(keyDropExtent, c.sub)
 		ac.m.trackedBytes.Add(-int64(c.drops.len()) * dropExtentBytes)
@@ -83,8 +84,9 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 	c.noteDrop(cause, ac.m.time)
 }
 
-// logDroppedWhileSuspended brings the drop log of a suspended cursor up to date, as far as the given position. A suspended cursor
-// drops every new message, but a publish does not log these drops. The call does nothing if c is not suspended.
+// logDroppedWhileSuspended logs the messages that a suspended cursor has dropped, up to the position through. A suspended cursor
+// drops every new message, but applying a publish does not update the cursor's drop log, so the log lags behind until this call.
+// The call does nothing if c is not suspended.
 func (ac *applyContext) logDroppedWhileSuspended(c *cursor, through Position) {
 	s := &c.suspension
 	if s.cause == 0 || s.logged.Totals == through.Totals {
@@ -179,8 +181,9 @@ func (w dropWriter) cut(extent DropExtent, r Range) (DropExtent, bool) {
 	return inside, true
 }
 
-// setState gives the recoverable messages in r a new state. If the new state is DropMoved, setState also changes the logged
-// messages in r that are not recoverable. It returns false if r's totals are inconsistent with the log.
+// setState gives the recoverable messages in r a new state. If the new state is DropMoved (moved to a dead-letter queue),
+// setState changes all logged messages in r, whether recoverable or not. It returns false if r's totals are inconsistent with the
+// log.
 func (w dropWriter) setState(r Range, state DropState) bool {
 	next := w.NextRecoverable
 	if state == DropMoved {
@@ -203,8 +206,8 @@ func (w dropWriter) setState(r Range, state DropState) bool {
 	return true
 }
 
-// rewind removes from the log the messages that a seek puts back into the backlog, and returns their totals. These are all
-// messages after the seek's target, apart from the excepted ranges, which must be sorted.
+// rewind removes from the log the messages that a seek puts back into the backlog, and returns their totals. The seek puts back
+// every message after the position to, unless the message is in one of the ranges in except, which must be sorted.
 func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 	for _, r := range except {
 		removed = removed.Add(w.forget(between(to, r.begin())))
@@ -299,8 +302,9 @@ func (ac *applyContext) editDrops(item int, x *EditDrops) {
 }
 
 // redeliver appends a copy of a recoverable message to the cursor's feed. The copy of a large message shares the original's tail
-// (the bytes after the payload, which are stored separately). The payload itself must come from the current Raft entry, because
-// storage requires that a later message of a feed never points to an earlier place in the Raft log.
+// (the bytes after the payload, which are stored separately). The payload cannot be shared, so the command carries it again: a
+// message record points to its payload in the Raft log, and storage requires that a later message of a feed never points to an
+// earlier place in that log.
 func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	c := ac.m.cursors[x.Copy.Sub]
 	if c == nil {

@@ -66,8 +66,8 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		// already consumed one number of its stream, so there is no number to check; see transactions.go.
 		return ac.unnumberedPublish(p)
 	}
-	// The publishes of a transaction part are consecutive and unnumbered. This publish is numbered, so any preceding part is
-	// complete.
+	// In a command, a transaction part is followed directly by its unnumbered publishes. p is numbered, so if a part was being
+	// committed, all of that part's publishes have been applied. Finish the part.
 	ac.endPart()
 	s := ac.m.streams[p.Stream]
 	if s == nil {
@@ -108,7 +108,7 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		}
 	}
 	if parts.id != 0 {
-		// The message was not stored, so its tail has no owner.
+		// The message was not stored, so nothing refers to the uploaded tail. Delete the tail.
 		ac.deleteParts(parts.id)
 	}
 	switch {
@@ -123,7 +123,9 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		//   - The tail is incomplete.
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	case p.Origin != nil && p.Decision == DecisionNoSubscribers:
-		// Reserve a seq, which recordOrigin uses as the ID if it has to create a source or a page of the source's checksums.
+		// A forwarded message that has no subscribers is accepted without being stored, but its origin is still recorded. No seq
+		// was assigned to the message, so reserve one. recordOrigin uses that seq as the ID if it has to create a source or a
+		// page of the source's checksums.
 		ac.m.last.seq++
 		ac.recordOrigin(p.Origin, false)
 	case p.Origin != nil:
@@ -143,9 +145,9 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 	return PublishResult{Status: StatusRefused}
 }
 
-// storeIn appends a message to k.feed, under the shard's last seq. A feed is the message log that subscriptions with the same
-// address and selector share, and nothing is written per subscription. parts is the message's tail, and shared means that other
-// feeds store the message too.
+// storeIn appends a message to k.feed, under the seq that the caller has just assigned (Machine.last.seq). The feed's
+// subscriptions share the record, so nothing is written per subscription. parts is the message's tail, and shared means that
+// other feeds store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, priority: p.Priority, valueKey: p.ValueKey, tail: parts, shared: shared}
 	ac.appendMessage(k.feed, record, p.Address, payload)

@@ -37,6 +37,7 @@ func (ac *applyContext) trim(i int, x *Trim) {
 
 func (ac *applyContext) deleteMessages(feed *feed, r Range) {
 	ac.deleteReferences(keyMessage, feed.id, r.From, r.Through)
+	// An unfinished fork has copied the feed's records up to f.through, so delete the copies too.
 	if f := feed.fork; f != nil && r.From <= f.through {
 		ac.deleteReferences(keyMessage, f.id, r.From, r.Through)
 	}
@@ -52,7 +53,7 @@ func (ac *applyContext) deleteMessages(feed *feed, r Range) {
 	ac.touchFeed(feed)
 }
 
-// touchFeed marks the feed's record as dirty.
+// touchFeed marks the feed's record as changed, and lists the feed in ac.feeds so that writeFeed stores the record.
 func (ac *applyContext) touchFeed(feed *feed) {
 	if !feed.dirty {
 		feed.dirty = true
@@ -105,12 +106,14 @@ func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	}
 	buf = append(buf, r)
 	if r.Through <= t.floor().Seq {
-		// Check r's totals against one cursor's floor. All replicas must choose the same cursor, so take the first that needs
-		// messages. Do not use t.floor(): if several cursors share the lowest floor, replicas may pick different ones.
+		// All of r is unneeded, so it only remains to check that r's totals are consistent with a cursor's floor. All replicas
+		// must reach the same result, so use the first cursor that needs messages. Do not use t.floor(): if several cursors share
+		// the lowest floor, replicas may pick different ones.
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}
-	// Each cursor narrows buf to the parts that the cursor has settled. The two buffers alternate as input and output.
+	// Each cursor narrows buf to the parts that the cursor has settled. The narrowed list is built in other, a scratch buffer
+	// that the caller lends through spare, and then the two buffers are swapped.
 	other := *spare
 	for _, c := range t.cursors {
 		if c.floor.Seq >= r.Through || c.needsNothing() {

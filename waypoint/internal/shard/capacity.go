@@ -42,9 +42,10 @@ func Excess(l model.Limits, backlog Totals) (over Totals) {
 	return over
 }
 
-// NearestSizeLimit returns which size limit, on messages or on bytes, has the larger fraction in use. bound is the value of that
-// limit, and used is the amount in use. counted is the part of the backlog that counts toward the limits. The results are zero if
-// the subscription has no size limit.
+// NearestSizeLimit returns the size limit that the backlog is closest to reaching, measured as the fraction in use. counted is
+// the part of the backlog that counts toward the limits. The result limit is model.CauseMaxMessages, or BytesCause for the limit
+// on bytes. bound is that limit's value, and used is the amount in use, both in messages or both in bytes. The results are zero
+// if the subscription has no size limit.
 func (c *Cursor) NearestSizeLimit(counted Totals) (limit model.Cause, used, bound uint64) {
 	l := c.SizeLimits()
 	bytesAreNearer := float64(counted.Bytes)*float64(l.MaxMessages) > float64(counted.Messages)*float64(l.MaxBytes)
@@ -70,8 +71,9 @@ func SuspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
 }
 
-// AwaitsResume reports whether the subscription is suspended under the overflow mode suspend. The overflow mode drop-newest also
-// suspends a cursor, but AwaitsResume returns false for such a cursor.
+// AwaitsResume reports whether the subscription is suspended under the overflow mode suspend, and so waits for an operator to
+// resume it. The overflow mode drop-newest also suspends a cursor, but AwaitsResume returns false for such a cursor, which
+// resumes by itself at the low mark.
 func (c *Cursor) AwaitsResume() bool {
 	byDiskLimit := c.SuspendCause == model.CauseDisk && c.Limits.Overflow == model.OverflowSuspend
 	return c.SuspendCause == model.CauseSuspended || byDiskLimit

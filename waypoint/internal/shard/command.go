@@ -52,16 +52,16 @@ type Command struct {
 	DeleteDedupPage []uint64 // page numbers
 	Publish         []StreamPublish
 	EndTransaction  []*EndTransaction
-	// DeleteSource lists IDs in the SourceTable, which tracks the subscriptions of other clusters that forward messages here. A
-	// source that this same command has used is not deleted.
+	// DeleteSource lists the IDs of sources to delete from the SourceTable. A source is a subscription in another cluster that
+	// forwards messages here. A source that this same command has used is not deleted.
 	DeleteSource  []uint64
 	Redeliver     []Redeliver
 	SuspendCursor []SuspendCursor
 	Evict         []Drop // messages that this command's publishes push over a limit
 	// EditDrops is applied after all operations that drop messages, so that it can edit this command's own drops.
 	EditDrops []EditDrops
-	// Part uploads pieces of large messages, and is applied after Publish. The first part of an upload consumes a seq, which
-	// would otherwise shift the seqs that the leader has predicted for this command's publishes.
+	// Part uploads pieces of large messages. The leader has predicted the seqs of this command's publishes, and the first part of
+	// an upload also consumes a seq. Part is therefore applied after Publish, where it cannot shift the predicted seqs.
 	Part        []Part
 	SetStatus   []SetStatus
 	Rename      []*Rename
@@ -194,8 +194,8 @@ type EditDrops struct {
 // to the feed of Copy.Sub, and marks the original as redelivered. The copy is meant only for Copy.Sub, so the command must also
 // drop the copy from the feed's other cursors. The fields from Address on are as in StreamPublish.
 //
-// A copy has no StreamPublish.ValueKey. With that key, the copy would supersede (replace) the messages before it that have the
-// same last-value key, although these may be newer than the original.
+// The copy has no last-value key (StreamPublish.ValueKey). The copy goes to the end of the feed, so with a key it would supersede
+// (replace) the backlog's other messages with that key, although these may be newer than the original.
 type Redeliver struct {
 	Original Range
 	Copy     Copy
@@ -244,7 +244,7 @@ const (
 	// DecisionStore stores the message in the address's unfiltered feed (the feed without a selector or pattern) and in
 	// StreamPublish.FilteredFeeds, skipping any deleted feed.
 	DecisionStore Decision = 0
-	// DecisionNoSubscribers consumes the publish number and stores nothing.
+	// DecisionNoSubscribers stores nothing. The publish still uses up its number in the publish stream (StreamPublish.Number).
 	DecisionNoSubscribers Decision = 1
 	// DecisionRefuse records StreamPublish.Refusal.
 	DecisionRefuse Decision = 2
@@ -281,12 +281,12 @@ type StreamPublish struct {
 	PayloadOffset int
 
 	// Upload is the number of the upload that holds the rest of a large message, and TailSize is the size of that rest. Both are
-	// zero if Payload is the whole message. The publish always ends the upload. Unless the upload has exactly TailSize bytes, a
-	// decision to store acts as DecisionVoid.
+	// zero if Payload is the whole message. The publish ends the upload, whatever the Decision. If the upload does not have
+	// exactly TailSize bytes, a decision to store acts as DecisionVoid.
 	Upload, TailSize uint64
 
-	// Transaction is set with DecisionTransaction. If the operation prepares this shard's part of a transaction, Payload holds
-	// the content of that part instead of a message.
+	// Transaction is the operation that DecisionTransaction applies. If that operation prepares this shard's part of a
+	// transaction, Payload holds the content of that part instead of a message.
 	Transaction *Transaction
 
 	// Key identifies the message for deduplication, or is nil.

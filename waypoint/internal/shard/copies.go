@@ -11,8 +11,8 @@ package shard
 // A seek cannot go back past a message that is missing from the feed, because the replay would be incomplete. A deleted copy is
 // no such obstacle, so copies need not be retained for replay.
 //
-// feed.copies cannot grow without bound. A range is forgotten once no seek can reach it, and between any two remaining ranges
-// lies a message that is still stored.
+// feed.copies stays bounded, because noteDeleted forgets a range once no seek can reach it. Between any two remaining ranges lies
+// a message that is still stored.
 
 func (ac *applyContext) copiesOf(t *feed) spanWriter {
 	return spanWriter{&t.copies, ac, keyCopies, t.id}
@@ -34,8 +34,9 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		ac.touchFeed(t)
 	}
 	if t.brokenThrough <= t.trimmed.Seq {
-		// Everything up to the last break is deleted, so forget the break. A Prepend operation may later refill the front of the
-		// feed with older messages that were retained for replay (see history.go), and seeks must be able to reach them.
+		// The feed's deleted front (t.trimmed) now includes the last break, so forget the break. A Prepend operation may later
+		// refill the front with older messages that were retained for replay (see history.go), and a leftover brokenThrough would
+		// keep seeks from reaching them.
 		t.brokenThrough = 0
 	}
 	w := ac.copiesOf(t)
@@ -44,6 +45,7 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		if isReachable && first.From > t.trimmed.Seq {
 			return
 		}
+		// Remove the range from t.copies. absorb removes the first range when given that range's own start.
 		w.absorb(first.begin())
 		if isReachable {
 			// The oldest copies of this range lay in the feed's deleted front. Keep only the rest. A Prepend may refill the front
@@ -101,8 +103,8 @@ func (m *Machine) BacklogAfter(sub uint64, to Position) Totals {
 	return c.feed.head.Totals.Sub(to.Totals).Sub(sumOf(copies))
 }
 
-// firstCopies returns the first run of copies within r. If r has none, it returns an empty range that tells the caller where to
-// continue: just before the next copies, or else at the feed's head.
+// firstCopies returns the first run of copies within r, for a Sweep with OnlyCopies. If r has no copies, it returns an empty
+// range at the position where the sweep should continue: just before the next copies, or else at the feed's head.
 func (t *feed) firstCopies(r Range) Range {
 	switch copies, ok := t.copies.next(r.From); {
 	case !ok:

@@ -40,10 +40,11 @@ type cursor struct {
 	annotationBytes uint64 // The total size of the annotations of the messages in cursor.failed.
 	gap             gap
 	drops           *DropLog // nil until the first drop or suspension
-	// The time of the latest drop at a backlog limit or at max-deliveries. It is derived from the drop log, and not stored.
+	// The time of the latest drop that was caused by a backlog limit or by max-deliveries. It is derived from the drop log, and
+	// not stored.
 	limitDropAt int64
-	// The cause and time of the latest drop at a backlog limit, which excludes max-deliveries. It is also derived from the drop
-	// log.
+	// The cause and time of the latest drop that was caused by a backlog limit. Unlike limitDropAt, it ignores max-deliveries. It
+	// is also derived from the drop log.
 	lastLimitDrop timedCause
 	unknownGap    unknownGap
 	status        SubscriptionStatus
@@ -63,8 +64,9 @@ type cursor struct {
 
 	expiry expirySchedule
 
-	dirty  dirty
-	queued bool // listed in applyContext.cursors
+	dirty dirty
+	// queued means that the current command has already added the cursor to applyContext.cursors, the cursors to write.
+	queued bool
 }
 
 // failedMessage holds the delivery and failure counts of an unsettled message (see FailDelivery), and the version of the
@@ -107,7 +109,8 @@ func (c *cursor) settled(seq uint64) bool {
 	return seq <= c.floor.Seq || c.ranges.contains(seq) || (c.suspension.cause != 0 && seq > c.suspension.at.Seq)
 }
 
-// subtract appends the unsettled parts of r to buf, in order. It returns false if r's totals are inconsistent.
+// subtract appends the unsettled parts of r to buf, in order. It returns false if r's running totals (r.Before and r.After)
+// contradict the positions of the feed or the cursor.
 func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	head := c.feed.head
 	if r.After == r.Before {

@@ -38,8 +38,8 @@ type decoder struct {
 	keys      []DedupKey
 }
 
-// decode implements Command.Decode. The optional callback converts each address to a string, so that the caller can reuse
-// existing strings.
+// decode implements Command.Decode. If intern is not nil, it converts the address of each publish to a string, so that the caller
+// can reuse existing strings.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.fieldReader = fieldReader{codec.Reader{Buf: data}}
@@ -177,13 +177,14 @@ func (d *decoder) redeliver(x *Redeliver) {
 	x.Priority = Priority(d.Byte())
 	d.Require(isPriority(int32(x.Priority)))
 	x.Payload, x.PayloadOffset = d.payload()
-	// At most one field of a delay is set, and no time is negative.
+	// No time may be negative, and a delay sets at most one of Millis and Until. Together, that means that the smaller of the two
+	// is 0.
 	d.Require(x.Expiry.Until >= 0 && min(x.Delay.Millis, x.Delay.Until) == 0)
 }
 
 func (d *decoder) rangeList() []Range {
 	start := len(d.ranges)
-	for range d.Count(6) {
+	for range d.Count(6) { // a range has six varints, and so at least 6 bytes
 		d.ranges = append(d.ranges, d.oneRange())
 	}
 	// All lists share one buffer. The capacity limit keeps an append to this list from overwriting the next list.

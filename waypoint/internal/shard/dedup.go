@@ -38,9 +38,9 @@ type DedupWindow struct {
 // pagesPerWindow is the number of pages that a full window is divided into.
 const pagesPerWindow = 8
 
-// minPageMessages is the number of IDs per page for a producer that has few IDs. When the IDs use too much memory, whole pages
-// are evicted, so small pages avoid forgetting more IDs than necessary. Even smaller pages would slow down the search for a new
-// ID, which probes every page.
+// minPageMessages is the capacity of a page, in IDs, while its producer has few IDs (see dedupPage.accepts). When the IDs use too
+// much memory, whole pages are evicted, so small pages avoid forgetting more IDs than necessary. Even smaller pages would slow
+// down Find, which probes all of the producer's pages for an ID that is new.
 const minPageMessages = 500
 
 // minRetainedIDs is the number of recent IDs that eviction leaves to a producer, as long as there are producers with more IDs to
@@ -86,8 +86,8 @@ type dedupPage struct {
 	producer    *producer
 	user        string
 	window      DedupWindow
-	first, last int64                   // times of the first and last message
-	seqs        map[model.Digest]uint32 // seq of each message, relative to base
+	first, last int64                   // when the first and last message were stored, in elapsed milliseconds
+	seqs        map[model.Digest]uint32 // by message ID, the message's seq minus base
 	highest     uint64                  // highest Ordinal of the IDs; 0 if none
 	highestAt   uint64                  // seq of the message with the highest Ordinal
 }
@@ -228,8 +228,8 @@ func (d *DedupIndex) Usage() (messages int, bytes int64) {
 	return int(bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, bytes
 }
 
-// RecentBytes returns the estimated memory use of the pages that hold each producer's last minRetainedIDs. These pages are
-// evicted last, because they detect the resends after a failover.
+// RecentBytes returns the estimated memory use of the pages that hold each producer's newest minRetainedIDs IDs. These pages are
+// evicted last, because a producer resends its newest messages after a failover.
 func (d *DedupIndex) RecentBytes() (bytes uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -346,7 +346,8 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 
 // obsoletePages returns the number of leading pages that have left their window.
 func (p *producer) obsoletePages(now int64) int {
-	// Walk from the newest page to the oldest, counting the messages passed. Once a page is obsolete, all older pages are too.
+	// Walk from the newest page to the oldest. The variable since counts the IDs in the pages that are newer than page. A page
+	// has left its window if it has expired, or if window.Messages IDs follow it. All older pages are then obsolete too.
 	since := uint64(0)
 	for i, page := range slices.Backward(p.pages) {
 		if page.expired(now) || since >= page.window.Messages {

@@ -141,7 +141,8 @@ func (l *DropLog) Next(seq uint64) (DropExtent, bool) { return l.next(tierClosed
 // NextRecoverable is like Next, but considers only recoverable extents.
 func (l *DropLog) NextRecoverable(seq uint64) (DropExtent, bool) { return l.next(tierOverflow, seq) }
 
-// IsRecoverable reports whether the message at seq is in a recoverable extent. The message must belong to the cursor's feed.
+// IsRecoverable reports whether the message at seq is in a recoverable extent. The message must belong to the cursor's feed,
+// because an extent's range of seqs can also span messages of other feeds.
 func (l *DropLog) IsRecoverable(seq uint64) bool {
 	extent, ok := l.NextRecoverable(seq)
 	return ok && extent.From <= seq

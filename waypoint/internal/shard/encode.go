@@ -14,7 +14,7 @@ import (
 // are encoded in the order of the flags, except that Key.User directly follows the rest of Key. All eight bits are used, so
 // further flags belong in the second flag byte, called the extension (see appendExtension).
 const (
-	publishNewAddress    = 1 << iota // the address, on its first use in the command
+	publishNewAddress    = 1 << iota // Address; later publishes to it have only its number in addressTable
 	publishExpiry                    // TTL, Until
 	publishUpload                    // Upload, TailSize
 	publishKey                       // Key.Producer, Key.ID, Key.Page
@@ -158,8 +158,9 @@ func appendRanges(b []byte, ranges []Range) []byte {
 	return b
 }
 
-// appendRange encodes the end of r as differences from the start, which are small. The differences are signed, so that an invalid
-// range survives encoding and Apply can report the fault.
+// appendRange encodes the start of r (From, Before) in full, and the end (Through, After) as differences from the start, which
+// take fewer bytes. The differences are signed, so that a range that ends before its start survives encoding, and Apply can
+// report the fault.
 func appendRange(b []byte, r *Range) []byte {
 	b = binary.AppendUvarint(b, r.From)
 	b = binary.AppendVarint(b, int64(r.Through-r.From))

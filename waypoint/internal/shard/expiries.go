@@ -58,7 +58,8 @@ const Never = int64(1<<63 - 1)
 type expirySchedule struct {
 	parkedIndex [numExpiryRules]int // 1-based index in parkedCursors.cursors; 0 if absent
 
-	oldestBound  int64 // No message in the backlog was stored before oldestBound. The field is valid only if the cursor has a max-age.
+	// No message in the backlog was stored before oldestBound. The field is valid only if the cursor has a max-age.
+	oldestBound  int64
 	lastTTLCheck int64
 }
 
@@ -150,8 +151,8 @@ type dueCursor struct {
 
 type backlogStart struct{ feed, floor uint64 }
 
-// findDue returns up to limit cursors that are due. The cursors stay due, except that a cursor with an empty backlog is parked
-// for max-age.
+// findDue returns up to limit cursors that are due. The cursors keep their deadlines, and so stay due. The exception is a cursor
+// that is due for max-age but has an empty backlog, which findDue parks.
 func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -166,7 +167,8 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 			break
 		}
 		c := e.heaps[rule].top()
-		// Remove the cursor only to reach the next cursor in the heap. The loop below puts the removed cursors back.
+		// Remove the cursor only to reach the next cursor in the heap. The loop over due, below, schedules or parks each removed
+		// cursor.
 		e.heaps[rule].remove(c)
 		start := backlogStart{c.feed.id, c.floor.Seq}
 		due = append(due, dueCursor{c: c, rule: rule, deadline: deadline, start: start, empty: c.backlog() == Totals{}})
@@ -184,8 +186,8 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 // Checked records that the leader has handled a check at the time now. A subscription that is still due goes behind the other due
 // subscriptions.
 //
-// nextTTL is ignored unless check.TTL is set. nextTTL is when the message at the front expires: Never if that message has no
-// expiry, or 0 if no message is at the front.
+// nextTTL is ignored unless check.TTL is set. nextTTL is the elapsed time of the next TTL check, normally when the message at the
+// front of the backlog expires. It is Never if that message has no expiry, or 0 if no message is waiting for delivery.
 func (e *ExpiryTracker) Checked(check ExpiryCheck, now, nextTTL int64) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -240,7 +242,8 @@ func (e *ExpiryTracker) oldestBound(c *cursor) int64 {
 	isParked := c.expiry.parkedIndex[ruleMaxAge] != 0
 	switch parked := &c.feed.parked[ruleMaxAge]; {
 	case isParked && parked.awake:
-		// The backlog was empty until the message that woke the parked cursors.
+		// c was parked with an empty backlog, and the feed has stored messages since. parked.first is when the first of them was
+		// stored.
 		return parked.first
 	case isParked:
 		return e.m.time // the backlog is empty
@@ -355,14 +358,16 @@ func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
-		// Schedule the first check within minCheckInterval, even if this message expires much later. The leader reports
-		// deliveries through FrontMoved only after its first check of the front. Without an early check, a message with a TTL of
-		// 1 h could be delivered unreported, and the next message, with a TTL of 5 s, would go unchecked for an hour.
+		// Schedule the first check within minCheckInterval, even if this message expires much later, because the leader calls
+		// FrontMoved for a delivery only if it has checked the front since the previous delivery. Suppose that the check waited
+		// for this message's TTL of 1 h. The message could be delivered without a call to FrontMoved, and the next message, with
+		// a TTL of 5 s, would go unchecked for an hour.
 		e.wake(&t.parked[ruleTTL], min(expiry.Deadline(e.m.time, e.m.timeline), e.m.time+minCheckInterval))
 	}
 }
 
-// wake records that a message for the parked cursors has arrived. The work per cursor is deferred to scheduleAwake.
+// wake records that the feed has stored a message to which p's rule applies. time is that message's value for
+// parkedCursors.first, which keeps the earliest. The work per cursor is deferred to scheduleAwake.
 func (e *ExpiryTracker) wake(p *parkedCursors, time int64) {
 	switch {
 	case p.awake:

@@ -139,8 +139,9 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	return 0
 }
 
-// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. Lowering
-// max-deliveries can leave messages at the limit but unflagged, and possibly still in flight. Set all to include them.
+// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. After
+// max-deliveries has been lowered, other messages may have reached the new limit without being flagged, and may still be in
+// flight. If the parameter all is true, the result includes those messages too.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -175,8 +176,8 @@ func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 	return c.failed.withFailures(limit, lowestFlag-1)
 }
 
-// FirstFailing returns the seq and failure count of the first message in a backlog that has at least max(minimum, 1) failures and
-// is not flagged as a dead letter. It returns 0, 0 if there is none. The search visits one message for each distinct count.
+// FirstFailing returns the seq and failure count of the oldest message in a backlog that has at least max(minimum, 1) failures
+// and is not flagged as a dead letter. It returns 0, 0 if there is none.
 func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -184,8 +185,8 @@ func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count ui
 	if c == nil {
 		return 0, 0
 	}
-	// The entries are ordered by failures and then by seq, so only the first entry of each count can have the lowest
-	// seq.
+	// byFailures is ordered by failure count and then by seq, so the first entry with each count is the oldest message with that
+	// count. Compare only those entries, by jumping from one count to the next.
 	for {
 		key, ok := c.failed.leastFailing(minimum)
 		if !ok || key.failures >= lowestFlag {

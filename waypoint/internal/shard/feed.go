@@ -29,12 +29,15 @@ type feed struct {
 	cursors    []*cursor // sorted by subscription ID
 	dropping   []*cursor // the cursors that have a drop log (drops.go), in no particular order
 	firstStart uint64    // the lowest start seq of the cursors
-	heaps      [byAge]cursorHeap
+	// heaps has one heap of the cursors for each heapOrder before byAge; see updateHeaps. The ExpiryTracker has the heap for
+	// byAge.
+	heaps [byAge]cursorHeap
 
 	// Redelivering a dropped message appends a copy of it to the feed. Seeks skip such copies; see copies.go.
 	copies spans // the ranges of redelivered copies, deleted or not
-	// brokenThrough is the highest seq in feed.holes, ignoring deleted copies, or 0. A seek (rewinding a cursor to replay
-	// messages) cannot go back past a hole, because the replay would be incomplete; see noteDeleted.
+	// brokenThrough limits how far a seek (rewinding a cursor to replay messages) can go back, because a replay across a hole
+	// would be incomplete. It is the highest seq in feed.holes, or 0. Deleted copies do not count, because seeks skip copies
+	// anyway. See noteDeleted.
 	brokenThrough uint64
 
 	// prependedAt is the head at the time of the last Prepend, which adds older messages to the front of the feed.
@@ -53,8 +56,8 @@ type feed struct {
 	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
 
-	change feedChange
-	dirty  bool // listed in applyContext.feeds
+	change feedChange // the feed's entry in the changeList
+	dirty  bool       // touchFeed has already added the feed to applyContext.feeds
 }
 
 func newFeed(id uint64, view View, begin Position) *feed {
@@ -131,8 +134,9 @@ func (t *feed) updateHeaps(c *cursor) {
 	}
 }
 
-// setThreshold sets c's key in the heap o to the value of the feed's running total above which c exceeds limit. For example, a
-// cursor that has settled (acknowledged or dropped) 700 messages exceeds max-messages 1,000 when the feed's total passes 1,700.
+// setThreshold sets c's key in the heap o, which is byMessages or byBytes. The key is settled+limit: c exceeds limit once the
+// feed's running total of messages or bytes passes that value. For example, a cursor that has settled (acknowledged or dropped)
+// 700 messages exceeds max-messages 1,000 when the feed's total passes 1,700.
 func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
 		// The cursor has no such limit, or is suspended and receives nothing, so no publish can push it over the limit.

@@ -67,8 +67,9 @@ func (p *gapPiece) setCauses(causes [model.NumCauses]uint64) {
 	}
 }
 
-// appendPiece adds a piece. It grows the slice only to the capacity that a gap can use, where append would double the capacity.
-// The saving matters because every subscription that stays at its limit has the maximum number of pieces.
+// appendPiece adds a piece. When the slice nears its maximum length, appendPiece grows it to exactly the capacity that a gap can
+// use, because append would double the capacity. The saving matters because every subscription that keeps dropping messages at
+// its limit has the maximum number of pieces.
 func (g *gap) appendPiece(p gapPiece) {
 	const capacity = model.MaxGapRanges + 1 // One more than the maximum, because gap.add appends a piece before it merges two.
 	mustGrow := len(g.pieces) == cap(g.pieces)
@@ -117,8 +118,9 @@ func (g *gap) mergeSmallest() {
 	fewest := uint64(math.MaxUint64)
 	for i := range len(g.pieces) - 1 {
 		a, b := &g.pieces[i], &g.pieces[i+1]
-		// Merge only pieces whose versions are consecutive. A seek can remove the pieces between a and b. The merged piece counts
-		// its versions back from b.Version, so the drops of a would then get new versions, and could be reported twice.
+		// Consider only pairs whose versions are consecutive. They are not if, for example, a seek has removed the pieces between
+		// a and b. A piece's versions are derived by counting back from its last version. So merging such a pair would give the
+		// drops of a new, higher versions, and those drops could be reported twice.
 		consecutive := a.Version == b.previousVersion()
 		if consecutive && a.Messages+b.Messages < fewest {
 			best = i
@@ -162,8 +164,9 @@ func (g *gap) ack(version uint64) bool {
 	return true
 }
 
-// rewind removes the pieces that lie wholly after seq, because a seek has put their messages back into the backlog. A piece that
-// begins at or before seq stays whole, because a piece does not record how its messages are distributed over its range.
+// rewind is called when a seek moves the cursor back to seq. It removes the pieces that lie wholly after seq, because their
+// messages are in the backlog again. Pieces of upstreamFeed stay. A piece that begins at or before seq also stays whole, because
+// a piece does not record how many of its messages lie after seq.
 func (g *gap) rewind(seq uint64) {
 	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Feed != upstreamFeed })
 }
@@ -178,7 +181,8 @@ func (g *gap) describe(unknown unknownGap) model.Gap {
 	if len(g.pieces) == 0 && unknown.cause == 0 {
 		return t
 	}
-	// t.After must become the version just before the oldest unacknowledged drop. Start at the last version, and lower it below.
+	// t.After must become the version just before the oldest unacknowledged drop. Start with the latest version, and then lower
+	// t.After for the unknown loss and for each piece.
 	t.After = g.version
 	t.Version = g.version
 	if unknown.cause != 0 {

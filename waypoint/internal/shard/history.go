@@ -32,9 +32,9 @@ import (
 
 // History describes the retained messages of a view.
 type History struct {
-	// Sources lists the feeds that hold the retained messages. The first is the history that covers the view and reaches furthest
-	// back. If the view's own history (the history of exactly this view) has yet to inherit, the older histories of narrower
-	// patterns follow.
+	// Sources lists the feeds that hold the retained messages. The first is the feed of the history that covers the view and
+	// reaches furthest back. Further sources exist only while a new history of exactly this view (the view's own history) has yet
+	// to inherit: they are the histories of narrower patterns that hold older messages than the first source.
 	Sources []HistorySource
 	Floor   uint64 // the lowest Floor in Sources
 
@@ -95,9 +95,9 @@ func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 			continue // c has no older messages, or newer does not cover c's pattern
 		}
 		if newer.feed.brokenThrough > c.floor.Seq {
-			// The new history's feed has a hole among the messages to inherit from c, and Prepend cannot fill a hole. The new
-			// history must wait until the backlog before the hole is gone. The leader then deletes the feed's front, including
-			// the hole, because it does not keep the feed's records for c's sake.
+			// The new history's feed has a hole among the messages to inherit from c. Prepend adds records only at the feed's
+			// start, so it cannot fill the hole. The new history must wait until the backlog before the hole is gone. The leader
+			// then deletes the feed's records up to the end of the hole, even though c still retains those messages.
 			//
 			// That can take days. Meanwhile the new history inherits nothing, because it must inherit from all sources at once.
 			// Callers wait while h.Growing is set, and must not wait that long, so return without setting it.
@@ -126,8 +126,8 @@ func (c *cursor) asSource() HistorySource {
 // does not inherit after a limit has made it drop a message, because the limit would drop the older messages too.
 func (c *cursor) mayInherit() bool { return c.seeks.count == 0 && c.truncation.Cause == 0 }
 
-// precedes reports whether c's history reaches further back than other's. If the floors are equal, the history that is complete
-// since the earlier time wins.
+// precedes reports whether c's history reaches further back than other's. If the floors are equal, precedes compares the time
+// since which each history has every message (Truncation.complete), and the earlier time wins.
 func (c *cursor) precedes(other *cursor) bool {
 	if c.floor.Seq != other.floor.Seq {
 		return c.floor.Seq < other.floor.Seq
@@ -147,8 +147,8 @@ func (m *Machine) Retains(sub uint64) bool {
 	return c != nil && c.isHistory()
 }
 
-// retained returns an upper bound on the messages that may ever be prepended to a new feed. Every history counts, even if it does
-// not cover the new feed, because a history that is created later may inherit from it.
+// retained returns an upper bound on the totals of the messages that may ever be prepended to a new feed. Every history counts,
+// even if it does not cover the new feed's view, because a later history that does cover the view may inherit its messages.
 func (m *Machine) retained() (sum Totals) {
 	for _, c := range m.historyCursors {
 		stored := c.feed.stored()
@@ -206,8 +206,9 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		return
 	}
 	if t.fork != nil && t.fork.begin.Seq < t.trimmed.Seq {
-		// A fork (a duplicate of this feed; see rebind.go) has already copied past the new records, and would lack them. Discard
-		// the fork, so that it is built again.
+		// A fork (a duplicate of this feed that is being built; see rebind.go) is meant to begin before the feed's current start,
+		// so it would need the new records. A fork copies only forward, and would miss them. Discard the fork, so that it is
+		// built again.
 		ac.discardFork(t)
 	}
 	// The records are newest first. Write them oldest first, so that tails (the separately stored remainders of large messages)
@@ -228,8 +229,8 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 	}
 	t.tails = slices.Insert(t.tails, 0, tails...)
 	t.trimmed = begin
-	// Save the head. Machine.Restore normally derives the head from the feed's last record, but that may now be a prepended
-	// record, which lies before the head.
+	// Save the head, for Machine.Restore. Restore normally derives the head from the feed's last record. If the feed was empty
+	// before this Prepend, that record is a prepended one, which may lie before the head.
 	t.prependedAt = t.head
 	ac.touchFeed(t)
 }
@@ -270,7 +271,8 @@ func (ac *applyContext) prependedRecords(t *feed, x *Prepend) (records []copiedR
 		records = append(records, r)
 		begin = Position{Seq: msg.Seq - 1, Totals: begin.Totals.Sub(size)}
 	}
-	// The feed is now complete back to x.After, even if the oldest message has a higher seq.
+	// x holds all of the feed's missing messages above x.After. So the feed's new start is x.After, even if the oldest of these
+	// messages has a higher seq.
 	begin.Seq = x.After
 	return records, begin, nil
 }

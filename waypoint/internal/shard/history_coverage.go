@@ -49,9 +49,10 @@ func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 }
 
 // Coverage describes how far back a replay of view (an address or pattern, and a selector) can reach. Of the histories that cover
-// the view, Coverage uses the one that reaches furthest back. whole holds for all of the view's addresses. parts also includes
-// the Coverages that hold for only some of them. For the view news.# in the example above, whole is the Coverage of news.#, and
-// parts has those of news.eu and news.#. Both results are empty if no history covers the view.
+// the view, Coverage uses the one that reaches furthest back. The result whole is the Coverage that is valid for every address of
+// the view. The result parts also includes the Coverages that are valid for only some of these addresses. For the view news.# in
+// the example above, whole is the Coverage of news.#, and parts has those of news.eu and news.#. Both results are empty if no
+// history covers the view.
 func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -60,8 +61,8 @@ func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 		return whole, nil
 	}
 	parts = overlapping(longest.coverage(), view.Address)
-	// The parts that reach furthest back come first. This loop runs backward, so its last match is the longest part that covers
-	// the whole view.
+	// parts is sorted so that the Coverages that reach furthest back come first. This loop runs backward, so whole ends up as the
+	// Coverage that reaches furthest back among those that include every address of the view.
 	for _, part := range slices.Backward(parts) {
 		if model.Subscribes(part.Address, view.Address) {
 			whole = part
@@ -70,7 +71,8 @@ func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	return whole, parts
 }
 
-// coverage returns a history's current coverage, taking the history's own drops into account.
+// coverage returns a history's current Coverages. c.inherited describes the history at the time when it inherited its messages.
+// If the history has dropped messages since then, the returned Coverages begin correspondingly later.
 func (c *cursor) coverage() []Coverage {
 	if c.inherited == nil {
 		return []Coverage{{Address: c.feed.view.Address, Floor: c.floor.Seq, Truncation: c.truncation}}
@@ -90,8 +92,9 @@ func (c *cursor) coverage() []Coverage {
 	return parts
 }
 
-// inheritCoverage gives a new history the coverage of the histories that it inherits from. A history inherits by seeking to the
-// earliest position, and the call must precede that seek.
+// inheritCoverage is called when a new history seeks back to take over the messages of older histories. It sets newer.inherited
+// to the Coverages of the longest history that covers newer's view, and of the histories whose views newer covers. The call must
+// precede the seek, while newer's floor still shows where its own messages begin.
 func (m *Machine) inheritCoverage(newer *cursor) {
 	all := m.longestHistory(newer.feed.view).coverage()
 	for _, c := range m.historyCursors {

@@ -24,9 +24,9 @@ type interruption struct {
 // gets long only while an old message stays unacknowledged.
 const maxInterruptions = 16
 
-// add returns the list with one more interruption, which covers the messages up to the seq through. floor is the seq after which
-// the cursor's backlog begins, so add removes the entries that end at or below floor. The count of a message in the backlog never
-// decreases.
+// add returns the list with one more interruption, which covers the messages whose seq is at most the argument through. It also
+// removes the entries that end at or below floor, the cursor's floor, because their messages have left the backlog. The count of
+// a message in the backlog never decreases.
 func (l interruptions) add(through, floor uint64) interruptions {
 	i := 0
 	for i < len(l) && l[i].through < through {

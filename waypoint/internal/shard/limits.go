@@ -12,8 +12,9 @@ import (
 // ordered log of the messages stored for one address and selector. The subscriptions with that address and selector share the
 // feed, and each has a cursor in it.
 
-// Overflowing returns the sorted IDs of the subscriptions that would exceed max-messages or max-bytes if the feed's running
-// totals of messages and bytes grew to at. The cost depends only on the number of results.
+// Overflowing returns the sorted IDs of the subscriptions that would exceed max-messages or max-bytes if new messages were added
+// to the feed. The argument at is the feed's running totals including those messages. The cost depends only on the number of
+// results.
 func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -85,9 +86,9 @@ type AgeLimit struct {
 	Queue  bool
 }
 
-// AgeLimit returns the max-age of a feed's queue or, if the feed has no queue, the longest max-age among the feed's
-// subscriptions. Histories and removed subscriptions (deleted, but still restorable) do not count, because they have no
-// consumers. AgeLimit scans all of the feed's cursors.
+// AgeLimit returns the max-age that bounds how long a publish to the feed may be delayed. That is the max-age of the feed's queue
+// or, if the feed has no queue, the longest max-age among the feed's subscriptions. Histories and removed subscriptions (deleted,
+// but still restorable) do not count, because they have no consumers. AgeLimit scans all of the feed's cursors.
 func (m *Machine) AgeLimit(feed uint64) (longest AgeLimit) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

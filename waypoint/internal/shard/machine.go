@@ -44,8 +44,8 @@ type Machine struct {
 	Transactions TransactionTable
 
 	config Config
-	// trackedBytes estimates the memory that records which messages are settled, have failed or were dropped; see
-	// AllTrackedBytes.
+	// trackedBytes estimates the memory that the Machine uses to track which messages are settled, have failed or were dropped;
+	// see AllTrackedBytes.
 	trackedBytes atomic.Int64
 
 	mu            sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
@@ -56,7 +56,8 @@ type Machine struct {
 	feedsByID     map[uint64]*feed
 	filteredFeeds model.PatternMap[[]*feed] // the feeds with a selector or a pattern, by View.Address
 	// The tail of a large message (all but its start) is stored separately, and several message records can share one tail.
-	// partRefs counts the references to each shared tail, by the ID of the tail's parts.
+	// partRefs counts the references to each shared tail, by the tail's ID (partsRef.id). A tail with a single reference has no
+	// entry.
 	partRefs       map[uint64]int
 	cursors        map[uint64]*cursor
 	historyCursors []*cursor     // The cursors that retain messages for replay, in no particular order.
@@ -160,7 +161,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 			m.config.Fatal("a shard's command has broken an invariant", err)
 		}
 	}
-	m.command.Reset() // release the entry's bytes
+	m.command.Reset() // the decoded command points into e.Data, and must not keep it in memory
 	// applyContext.stored is reused by the next command, unless it has grown very large. Otherwise a single transaction to many
 	// feeds would leave the shard holding megabytes of scratch space for good.
 	if cap(m.applyCtx.stored) > maxScratchRecords {

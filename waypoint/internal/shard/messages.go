@@ -35,7 +35,7 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 	}
 	if r.after.Bytes-r.tail.size < Size(int(pointer.Length)).WithAddress(r.address).Bytes {
 		// The record is corrupt. r.after is the feed's running total including this message, and so cannot be less than the
-		// message's own size. The subtraction below would underflow.
+		// message's own size. Computing Message.Before below would underflow.
 		return Message{}, recordError(codec.ErrRange)
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
@@ -120,6 +120,7 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	feed, floor := c.feed.id, c.floor.Seq
 	m.mu.RUnlock()
 	first, found, err := m.firstAfter(feed, floor)
+	// m.mu was not held during the read. If a rebind has meanwhile moved the cursor to another feed, read that feed instead.
 	if m.HasMoved(sub, feed) {
 		return m.Oldest(sub)
 	}
@@ -176,7 +177,7 @@ func (m *Machine) Messages(feed, from uint64) (*Iterator, error) {
 // Pending returns an iterator over a subscription's current backlog, starting at the given seq. It returns storage.ErrNotFound if
 // the subscription has no cursor.
 func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
-	m.mu.Lock() // taking a snapshot of the ranges needs the write lock
+	m.mu.Lock() // c.ranges.snapshot modifies the tree's internal state, and so needs the write lock
 	c := m.cursors[sub]
 	if c == nil {
 		m.mu.Unlock()

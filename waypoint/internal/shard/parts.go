@@ -155,8 +155,9 @@ func (m *Machine) tailOf(feed, seq uint64) (partsRef, bool) {
 	return partsRef{}, false
 }
 
-// findParts returns the pointers to a tail's bytes from offset on, up to maxTailReadBytes. skip is the number of bytes of the
-// first record that precede offset. The result is valid only if closing the iterator succeeds.
+// findParts returns the pointers to the part records that hold a tail's bytes from offset on, up to maxTailReadBytes. The first
+// record may begin before offset, and the result skip says by how many bytes. The results are valid only if the caller then
+// closes the iterator without an error.
 func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer, skip uint64, err error) {
 	end := offset
 	// A record's key holds the offset of the record's first byte, so start at the last key at or before offset.
@@ -182,9 +183,11 @@ func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer,
 	return pointers, skip, nil
 }
 
-// check verifies that the entries are ordered and non-empty, and that no parts ID has too many references. refs holds the
-// recorded reference counts, in which a missing ID stands for one reference. ids counts the references found so far, and check
-// adds those in l.
+// check verifies that the entries are ordered and non-empty, and that no parts ID has more references than are recorded for it.
+//
+// Both maps are keyed by parts ID. The map refs is Machine.partRefs, the recorded reference counts, in which a missing ID stands
+// for one reference. The map ids is a running count of the actual references: Machine.check passes the same map for every list,
+// and each entry of this list adds 1 to it.
 func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
 		tooManyRefs := ids[x.id] >= max(refs[x.id], 1)

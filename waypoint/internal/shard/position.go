@@ -11,9 +11,9 @@ func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: MessageBytes(byt
 // freeAddressBytes is the length up to which a stored address adds nothing to a message's size, because Overhead covers it.
 const freeAddressBytes = 64
 
-// WithAddress returns a message's size t plus the cost of the address that is stored in the message's record. A feed stores
-// addresses only if it can hold messages of several addresses: the feed of a pattern, or of a subscription whose addresses were
-// edited (see View.Recorded). For other feeds, pass "".
+// WithAddress adds the cost of a stored address to t, which is the size of one message. The argument stored is the address in the
+// message's record. A feed stores addresses only if it can hold messages of several addresses: the feed of a pattern, or of a
+// subscription whose addresses were edited (see View.Recorded). For other feeds, pass "".
 func (t Totals) WithAddress(stored string) Totals {
 	t.Bytes += uint64(max(len(stored)-freeAddressBytes, 0))
 	return t

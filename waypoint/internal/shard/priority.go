@@ -60,15 +60,16 @@ func (m *PriorityMarks) Raise(p Priority, seq uint64) {
 	(*m)[p.Level()] = max(m.At(p), seq)
 }
 
-// priorityRecords is a cursor's record of deliveries for each Priority.Level. The slice is nil until a priority gets a mark, and
-// remains when priority delivery is turned off.
+// priorityRecords holds a cursor's high-water mark and interruptions for each Priority.Level. The slice is nil until a priority
+// gets a mark. The records are kept even if the subscription later turns priority delivery off.
 type priorityRecords []priorityRecord
 
 type priorityRecord struct {
 	mark uint64
-	// interruptions records how often a router was lost while messages of this priority may have been in flight to it. A
-	// redelivery adds that number to the delivery-count. Each loss counts only for the seqs that could have been delivered at
-	// this priority by then; see cursor.interrupt.
+	// interruptions records how often a router was lost while messages of this priority may have been in flight to it. When such
+	// a message is redelivered, that number is added to its delivery-count. A loss counts only for the seqs up to the higher of
+	// this priority's mark and the cursor's mark at that time, because later messages cannot have been sent; see
+	// cursor.interrupt.
 	interruptions interruptions
 }
 

@@ -52,8 +52,8 @@ func (m *Machine) Feed(id uint64) (Feed, bool) {
 	return m.feedsByID[id].describeIfExists()
 }
 
-// Needed returns a lower bound on the messages of a feed that are in any backlog. The bound is the backlog of the cursor that is
-// furthest behind.
+// Needed estimates how many of a feed's messages and bytes its subscriptions still need. It returns the backlog of the cursor
+// with the lowest floor. That is a lower bound, because other cursors may still need messages that this cursor has settled.
 func (m *Machine) Needed(feed uint64) Totals {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -147,8 +147,9 @@ func (m *Machine) Cursors() iter.Seq[Cursor] {
 
 // CursorsExcept is like Cursors, but lets the caller omit subscriptions that are caught up, which saves building their Cursor
 // values. A subscription is caught up if it has acknowledged every message that it received, has never been moved by a seek, and
-// is not paused, suspended or removed. Such a subscription is omitted if skip returns true. skip runs with the lock held and must
-// not call the Machine.
+// is not paused, suspended or removed. skip is called for each such subscription, which is omitted if skip returns true. hasAcked
+// says whether the subscription has acknowledged at least one message. skip runs with the lock held and must not call the
+// Machine.
 func (m *Machine) CursorsExcept(skip func(sub uint64, hasAcked bool) bool) iter.Seq[Cursor] {
 	return func(yield func(Cursor) bool) {
 		var chunk []Cursor
@@ -239,8 +240,8 @@ func (m *Machine) Backlog(sub uint64) (Totals, bool) {
 	return backlog, ok
 }
 
-// Usage returns a subscription's backlog, and its limits with max-bytes lowered to any limit for low disk space
-// (Cursor.SizeLimits).
+// Usage returns a subscription's backlog and the limits that currently apply to it. If low disk space has imposed a lower
+// max-bytes on the subscription, limits has that lower value (Cursor.SizeLimits).
 func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -44,7 +44,7 @@ type fork struct {
 
 func (f *fork) isFor(c *cursor) bool { return f != nil && f.sub == c.sub }
 
-// canRebind reports whether a Rebind of c needs no further Fork.
+// canRebind reports whether c can be rebound now: either c is alone in its feed, or c's fork has reached the feed's head.
 func (c *cursor) canRebind() bool {
 	t := c.feed
 	return len(t.cursors) == 1 || (t.fork.isFor(c) && t.fork.through >= t.head.Seq)
@@ -202,7 +202,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	ac.touchFeed(t)
 }
 
-// nextView returns the view that a Rebind gives to c, for the messages after the given seq.
+// nextView returns the view that a Rebind gives to c. The view applies to the messages after the seq since.
 func (c *cursor) nextView(x *Rebind, since uint64) View {
 	t := c.feed
 	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}
@@ -211,9 +211,9 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 	}
 	addresses := slices.Collect(model.Elements(view.Address))
 	if c.hasMessages() {
-		// The cursor still has messages of its earlier addresses, so AllAddresses must list these addresses too. The combined
-		// list may exceed the size that model.CheckListSize allows. Further edits of the subscription are then refused until the
-		// list has shrunk.
+		// The cursor may still have messages of its earlier addresses, so AllAddresses must list these addresses too. The
+		// combined list may exceed the size that model.CheckListSize allows. Further edits of the subscription are then refused
+		// until the cursor is done with the earlier messages, and their addresses no longer count (see storedAddresses).
 		addresses = slices.AppendSeq(addresses, model.Elements(cmp.Or(c.storedAddresses(), t.view.Address)))
 	}
 	view.AllAddresses = model.JoinList(addresses)
@@ -239,8 +239,8 @@ func (c *cursor) storedAddresses() string {
 	return t.view.AllAddresses
 }
 
-// ReboundSince reports whether any cursor was rebound after p, this shard's part of a transaction, was prepared. It scans all
-// cursors.
+// ReboundSince reports whether any cursor was rebound after p, this shard's part of a transaction, was prepared. The ID p.parts
+// is a seq that was taken at the prepare, so it can be compared with View.Since. ReboundSince scans all cursors.
 func (m *Machine) ReboundSince(p PreparedPart) bool {
 	return len(m.subsWhere(func(c *cursor) bool { return c.feed.view.Since >= p.parts })) > 0
 }

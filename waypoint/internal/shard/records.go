@@ -46,7 +46,7 @@ type messageRecord struct {
 	tail    partsRef // For a large message, tail refers to the bytes that follow the payload, which are stored separately.
 	shared  bool     // other feeds also stored the message
 	address string   // The publish address is stored only if the feed's view does not imply it; see View.Recorded.
-	copy    Copy     // zero unless the message is a redelivered copy
+	copy    Copy     // zero unless Redeliver has appended the message to the feed again
 
 	priority Priority
 	valueKey model.Digest // a hash of the address and the last-value key; zero without a key
@@ -134,8 +134,8 @@ func (m *messageRecord) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// progress is the part of a cursor that changes when the oldest message is acknowledged. It is stored as a separate, small
-// record, so that an acknowledgement need not rewrite the whole cursor.
+// progress holds the fields of a cursor that change when the subscriber acknowledges its oldest message. These fields are stored
+// as a separate, small record, so that an acknowledgement need not rewrite the whole cursor.
 type progress struct {
 	floor         Position // every message up to here is settled
 	highWaterMark uint64   // no later message has been delivered
@@ -176,7 +176,7 @@ func (p *progress) decode(b []byte) error {
 // spanRecord is a page (a batch that is stored under one key) of ranges. The ranges are either a feed's holes, where messages
 // were deleted, or a cursor's settled ranges. Each range is encoded relative to the end of the previous range.
 type spanRecord struct {
-	first  uint64  // the lowest seq of the page; stored in the key, not in the record
+	first  uint64  // the seq at which the page begins, a multiple of spanPageSeqs; stored in the key, not in the record
 	ranges []Range // sorted; never empty
 }
 
@@ -216,9 +216,9 @@ func (s *spanRecord) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes a cursor's gap (the drops that the subscriber has not acknowledged). The encoding is hand-written because a
-// subscription that stays at its limit rewrites this record with every batch of publishes, and protobuf would double the cost of
-// each write.
+// append encodes a cursor's gap (the drops that the subscriber has not acknowledged). While a subscription stays at its limit,
+// every batch of publishes drops messages, and so rewrites this record. The encoding is hand-written because protobuf would
+// double the cost of each write.
 func (g *gap) append(b []byte) []byte {
 	b = binary.AppendUvarint(append(b, pb.BaseVersion), g.version)
 	b = appendCauses(b, &g.totals)

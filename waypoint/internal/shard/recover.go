@@ -18,9 +18,9 @@ import (
 // a backup ends at seq 900 and the lost history reached seq 1,000. The ID is a time in microseconds, far above 1,000, so seqs 901
 // to 1,000 are never reused.
 
-// unknownGap records that a cursor may have lost an unknown number of messages. Like a known number of drops (gapPiece), the loss
-// is reported to the subscriber until the subscriber acknowledges a report with this version. A seek can remove known drops from
-// the report, but never removes an unknownGap.
+// unknownGap records that a cursor may have lost an unknown number of messages. As with counted drops (gapPiece), the loss is
+// included in the subscriber's gap reports until the subscriber acknowledges a report that covers unknownGap.version. A seek can
+// remove counted drops from the report, but never removes an unknownGap.
 type unknownGap struct {
 	version uint64 // the loss's number in the cursor's numbering of drops; see model.Gap
 	cause   model.Cause
@@ -64,7 +64,8 @@ func (ac *applyContext) recover(x *Recover) {
 			// and therefore no gap and no deliveries.
 			continue
 		}
-		// An edge router remembers which gap versions it has reported, so skip the versions that the lost history may have used.
+		// Give the loss a version that the lost history cannot have used. An edge router remembers which versions it has reported
+		// to the subscriber, and would take a reused version for a loss that it has already reported.
 		c.gap.version = max(c.gap.version+1, x.Id)
 		c.unknownGap = unknownGap{c.gap.version, model.Cause(x.Cause)}
 		// Each attach has a generation, which serves as a fencing token: a new link is accepted only if its generation exceeds

@@ -88,8 +88,8 @@ func (r *restorer) run() error {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
 		if t.prependedAt.Seq > t.head.Seq {
-			// The feed stores only messages that a Prepend command has added to its front. These messages are older than the
-			// head, so use the head that the Prepend recorded.
+			// A Prepend command has added older messages to the front of the feed, and the feed stores no other messages. The
+			// last stored message then lies before the real head, so use the head that the Prepend saved in prependedAt.
 			t.head = t.prependedAt
 		}
 		// Which messages have an expiry time is unknown without reading them, so assume that any stored message may expire.
@@ -194,8 +194,8 @@ func (r *restorer) tail(t *feed, seq uint64, value []byte) error {
 	var record pb.ShardPartsRecord
 	err := unmarshalRecord(value, &record)
 	t.tails = append(t.tails, partsEntry{seq, partsRef{record.Id, record.Bytes}})
-	// The tails' reference counts are not stored, so recompute them. Machine.partRefs has entries only for tails with more than
-	// one reference.
+	// Several message records can refer to the same tail. The number of references is not stored, so count the records.
+	// r.partRefs counts every tail, whereas Machine.partRefs has entries only for tails with more than one reference.
 	if r.partRefs[record.Id]++; r.partRefs[record.Id] > 1 {
 		r.m.partRefs[record.Id] = r.partRefs[record.Id]
 	}

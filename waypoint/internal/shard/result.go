@@ -27,7 +27,7 @@ type Result struct {
 // CreateResult is the outcome of a CreateCursor.
 type CreateResult struct {
 	Sub     uint64
-	Refused bool // Refused means that the request was invalid, or that the cursor already exists with another address or selector.
+	Refused bool // the request was invalid, or the cursor already exists with another address or selector
 }
 
 // PublishStatus is the outcome of a publish. Each router numbers its publishes to the shard consecutively, which forms the
@@ -48,12 +48,16 @@ const (
 
 // PublishResult is the outcome of a publish, and where the message was stored.
 type PublishResult struct {
-	Status        PublishStatus
-	Location                 // in the feed that stores all messages of the address
-	FilteredFeeds []Location // in each feed with a selector or pattern, as in StreamPublish.FilteredFeeds
+	Status PublishStatus
+	// Location is the message's place in the address's unfiltered feed (the feed without a selector or pattern).
+	Location
+	// FilteredFeeds has the message's place in each feed of StreamPublish.FilteredFeeds, in the same order. These are the feeds
+	// with a selector or pattern.
+	FilteredFeeds []Location
 }
 
-// Location is the feed (message log) and position of a stored message. The zero value means that the message was not stored.
+// Location is the feed (message log) and position of a stored message. The zero value means that the message was not stored in
+// the feed in question. Another feed of the same PublishResult may still have stored the message.
 type Location struct {
 	Feed uint64
 	At   Position

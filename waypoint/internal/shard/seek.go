@@ -47,9 +47,9 @@ type seeks struct {
 }
 
 // PositionAt returns the position in a feed just after the message seq. seq must not lie in the deleted front of the feed (before
-// Feed.Trimmed). If a hole (a deleted range) follows seq, the result is a later position with no stored message in between. The
-// error is storage.ErrNotFound if the feed does not exist. The caller must have no command in flight, which could change the feed
-// during the call.
+// Feed.Trimmed). If a hole (a deleted range) lies anywhere after seq, the result may have a higher seq, but no stored message
+// lies in between. The error is storage.ErrNotFound if the feed does not exist. The caller must have no command in flight, which
+// could change the feed during the call.
 func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
 	t, ok := m.Feed(feed)
 	if !ok {
@@ -144,8 +144,9 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
-	// Preserve acknowledged + dropped + backlog = received. Received counts from c.start, which is now the target, so it omits
-	// the skipped messages. Move c.start back by each drop to include them.
+	// A cursor must keep acknowledged + dropped + backlog = received, where received is counted from c.start.Totals. That is now
+	// the target, so received omits the messages before the target that this seek counts as dropped. drop therefore moves
+	// c.start.Totals back by the size of each dropped range.
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause] = c.dropped[cause].Add(r.Totals())
 		c.start.Totals = c.start.Totals.Sub(r.Totals())
@@ -165,6 +166,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.dirty |= dirtyLoss
 	}
 	ac.rangesOf(c).clear()
+	// Keep the copies that the cursor had finished with (settledCopies) out of the new backlog. They are settled with
+	// CauseElsewhere, which does not count as a loss.
 	ac.settle("Seek", item, c.sub, copies, model.CauseElsewhere)
 
 	c.seeks.count++
@@ -172,7 +175,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.seeks.lastHead = c.feed.head.Seq
 	c.seeks.adjusted = x.Adjusted
 	if x.GapCause != 0 && !c.isHistory() {
-		// The history has dropped an unknown number of the requested messages.
+		// The client asked to replay messages that the history has already dropped. Tell the subscriber of a gap of unknown size.
 		c.gap.version++
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}

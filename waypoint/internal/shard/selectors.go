@@ -95,8 +95,9 @@ func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	return found
 }
 
-// target is a feed that stores the current publish. A feed remembers message IDs for deduplication in batches (dedupPage). If the
-// publish starts a new batch, target.page is that batch's deduplication window.
+// target is a feed that stores the current publish. A feed remembers message IDs for deduplication in batches, called pages
+// (dedupPage). If target.page is nonzero, the publish's ID starts a new page in this feed, and target.page says how long that
+// page's IDs are remembered.
 type target struct {
 	feed *feed
 	page DedupWindow
@@ -114,7 +115,9 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	if ac.targets[0].feed != nil && p.Key != nil {
 		ac.targets[0].page = p.Key.Page
 	}
-	last := uint64(0) // The feed IDs must increase. That rules out a feed that is listed twice, and would store the same seq twice.
+	// last is the ID of the last valid feed in p.FilteredFeeds. The IDs must increase, because a feed that is listed twice would
+	// otherwise store the same seq twice.
+	last := uint64(0)
 	for _, x := range p.FilteredFeeds {
 		k := target{feed: ac.m.feedsByID[x.Feed], page: x.Page}
 		if k.feed != nil && k.feed.id > last && k.feed.selects(p.Address) {
@@ -160,7 +163,8 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	return out, true
 }
 
-// shareParts adds a reference to a tail. A tail without an entry in Machine.partRefs has exactly one reference.
+// shareParts records that one more message record refers to the tail with the given ID. A tail without an entry in
+// Machine.partRefs has exactly one reference, so the first call sets the count to 2.
 func (ac *applyContext) shareParts(id uint64) { ac.m.partRefs[id] = max(ac.m.partRefs[id], 1) + 1 }
 
 // releaseParts drops a reference to a tail, and deletes the tail with the last reference.

@@ -33,7 +33,8 @@ type SourceTable struct {
 	m        *Machine
 	byDigest map[model.Digest]*source
 	byID     map[uint64]*source
-	backlogs map[model.Digest]int // how many sources have each value of source.backlog, except zero
+	// backlogs counts the sources for each nonzero value of source.backlog, so that recordNotice can detect a replacement.
+	backlogs map[model.Digest]int
 
 	bytes account.Tally // estimated memory use
 }
@@ -51,8 +52,9 @@ type source struct {
 	// id is the seq that the shard assigned to the source's first message or notice. A notice is a stamp without a message.
 	id     uint64
 	digest model.Digest
-	// backlog identifies the source's subscription by name, and so stays the same when the subscription is replaced. A new source
-	// with a known backlog is therefore a replacement; see recordNotice. The field is zero until the first notice.
+	// backlog identifies the other cluster's subscription by name. If that subscription is replaced by a new one of the same
+	// name, a new source appears here with the same backlog, which is how recordNotice detects the replacement. The field is zero
+	// until the first notice.
 	backlog          model.Digest
 	user             string
 	generation       uint64
@@ -97,7 +99,8 @@ type SourceLookup struct {
 	// cloned.
 	IsStale    bool
 	HasMessage bool
-	// HasPredecessor means that the message need not wait for an earlier one: Stamp.After is 0, or names a published message.
+	// HasPredecessor means that the message is in order. Stamp.After is the checksum of an earlier message that must be published
+	// first, and either the table has that checksum or After is 0.
 	HasPredecessor bool
 	Drops          model.Drops // the source's drops that have already been added to gaps
 	// CatchesUp means that the forwarding rule's address patterns have changed. Newly covered subscriptions may need a report of
@@ -118,8 +121,9 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	s := t.byDigest[o.Source]
-	// A full table must not stall a known source. So one page of checksums is charged in advance (see chargePages), and the
-	// oldest message in the source's backlog needs no further room. The source can then always send one message at a time.
+	// A full table must not stall a known source. So every source is charged in advance for one page of checksums (see
+	// chargePages), which is meant for the oldest message in the source's backlog. Only later messages need to reserve room. Even
+	// with a full table, the source can therefore send one message at a time.
 	needsRoom := isAheadOfOldest(&o.Stamp)
 	found := SourceLookup{
 		HasPredecessor: o.After == 0, Cursors: len(t.m.cursors),
@@ -221,7 +225,8 @@ func (t *SourceTable) Idle(since, maxBytes int64) (ids []uint64) {
 	return ids
 }
 
-// recordOrigin records a notice, or a forwarded message that has just been published.
+// recordOrigin records a notice, or a forwarded message that has just been published. isStored is false for a notice, and for a
+// message that was accepted without being stored because it has no subscribers.
 func (ac *applyContext) recordOrigin(o *Origin, isStored bool) {
 	s := ac.m.Sources.byDigest[o.Source]
 	switch {

@@ -33,10 +33,12 @@ const (
 	spareChecksums = 4 << 10
 	maxChecksums   = 128 << 10
 
-	// notStored flags the checksum of a message that was not stored because no subscription selected it. hasPredecessor ignores
-	// the flag, so that the next message does not wait for this one. hasChecksum does not match a flagged checksum, so a resend
-	// gets another chance to be stored: the router may have answered the first attempt with the outcome released. The flag lies
-	// above the bits of a checksum.
+	// notStored flags the checksum of a message that was not stored because no subscription selected it. The flag is a bit that
+	// no checksum uses. The two lookups treat the flag differently:
+	//
+	// hasPredecessor ignores the flag, so that the source's next message to the address does not wait for the unstored message.
+	// hasChecksum does not match a flagged checksum, so a resend is not taken for a duplicate, and gets another chance to be
+	// stored. The source resends the message if the router has answered the first attempt with the outcome released.
 	notStored = model.MaxStampValue << 1
 )
 
@@ -80,8 +82,9 @@ func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 // hasAllPages reports whether the source has reached its limit of pages, so that a new page must replace the oldest page.
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	allowed := uint64(spareChecksums)
-	// The oldest message in the source's backlog does not get the higher limit, because it reserves no memory (see
-	// SourceTable.Find). Otherwise it could add a page without a reservation, and later messages would keep that page in use.
+	// Only a message after the oldest in the source's backlog gets the higher limit, because only such a message reserves memory
+	// for a page (see SourceTable.Find). With the higher limit, the oldest message could add a page without a reservation, and
+	// the checksums of later messages would then keep that page in use.
 	if isAheadOfOldest(stamp) {
 		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 	}
@@ -98,7 +101,9 @@ func (t *SourceTable) chargePages(s *source) {
 			bytes += checksumPageBytes
 		}
 	}
-	// Never charge for fewer pages than exist. Retries of a message may have filled several pages before it became the oldest.
+	// The sum above omits the pages that hold no message after the oldest. There can be several such pages, because each retry of
+	// a message adds a checksum, and the message may have been retried often before it became the oldest. So charge at least for
+	// all pages that exist.
 	bytes = max(bytes, int64(len(s.pages))*checksumPageBytes)
 	t.bytes.Add(s.user, bytes-s.pageBytes)
 	s.pageBytes = bytes
@@ -118,8 +123,8 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp, isStored bool
 	}
 	if len(s.pages) == 0 || len(s.pages[len(s.pages)-1].checksums) == checksumsPerPage {
 		if oldest := max(s.floor, stamp.Floor) + 1; stamp.Number <= oldest {
-			// This is the oldest message in the source's backlog, for which only one page is charged. Delete the pages that hold
-			// no later message, so that retries do not accumulate pages.
+			// The message that needs a new page is the oldest in the source's backlog, for which only one page is charged. First
+			// delete the pages that hold no later message, so that retries of this message do not accumulate pages.
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= oldest })
 		}
 		// Evict only one page, even if the source is far above its limit. After a crash, a source reports few messages in flight,

@@ -43,8 +43,9 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if s.len() == 0 {
 		return appendPiece(buf, r), true // the usual case: everything is settled in order
 	}
-	// Walk the spans that overlap r, and cut each processed piece off the front of r. Both ends of every span are checked against
-	// r, because a piece with wrong totals would corrupt the cursor's or feed's counters permanently.
+	// Walk the spans that overlap r, in order. For each span, append the part of r that precedes the span, and then move the
+	// start of r past the span. The follows calls check r against these spans and their two neighbors, because a piece with wrong
+	// totals would corrupt the cursor's or feed's counters permanently.
 	start := len(buf)
 	first := r.From
 	if previous, ok := s.atOrBefore(r.From); ok {

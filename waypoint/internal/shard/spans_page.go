@@ -26,7 +26,8 @@ type spanPage struct {
 	first uint64 // the second number of the key: the lowest seq of the page
 }
 
-// restore adds the ranges of a stored page, and returns the page's last range.
+// restore loads a page from disk into s, and returns the page's last range. first is the page's lowest seq (spanPage.first), and
+// value is the encoded record.
 func (s *spans) restore(first uint64, value []byte) (Range, error) {
 	record := spanRecord{first: first}
 	if err := record.decode(value); err != nil {
@@ -62,7 +63,8 @@ func (w spanWriter) add(r Range) Range {
 	previous, hasPrevious := w.atOrBefore(r.From)
 	next, hasNext := w.atOrAfter(r.From)
 	if hasPrevious && previous.After.Messages == r.Before.Messages {
-		// The merged range has the same key as the previous range, and replaces that range.
+		// No message lies between previous and r, so merge them. The merged range starts at previous.From, so w.set below
+		// overwrites previous, and the set needs no more memory.
 		r.From = previous.From
 		r.Before = previous.Before
 	} else {
@@ -108,7 +110,7 @@ func (w spanWriter) clear() {
 	*w.spans = spans{}
 }
 
-// touch marks a page as dirty. The page is the one that holds the range with the given first seq.
+// touch marks the page that covers the seq from as dirty. from is the Range.From of a range that was added, changed or removed.
 func (w spanWriter) touch(from uint64) {
 	page := spanPage{w.spans, w.kind, w.owner, from - from%spanPageSeqs}
 	// Consecutive changes usually hit the same page, so do not list a page twice in a row. writeSpanPages removes any remaining

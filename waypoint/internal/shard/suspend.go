@@ -19,13 +19,15 @@ type suspension struct {
 	cause model.Cause // 0 if the cursor is not suspended
 	time  int64
 
-	logged Position // the drop log has the suspension's drops up to this position
+	// logged is the position up to which the drops of this suspension have been entered in the cursor's drop log. A publish does
+	// not log these drops, so logged can lag behind the feed's head; logDroppedWhileSuspended catches up.
+	logged Position
 	// elsewhere counts the feed's messages since the suspension that were meant only for other subscriptions, such as their
 	// redelivered copies. These messages are not drops of this cursor.
 	elsewhere Totals
 }
 
-// end returns the last position that the cursor has received.
+// end returns the position at which the cursor's backlog ends: the feed's head or, for a suspended cursor, the suspension.
 func (c *cursor) end() Position {
 	if c.suspension.cause != 0 {
 		return c.suspension.at
@@ -38,12 +40,13 @@ func (c *cursor) droppedWhileSuspended() Totals {
 	return c.feed.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
-// droppedWhileSuspendedBefore returns the range of c's drops between the suspension and pos, the target of a seek. The range's
-// totals leave out the messages for other subscriptions (suspension.elsewhere).
+// droppedWhileSuspendedBefore is for a seek of a suspended cursor to pos. The seek returns the drops after pos to the backlog,
+// whereas the drops between the suspension and pos stay dropped. The result is the range that stays dropped. Its totals leave out
+// the messages for other subscriptions (suspension.elsewhere).
 //
-// later is the total of the drops after pos, according to the drop log. With 100 drops while suspended, of which 30 are later,
-// the result has 70. later may be too low, because the log merges old entries into sums (FoldedDrops), which cannot be split at
-// pos. The result may then include messages for other subscriptions.
+// later is the total of the drops after pos, according to the drop log. For example, if c has dropped 100 messages while
+// suspended, and later counts 30, the result counts 70. later may be too low, because the log merges old entries into sums
+// (FoldedDrops), which cannot be split at pos. The result may then include messages for other subscriptions.
 func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	at := c.suspension.at
 	if pos.Totals.Messages <= at.Totals.Messages {
@@ -71,9 +74,10 @@ func (c *cursor) clip(r *Range) bool {
 	case r.From > end.Seq:
 		return false
 	}
-	// Cut r off at the suspension. If r ends before the suspension, but no message lies in between, extend r to the suspension
-	// instead. Settling (acknowledging or dropping) r may empty the backlog, and the floor (the end of the settled messages) must
-	// then be exactly at the suspension.
+	// Cut r off at the suspension. r may also end at a lower seq than the suspension with no message in between (equal totals),
+	// because a feed's seqs are not consecutive. Extend such a range to the suspension: the caller is about to settle
+	// (acknowledge or drop) r, and if that empties the backlog, the floor (the end of the settled messages) must be exactly at
+	// the suspension.
 	if r.Through > end.Seq || r.After == end.Totals {
 		r.Through = end.Seq
 		r.After = end.Totals
@@ -103,8 +107,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	if r, ok := c.ranges.last(); ok {
 		last = r.end()
 	}
-	// x.At must lie between the last settled message and the head. If no message separates x.At from one of these bounds, the
-	// seqs may still differ, so move x.At onto the bound.
+	// x.At must lie between the last settled message and the head. A feed's seqs are not consecutive, so x.At can have the same
+	// totals as one of these bounds, but another seq. No message separates the two positions then, so give x.At the bound's seq.
 	switch x.At.Totals {
 	case last.Totals:
 		x.At.Seq = last.Seq

@@ -11,7 +11,7 @@ package shard
 // 15-17.
 type Sweep struct {
 	Feed    uint64
-	Through uint64 // the sweep ends here, but the last range may extend further
+	Through uint64 // the last seq to examine; the last range that is found may extend beyond it
 	Done    bool
 	// OnlyCopies restricts the sweep to the copies of dropped messages that Redeliver has appended to the feed. Such a sweep
 	// ignores Through, and continues to the feed's newest message.
@@ -23,9 +23,10 @@ type Sweep struct {
 // Unneeded advances a sweep by about maxSteps steps, or until the sweep is done. It appends the deletable ranges to found, in
 // order, and also returns the number of steps taken.
 //
-// A step is one lookup in a cursor, or in the feed's holes (the ranges that are already deleted). A range takes at least one
-// step. A range above the feed's floor, the position up to which all cursors have settled everything, takes another step for each
-// cursor. Deleting such a range also visits each cursor, so maxSteps bounds the cost of the deletion too.
+// A step is one lookup in a cursor, or in the feed's holes (the ranges that are already deleted). Finding a range takes at least
+// one step. If the range lies above the feed's floor, the position up to which all cursors have settled everything, every cursor
+// must be checked, which takes another step for each cursor. The Trim that later deletes such a range also visits each cursor, so
+// maxSteps bounds the cost of the deletion too.
 func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -78,8 +79,9 @@ func (t *feed) storedAfter(pos Position) Range {
 	return between(pos, t.head)
 }
 
-// firstUnneeded narrows r to a range that every cursor has settled. Each message of r before the result is needed by some cursor.
-// The result may be empty, but always ends after the start of r, so the caller makes progress by continuing at the result's end.
+// firstUnneeded narrows r to a range that every cursor has settled, and also returns the number of cursors that it has checked.
+// Each message of r before the returned range is still needed by some cursor. The range may be empty, but always ends after the
+// start of r, so the caller makes progress by continuing at the range's end.
 func (t *feed) firstUnneeded(r Range) (_ Range, lookups int) {
 	if floor := t.floor(); r.From <= floor.Seq {
 		// Every cursor has settled the messages up to the feed's floor, so there is no need to visit the cursors. This is the

@@ -63,8 +63,9 @@ func SettlementRange(s *Settlement) Range {
 // PreparedPart is a part that waits for the decider's decision. The record is shared and must not be modified.
 type PreparedPart struct {
 	*pb.ShardPreparedRecord
-	// parts is a unique ID, taken from the shard's sequence numbers at the prepare. It is both the record's key and the ID of the
-	// payload's chunks (partsRef.id). The name refers to these chunks, not to the parts of a transaction.
+	// parts is a unique ID, taken from the shard's sequence numbers when the part is prepared. The prepared record is stored
+	// under this ID, and so are the chunks of the payload (partsRef.id). The field is named after these chunks, which the package
+	// also calls parts.
 	parts uint64
 }
 
@@ -126,9 +127,9 @@ func (t *TransactionTable) Committed(id TransactionID) bool {
 	return t.decisions[id] != nil
 }
 
-// MayRecord reports whether the stream may still prepare x, or record the decision to commit x. Neither may happen twice. To
-// commit, x must also have a number above publishStream.fence, because the decider has promised not to commit the stream's
-// transactions up to that number.
+// MayRecord reports whether x, arriving in the given publish stream, may still be prepared, or, if this shard is the decider, be
+// recorded as committed. The result is false if the shard already has that record. To commit, x must also have a number above
+// publishStream.fence, because the decider has promised not to commit the stream's transactions up to that number.
 func (t *TransactionTable) MayRecord(stream uint64, x *Transaction) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -146,8 +147,9 @@ func (t *TransactionTable) mayRecord(s *publishStream, x *Transaction) bool {
 	case x.Step == pb.ShardTransaction_PREPARE:
 		return !prepared
 	}
-	// A transaction may commit only in the stream that its ID names. When a stream expires, its fence is deleted too, so in a
-	// later stream nothing would stop a fenced transaction.
+	// This shard is the decider. A transaction may commit only in the stream that its ID names, because the fence is stored in
+	// that stream and is deleted when the stream expires. A fenced transaction could otherwise commit in the router's next
+	// stream.
 	return id.Stream == s.id && id.Number > s.fence && t.decisions[id] == nil
 }
 
@@ -169,7 +171,7 @@ func LateRefusal() *pb.Refusal {
 	return &pb.Refusal{Condition: "amqp:transaction:timeout", Reason: uint32(model.ReasonTransactionTimeout)}
 }
 
-// transaction applies a part that has taken the next number of s.
+// transaction prepares, commits or refuses the part in p, which is the next numbered publish of the stream s.
 func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishResult {
 	t, x := &ac.m.Transactions, p.Transaction
 	prepare := x.Step == pb.ShardTransaction_PREPARE
@@ -259,8 +261,8 @@ func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-// commit applies the settlements of x, and allows the publishes that follow in the command to be stored. tails holds the tails of
-// these publishes.
+// commit applies the settlements (the outcomes of deliveries) of x. It also sets ac.committing, so that unnumberedPublish stores
+// the part's messages, which follow in the command. tails holds the tails of the large messages among them.
 func (ac *applyContext) commit(x *Transaction, tails partsList) PublishResult {
 	var acked []Range
 	for i, s := range x.Settlements {
@@ -300,9 +302,10 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	ac.setProto(record, keyPrepared, parts.id)
 }
 
-// copyReservations keeps room for prepared transactions when an edit of a subscription forks a feed (creates a second feed from
-// the original). Each prepared part reserves what its messages will add to a feed. The commit will store the messages in both
-// feeds, so the fork needs the same reservations as the original.
+// copyReservations updates the prepared parts when an edit of a subscription forks a feed (creates a second feed from the
+// original). A prepared part has a reservation in each feed that will store its messages, which counts these messages toward the
+// feed's limits until the commit. The commit will now store the messages in both feeds, so the fork needs the same reservations
+// as the original.
 func (ac *applyContext) copyReservations(original, fork *feed) {
 	prepared := ac.m.Transactions.prepared
 	// Visit the parts in sorted order, because map order would make the writes differ between replicas.
@@ -314,9 +317,9 @@ func (ac *applyContext) copyReservations(original, fork *feed) {
 		}
 		reserved := p.Transaction.Reservations[i]
 		record := proto.CloneOf(p.ShardPreparedRecord) // Change a clone, because the leader may be reading the record without the lock.
-		// The copy omits ShardReservation.Publishes, the list of the publishes that match the feed. The list is not needed: if a
-		// subscription's addresses or selector change after the prepare (see ReboundSince), the commit matches the publishes
-		// against the feeds again.
+		// The copy omits ShardReservation.Publishes, the list of the part's publishes that match the feed. The leader does not
+		// need the list here: if a subscription's addresses or selector have changed since the prepare (see ReboundSince), the
+		// leader matches the publishes against the feeds again when it commits the part.
 		copied := &pb.ShardReservation{Feed: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
 		record.Transaction.Reservations = append(record.Transaction.Reservations, copied)
 		prepared[TransactionIDFromProto(record.Transaction.Id)] = PreparedPart{record, p.parts}

@@ -43,8 +43,8 @@ func rememberedPatterns(patterns []string) []string {
 	return []string{strconv.FormatUint(xxhash.Sum64String(joined), 16)}
 }
 
-// catchesUp reports whether some subscriptions may have to catch up: the source has drops, and the patterns of o differ from the
-// patterns at the last report.
+// catchesUp reports whether some subscriptions may have missed the earlier reports of the source's drops, and so need the whole
+// total. That is the case if the source has drops, and the patterns of o differ from the patterns at the last report.
 func (s *source) catchesUp(o *model.Origin) bool {
 	return o.Drops != (model.Drops{}) && !slices.Equal(s.reportedPatterns, rememberedPatterns(o.Patterns))
 }
@@ -59,7 +59,7 @@ func overlapsAny(patterns []string, address string) bool {
 // installation, called a takeover, in the stamps.
 type forwarder struct {
 	id       uint64 // identifies the installation (Attach.Forwarder); 0 until a rule has attached
-	takeover uint64 // the link generation at the last takeover, or 0
+	takeover uint64 // the generation of the link that last attached with a different id, or 0 if none has
 }
 
 func (f *forwarder) attach(x *Attach) {
@@ -110,8 +110,9 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	return s
 }
 
-// addUpstreamDrops adds the drops that o reports for the first time to the gaps of the affected cursors. The caller must not have
-// updated s with o yet.
+// addUpstreamDrops compares the totals of drops in the stamp of o with the totals that are already known for the source s, and
+// adds the increase to the gaps of the affected cursors. The caller must not have updated s with o yet, because the comparison
+// needs the old totals and the old floor.
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	known := s.drops
 	if o.Floor > s.floor && o.Drops.Own < known.Own {
@@ -137,7 +138,9 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	s.reportedPatterns = rememberedPatterns(o.Patterns)
 }
 
-// isReachedBy reports whether c, a cursor on the patterns of o, receives the messages and gap reports from o.
+// isReachedBy reports whether c receives the forwarded messages and gap reports from o. The caller has already checked that the
+// address of c overlaps o.Patterns (cursorsOn). A subscription that forwards in the opposite direction is excluded, as is a
+// history.
 func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }
@@ -164,7 +167,8 @@ func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	}
 }
 
-// addIncrease adds the difference between two totals to a cursor's gap.
+// addIncrease adds to the gap of c the drops by which total, the source's current totals, exceeds known, the totals that c was
+// already told about.
 func (ac *applyContext) addIncrease(c *cursor, known, total model.Drops) {
 	if !total.Exceeds(known) {
 		return

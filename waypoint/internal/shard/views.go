@@ -30,8 +30,8 @@ type View struct {
 	// The remaining fields are set only after a rebind, which is a change of an existing subscription's addresses or selector.
 	// The feed then also holds messages that were stored for the earlier views; see rebind.go.
 	Sub uint64 // the only subscription that may use the feed
-	// FirstAddress is the feed's address before the first rebind, or empty if that was a pattern. It is needed because the
-	// message records from that time do not store their address.
+	// FirstAddress is the feed's address before the first rebind, or empty if that was a pattern. The message records from that
+	// time omit their address, because the view implied it (see Recorded), so AddressOf returns FirstAddress for them.
 	FirstAddress string
 	// AllAddresses lists Address, and the earlier addresses from which the cursor still had messages at the last Rebind.
 	AllAddresses string
@@ -70,8 +70,9 @@ type Feed struct {
 	Contiguous uint64 // every message after this seq is still stored, except perhaps copies from Redeliver
 	LastHole   uint64 // the seq at which the last hole (deleted range) ends, or else Trimmed.Seq
 
-	// LargestMessage is the lowest max-bytes among the feed's subscriptions that drop oversized messages, or 0 if there are none.
-	// See Machine.TooSmallFor.
+	// LargestMessage is the size in bytes above which at least one of the feed's subscriptions drops a new message on arrival,
+	// because the message alone exceeds that subscription's max-bytes or disk limit. It is 0 if there is no such size.
+	// Machine.TooSmallFor lists those subscriptions.
 	LargestMessage uint64
 }
 
@@ -95,8 +96,8 @@ type Cursor struct {
 	PriorityMarks PriorityMarks
 
 	BindingVersion uint64 // Rebind.Version of the last Rebind, or 0
-	// StoredAddresses is AllAddresses while messages from before the last Rebind are in the backlog or recoverable, and is empty
-	// otherwise.
+	// StoredAddresses is View.AllAddresses while messages from before the last Rebind are in the backlog or recoverable, and is
+	// empty otherwise. A link needs permission for these addresses too, because it may still get those messages.
 	StoredAddresses string
 
 	Start        Position
@@ -105,7 +106,7 @@ type Cursor struct {
 	Backlog      Totals
 	Acknowledged Totals
 	Dropped      Totals                  // sum of Causes
-	Recoverable  Totals                  // the dropped messages that can be redelivered, even from before a seek
+	Recoverable  Totals                  // the dropped messages that can be redelivered; a seek does not reset this
 	Causes       [model.NumCauses]Totals // dropped messages by cause, for the causes that count as a loss (Cause.IsLoss)
 	Gap          model.Gap
 	// GapTotalByCause is Gap.Total by cause.
@@ -136,7 +137,8 @@ type Cursor struct {
 }
 
 // RuleKey returns the owner and the address to look up in the policy, in order to find the dead-letter queue for a message.
-// address is where the message was published. A bound queue has the same key as an ordinary queue of that name.
+// address is where the message was published. For a queue that is bound to an exchange, RuleKey ignores address, and returns the
+// key that an ordinary queue of the same name would have.
 func (c *Cursor) RuleKey(address string) (string, string) {
 	if c.BoundQueue != "" {
 		return model.QueueOwner, c.BoundQueue
@@ -154,9 +156,11 @@ type SubscriptionStatus struct {
 	Paused, PausedAt int64
 	// Removed is set while the subscription is deleted but can still be restored. A removed subscription gets no deliveries.
 	Removed bool
-	// Version is the version of the request that last set or cleared Removed.
+	// Version is the version of the request (pb.CursorLimits) that last set or cleared Removed. The leader ignores a request with
+	// a lower, nonzero version as stale.
 	Version uint64
-	// AtLimit means that an event has reported the backlog at a limit, and no event has reported it below the limit yet.
+	// AtLimit means that an event (rpc.Event) has told operators that the backlog is at a limit, and no event has reported the
+	// backlog below the limit yet.
 	AtLimit bool
 	// AtMaxAge means that an event has reported drops by max-age, and no event has reported their end yet.
 	AtMaxAge bool

@@ -68,8 +68,10 @@ type ackTimeout struct {
 }
 
 type timedPeriod struct {
-	start     time.Time
-	extension time.Duration // from start until the consumer last asked for more time
+	start time.Time
+	// extension is the time from start until the consumer last asked for more time, at most maxExtension. That time does not
+	// count toward the timeout.
+	extension time.Duration
 	// tailRead is how many bytes of the oldest delivery's tail had been read when the period began. The tail is the rest of a
 	// large message, which is streamed to the consumer after the start.
 	tailRead     uint64
@@ -128,7 +130,8 @@ func (a *ackTimeout) stop() {
 	}
 }
 
-// add begins to time a delivery that the consumer is about to get. unacked is the number of the link's deliveries.
+// add appends to a.timed a delivery that the consumer is about to get. unacked is the number of the link's deliveries, from which
+// add estimates how many entries of a.timed are still needed.
 func (a *ackTimeout) add(d *delivery, unacked int) {
 	if a.limit == 0 {
 		return
@@ -169,7 +172,7 @@ func (a *ackTimeout) noteLateOutcome() {
 	a.ignoredSeqs = nil
 	switch {
 	case a.isOnlyWaiting():
-		a.period.start = time.Now()
+		a.period.start = time.Now() // the consumer is not silent, so restart the wait for a.awaitedCopy
 	case a.probation:
 		// Do not restart the period. The delivery on probation should time out and return to the subscription, instead of waiting
 		// until the consumer has worked through all of the stale copies.
@@ -219,7 +222,8 @@ func (a *ackTimeout) isProbing() bool {
 
 func (a *ackTimeout) isPaused() bool { return a.awaitedCopy != nil && !a.isProbing() }
 
-// isOnlyWaiting reports whether the period measures the wait for a stale copy, instead of timing a delivery.
+// isOnlyWaiting reports whether the link waits for the outcome of a.awaitedCopy, and has no delivery to time. a.period then
+// measures how long the consumer has been silent.
 func (a *ackTimeout) isOnlyWaiting() bool { return a.awaitedCopy != nil && len(a.timed) == 0 }
 
 func (a *ackTimeout) remaining() time.Duration {
@@ -232,8 +236,8 @@ func (a *ackTimeout) remaining() time.Duration {
 
 // arm sets the timer to the end of the period.
 func (a *ackTimeout) arm() {
-	// Fire at least once per ack-timeout, even during the longer wait for a stale copy, so that checkAckTimeout can give the held
-	// copies back to the leader.
+	// The wait for a stale copy lasts pauseTimeouts ack-timeouts. Fire at least once per ack-timeout nevertheless, so that
+	// checkAckTimeout can release a.heldCopies, which another consumer of a queue or shared subscription may be ready for.
 	wait := min(a.remaining(), a.limit)
 	switch {
 	case len(a.timed) == 0 && a.awaitedCopy == nil:
@@ -274,6 +278,8 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 	default:
 		verdict = consumerIsStuck
 	}
+	// Add to a.ignoredSeqs only if the probation starts now, or if the consumer has not settled or extended a stale copy during
+	// the probation. noteLateOutcome sets the list to nil when the consumer does.
 	isSilent := !a.probation || a.ignoredSeqs != nil
 	// The consumer is at fault, so take back all of its deliveries.
 	for _, d := range a.timed {
@@ -297,7 +303,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 // timeoutFlags returns the flags that the ack-timeout adds to the outcome o of d.
 func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 	if o.State != rpc.Modified && o.State != rpc.Released {
-		// The flags matter only if the message goes back into the backlog, which takes the outcome modified or released.
+		// The flags matter only if the message goes back into the backlog, that is, if the outcome is modified or released.
 		return 0
 	}
 	if d.probation {
@@ -309,7 +315,8 @@ func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 	return flags
 }
 
-// checkAckTimeout acts on the verdict about the oldest delivery.
+// checkAckTimeout runs when the link's timer fires. It takes back the deliveries that ackTimeout.check finds overdue, and queues
+// them to be reported to the consumer (Consumer.Overdue).
 func (s *subscription) checkAckTimeout() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -43,14 +43,14 @@ type browser struct {
 	pause    time.Duration      // the last polling delay, or 0 if messages have arrived since
 
 	mu        sync.Mutex
-	limit     uint64 // the consumer's credit, in deliveries since the link began
+	limit     uint64 // the consumer's credit allows deliveries until browser.delivered reaches this number
 	delivered uint64
 	drain     bool
-	flows     uint64 // number of calls to Credit
+	flows     uint64 // number of calls to Credit, by which completeDrain detects an outdated drain request
 	unsettled int
 	settled   []store.Handle // not yet reported to Consumer.Settled
-	bytes     int64          // bytes of messages that the browser holds, as charged to browser.memory
-	freed     uint64         // number of calls to browser.free; an increase shows that the consumer reads
+	bytes     int64          // fetched bytes that the consumer has not released yet; charged to browser.memory
+	freed     uint64         // number of calls to browser.free; browser.await uses it to detect a stuck consumer
 	tail      *browsedTail   // the tail of the latest large message; may be nil
 }
 
@@ -312,8 +312,9 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	defer cancel()
 	req.Sub = b.sub
 	req.Address = b.req.Source.Address
-	// The leader finishes a request even if the caller cancels. OutlastCancel makes a detached browser wait for the response, and
-	// so keep its request slot. Otherwise a user could start unlimited work by attaching and detaching browsers.
+	// The leader finishes its work on a request even if the browser is detached meanwhile. OutlastCancel makes the detached
+	// browser wait for the response, and so keep its slot in browserSlots.requests. Otherwise a user could start unlimited work
+	// at the leader by attaching and detaching browsers.
 	leader := rpc.LeaderCaller{Hub: c.cfg.Hub, OutlastCancel: true}
 	response, err := rpc.Call[*pb.BrowseResponse](ctx, leader, b.shard, req)
 	refused, ok := errors.AsType[*rpc.Error](err)
@@ -321,8 +322,8 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	case err == nil:
 		return response, nil
 	case !ok:
-		// No leader has answered, so end the link. Treating this as the end of the backlog could complete a drain, which would
-		// tell the client that it has seen the whole queue.
+		// No leader has answered, so end the link with an error. If the browser took the missing answer for the end of the
+		// backlog, it could complete a drain, and the client would wrongly conclude that it has seen the whole queue.
 		return nil, amqp.Errorf(amqp.ErrCondDetachForced, "cannot browse %q: shard %d has no leader; try again later", req.Address, b.shard)
 	case refused.Condition == string(amqp.ErrCondNotFound):
 		return nil, amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed", req.Address)
@@ -464,14 +465,16 @@ func (t *browsedTail) fill() error {
 		if err == nil && !closed {
 			size, err = t.fetch(offset)
 		}
-		// There is no chunk if the message is gone, the request has failed, or the tail is closed already.
+		// A size of 0 means that no further chunk will come: the message has been deleted, the wait or the request has failed, or
+		// the tail is closed already.
 		if size == 0 {
 			t.Close()
 		}
 		b.mu.Lock()
 		readable := t.onReadable
 		b.mu.Unlock()
-		// Wake the tail's reader, even if the tail was just closed. The reader learns of the closing only from a failed Read.
+		// Notify the consumer of the new chunk. Do so also if the tail was just closed, because the consumer finds that out only
+		// when its next call to Read fails.
 		if readable != nil {
 			readable()
 		}

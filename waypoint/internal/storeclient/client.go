@@ -189,6 +189,7 @@ func (c *Client) Admit(address string) store.Admission {
 		return store.Admission{Kind: store.Wait}
 	}
 	if in == boundInterest {
+		// The address names a queue that is bound to an exchange. Such a queue takes messages only through the exchange.
 		return store.Admission{Kind: store.Reject, Err: errQueueBound}
 	}
 	// A removed queue rejects publishes, unless the policy declares the queue, in which case the queue is created again.
@@ -205,7 +206,7 @@ func (c *Client) Admit(address string) store.Admission {
 	// published after its creation (guarantee G2).
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if l.table.Load() != t {
-			// The table was replaced after t was loaded. The lease may vouch only for the newer table, so start over.
+			// The table was replaced after t was loaded. The lease's promise may hold only for the newer table, so start over.
 			return c.Admit(address)
 		}
 		if needsQueue {
@@ -262,8 +263,8 @@ func (s *shard) admit(address string) store.Admission {
 	if !s.full.Load() {
 		a := store.Admission{Kind: store.Durable}
 		if len(selected) > 0 {
-			// The leader refuses only the messages that match certain selectors. admit does not have the message, so the caller
-			// must run the check.
+			// Some subscriptions with a selector are at their limit, so the leader refuses the messages that match those
+			// selectors. admit does not have the message, so the caller must run the check.
 			a.Check = selected.check
 		}
 		if full := s.blockedPublishers.Load(); full != nil {
@@ -296,8 +297,8 @@ func (c *Client) Publish(p store.Publish) {
 	s.publish(&p, noLease)
 }
 
-// route returns the shard for a publish, and whether the shard was chosen without a valid lease. It sets p.Type if the address is
-// a queue.
+// route returns the shard for a publish. noLease is true if the router has no valid lease, so that the address table that chose
+// the shard may be outdated. route sets p.Type if the address is a queue.
 func (c *Client) route(p *store.Publish) (s *shard, noLease bool) {
 	// Check the lease before loading the table. In the opposite order, a new table and lease could arrive in between, and the new
 	// lease would seem to vouch for the old table.

@@ -30,7 +30,8 @@ const (
 // the wall clock diverges from the monotonic clock. For example, a sleep of 10 s advances the wall clock but not the monotonic
 // clock. That exceeds maxClockSkew (5 ms), so the next call rereads the offset, and the result includes the 10 s.
 //
-// A sleep goes unnoticed only if the wall clock is set back by the same amount within the same few milliseconds.
+// A sleep goes unnoticed only if the wall clock is set back by the same amount within the same few milliseconds. The argument
+// fast reads the monotonic clock and the wall clock, and boot reads the boot clock.
 func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duration) Clock {
 	type reading struct {
 		mono       time.Duration

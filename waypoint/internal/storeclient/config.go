@@ -20,12 +20,12 @@ const (
 	// detachTimeout bounds how long a detach waits for earlier outcomes to be committed.
 	detachTimeout = 5 * time.Second
 	// startupGrace is how long publishes wait for the router's first lease before the router counts as partitioned. The lease
-	// comes from meta (the metadata Raft group), and tells the router which addresses are durable, that is, have their messages
-	// stored. resumeGrace is how long publishes wait for a new lease after the process was suspended, for example by system
-	// sleep. resumeGrace is shorter, because a resumed router has a more recent list of durable addresses than a router that has
-	// just started.
+	// comes from meta (the metadata Raft group), and tells the router which addresses have their messages stored.
 	startupGrace = 10 * time.Second
-	resumeGrace  = time.Second
+	// resumeGrace is how long publishes wait for a new lease after the process was suspended, for example by system sleep. It is
+	// shorter than startupGrace, because a resumed router has a more recent list of stored addresses than a router that has just
+	// started.
+	resumeGrace = time.Second
 )
 
 // Config configures a Client. Hub, Logger and Shards are required. Any other field that is zero takes a default.
@@ -62,8 +62,8 @@ type Config struct {
 	// default is 5 s.
 	LeaderTimeout time.Duration
 
-	// MaxDedupMessages caps the deduplication window at the number of messages that a shard can remember per producer. By default
-	// there is no cap.
+	// MaxDedupMessages is the number of messages that a shard can remember per producer for deduplication. Client.Deduplication
+	// lowers the policy's window to this number. By default there is no cap.
 	MaxDedupMessages uint64
 
 	// DeliveryWindow bounds the delivery bytes in transit from one shard. The default is 8 MiB.

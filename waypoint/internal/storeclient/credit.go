@@ -13,7 +13,7 @@ import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 // consumerCredit is the consumer's credit, in deliveries since the link began. It is guarded by subscription.mu.
 type consumerCredit struct {
 	limit     uint64 // the leader may send (limit - received) more deliveries
-	requested uint64 // the limit as the consumer gave it; a drain lowers limit, but not requested
+	requested uint64 // limit as the consumer set it, before discardUnused lowers it; passed to Consumer.Drained
 	received  uint64 // deliveries received from the leader
 	delivered uint64 // deliveries given to the consumer
 	deferred  uint64 // credit withheld from the leader for lack of memory
@@ -36,8 +36,8 @@ func (c *consumerCredit) mayDeliver() bool { return c.delivered < c.limit }
 // discardUnused discards the unused credit, as a drain does.
 func (c *consumerCredit) discardUnused() { c.limit = c.received }
 
-// refill grants deferred credit to the leader once the leader's unused credit has fallen to half of the link's capacity. Waiting
-// until then avoids a credit message for each delivery.
+// refill schedules a grant of deferred credit to the leader, once the leader's unused credit has fallen to half of the link's
+// capacity. Waiting until then avoids a credit message for each delivery.
 func (s *subscription) refill() {
 	if s.credit.deferred > 0 && s.phase < deleting && s.capacity() >= 2*s.leader.unusedCredit() {
 		s.shard.markDirty(s)
@@ -53,8 +53,8 @@ func (s *subscription) capacity() uint64 {
 	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isThrottled():
 		return 0
 	case s.creditThrottle.shortOfRecords, s.ackTimeout.probation:
-		// In both states, the link may have only one delivery at a time (see isThrottled). It has none now, or isThrottled would
-		// have been true above.
+		// A link that is short of records or on probation may have only one delivery at a time. It has none now, or isThrottled
+		// would have been true above.
 		return 1
 	case !s.memory.scarce():
 		// Credit counts messages rather than bytes, so estimate from the average size how many messages fit. Allow at least one,
@@ -76,15 +76,16 @@ func (s *subscription) capacity() uint64 {
 //     record.
 func (s *subscription) isThrottled() bool {
 	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies) {
-		// The link already has its one delivery. heldCopies are deliveries that the link keeps from the consumer, so they do not
-		// count. A settled delivery counts until its outcome is committed, which gives deliveries in transit time to arrive
-		// before the leader gets new credit.
+		// The link is on probation and already has its one delivery. Deliveries that the link holds back from the consumer
+		// (heldCopies) do not count. A delivery that the consumer has settled stays in unacked until its outcome is committed.
+		// That delay lets deliveries that are already in transit arrive before the leader gets new credit.
 		return true
 	}
 	return s.ackTimeout.isPaused() || s.creditThrottle.withheld || (s.creditThrottle.shortOfRecords && s.usage.records > 0)
 }
 
-// creditForLeader returns how many more deliveries the leader may send.
+// creditForLeader returns how many more deliveries the leader may send: the consumer's remaining credit, capped by the link's
+// capacity. It stores the rest of that credit in s.credit.deferred.
 func (s *subscription) creditForLeader() uint64 {
 	s.credit.deferred = 0
 	if s.phase >= deleting || s.credit.isUsedUp() {
@@ -120,7 +121,8 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 	}
 }
 
-// abandonDrain completes a drain while the shard has no leader. No message is available, so the unused credit is discarded.
+// abandonDrain completes the consumer's drain without the leader's answer, by discarding the unused credit. It is for a link that
+// can get no deliveries now, because the shard has no leader or (abandonDrainLocked) the link is throttled.
 func (s *subscription) abandonDrain() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -142,8 +144,8 @@ func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	if s.leader.session != session || s.phase >= deleting {
 		return
 	}
-	// Only a leader that had credit left over has run out of messages. A leader that used all of its credit may still have more
-	// to send.
+	// s.leader.used counts the deliveries received in this session. If it is below limit, the leader discarded credit, and so has
+	// run out of messages (idle). A leader that used all of its credit may still have more to send.
 	idle := s.leader.used < limit
 	s.leader.used = max(s.leader.used, limit)
 	answersCurrentDrain := s.credit.drain && s.leader.draining && limit == s.leader.allowed

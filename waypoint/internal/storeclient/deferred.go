@@ -47,8 +47,9 @@ type deferralBuffer struct {
 const (
 	initialDeferralWindow = 32
 	deferralWindowGrowth  = 0.125
-	// A deferral buffer's waiting entries are limited to a quarter of the stream's bounds. So, separately, are its active
-	// entries.
+	// A deferral buffer may use a quarter of the stream's bounds (in messages and bytes) for its waiting entries, and another
+	// quarter for its active entries. Beyond the first limit, the publisher is blocked. At the second, entries stop reentering
+	// the stream.
 	deferralBoundsDivisor = 4
 )
 
@@ -73,7 +74,8 @@ func (buf *deferralBuffer) pop() entry {
 	return e
 }
 
-// release records that an active entry has left the stream. buf may be nil.
+// release records that an active entry has left the stream, and grows the window. buf is nil if the entry did not come from a
+// deferral buffer.
 func (buf *deferralBuffer) release(e *entry) {
 	if buf != nil {
 		buf.active--
@@ -161,7 +163,8 @@ func (ps *publishStream) untilCooldownEnds(now time.Time, limit time.Duration) t
 }
 
 // requeueAllDeferred moves the entries of all deferral buffers back into the stream, so that they can time out like other unsent
-// entries. The session that deferred the entries must have ended or be about to end, because no entry is marked with Resumes.
+// entries. It marks no entry with Resumes, so the leader would defer the entries again in the same session. The session that
+// deferred the entries must therefore have ended or be about to end.
 func (ps *publishStream) requeueAllDeferred() {
 	for _, buf := range ps.deferralBuffers {
 		buf.mustResume = false

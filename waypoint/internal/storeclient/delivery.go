@@ -25,12 +25,16 @@ type delivery struct {
 	attempts  uint32 // number of earlier attempts; with seq, it identifies the delivery
 	bucket    uint16 // hash of the message's group-id on a shared subscription or queue; otherwise 0
 	delivered bool   // the consumer has received the message
-	ordinal   uint64 // number of earlier deliveries to the consumer
-	overdue   bool   // the consumer has missed the ack-timeout, so the delivery is being revoked
-	// If overdue is set, probation means that the timeout has put or kept the consumer on probation (one delivery at a time; see
-	// ack_timeout.go).
-	probation   bool
-	uncounted   bool // if overdue: the timeout does not count as a failure of the message
+	// ordinal is how many deliveries the consumer had received before this one. ackTimeout sorts by ordinal to restore the order
+	// of delivery.
+	ordinal uint64
+	overdue bool // the consumer has missed the ack-timeout, so the delivery is being revoked
+	// probation means that this delivery was revoked by an ack-timeout that also put or kept the link on probation (one delivery
+	// at a time; see ack_timeout.go). rpc.FlagOverdue in the outcome reports that to the leader.
+	probation bool
+	// uncounted means that the delivery is overdue, but may only have waited behind other messages in the consumer's prefetch.
+	// The timeout then does not count toward the message's max-deliveries.
+	uncounted   bool
 	outcome     *rpc.OutcomeItem
 	outcomeSize int32           // memory charged for the outcome's details, such as an error or annotations
 	outcomeBuf  rpc.OutcomeItem // what outcome points to, which saves an allocation
@@ -88,7 +92,8 @@ func (l *linkDeliveries) addSuperseded(h store.Handle) {
 	l.superseded[h] = struct{}{}
 }
 
-// records returns the number of deliveries that the link still has to remember.
+// records returns the number of deliveries for which the link still keeps state. This number is charged to the link's user; see
+// recordAccount.
 func (l *linkDeliveries) records() int { return len(l.unacked) + len(l.superseded) }
 
 func (l *linkDeliveries) bucketClaims() (claims []*pb.BucketClaim) {

@@ -26,9 +26,9 @@ import (
 
 // detachState tracks the consumer's detach of a link. It is guarded by subscription.mu.
 type detachState struct {
-	detached    bool // the consumer must not be called again
+	detached    bool // the consumer has called Detach or has been told that the link has ended, and must not be called again
 	info        store.DetachInfo
-	keepOnClose bool              // meta says that, by default, closing the link keeps the subscription
+	keepOnClose bool              // from meta's open response: by default, closing the link keeps the subscription
 	done        func(*amqp.Error) // the completion function; nil after takeDone
 }
 
@@ -74,8 +74,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		s.finish(err)
 	case s.phase == opening:
 		// Meta has not answered the open request yet. Only after that answer can the subscription be deleted, or the detach be
-		// reported to meta (see detachUnjoined). A deletion makes the consumer wait until then. Any other detach completes at
-		// once.
+		// reported to meta (see detachUnjoined). If the detach deletes the subscription, done is therefore called later, by
+		// detachUnjoined. Any other detach completes at once.
 		if !deletes && s.attach.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
 			// Meta is unreachable, so cancel the request. Each user has a limited number of goroutines for such requests
 			// (Client.linkWorkers), and this request would occupy one until Config.OpenTimeout.
@@ -118,7 +118,8 @@ func (s *subscription) ParentEnded(e store.EndEvent) {
 	}
 }
 
-// deletesOnDetach reports whether the detach deletes an exclusive subscription. For a shared subscription, see removesShared.
+// deletesOnDetach reports whether the detach in s.ending.info deletes an exclusive subscription. The result is false for a queue,
+// and for a shared subscription, which removesShared handles instead.
 func (s *subscription) deletesOnDetach() bool {
 	return !s.req.Queue && !s.isShared() && s.unsubscribes(s.ending.info)
 }
@@ -137,7 +138,7 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 		// every shutdown, and would lose the backlog and the limits at each restart.
 		return false
 	case s.req.Lookup:
-		return true // a lookup has a null source, which JMS sends only to unsubscribe
+		return true // a lookup is an attach with a null source, which a JMS client sends only to unsubscribe
 	case s.ending.keepOnClose:
 		return false
 	}
@@ -249,7 +250,7 @@ func (s *subscription) handleEnded(condition, text string) {
 	}
 }
 
-// endLocked releases all deliveries and moves the link to its final phase.
+// endLocked frees the memory of all deliveries, without sending any outcome, and moves the link to the phase finished.
 func (s *subscription) endLocked() {
 	s.phase = finished
 	for _, d := range s.deliveries.unacked {
@@ -269,8 +270,8 @@ func (s *subscription) endLocked() {
 	s.leader.unsent = nil
 }
 
-// terminate ends the link on behalf of meta or of the router itself. The pending outcomes are still sent, because the shard
-// accepts outcomes until it learns that the link has ended.
+// terminate ends the link on behalf of meta or of the router itself. Unless the subscription was deleted, the outcomes that are
+// not committed yet are still sent to the leader, because the shard accepts outcomes until it learns that the link has ended.
 func (s *subscription) terminate(condition, text string) {
 	s.mu.Lock()
 	if s.phase >= deleting || s.phase == opening {

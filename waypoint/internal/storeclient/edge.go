@@ -14,7 +14,7 @@ import (
 // and users, the durable addresses that the edge's clients have used, and the count of publishes that were not stored.
 //
 // The state is written in the background, and may lag behind the cluster. Meta (the Raft group that holds the cluster's metadata)
-// waits for a change to be persisted only by routers that hold a lease from meta, and an edge holds none.
+// waits until the routers that hold a lease have persisted a change. An edge holds no lease, so meta does not wait for it.
 //
 // All methods are safe for concurrent use, and only Close blocks.
 type EdgeState struct {

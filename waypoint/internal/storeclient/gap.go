@@ -32,7 +32,9 @@ type linkGaps struct {
 	loss, ackedLoss rpc.PartitionLoss
 
 	reported store.ReportedGaps
-	total    uint64 // the highest total of all drops so far that the shard has reported
+	// total is the subscription's running total of drops, as the highest value that the shard has reported to this link. It does
+	// not include the partition loss.
+	total uint64
 
 	// reportedPendingNodes is the highest number of pending nodes that the link has reported to the subscriber.
 	reportedPendingNodes uint64
@@ -60,8 +62,8 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 		return nil
 	}
 	if g.reported.Subscription != sub {
-		// Start afresh, because g.reported is empty or belongs to a subscription that is gone. An edge router can pass on such an
-		// outdated record when it reattaches its client's link.
+		// g.reported is either still empty, or describes another subscription, so start a new record. The second case occurs when
+		// an edge router reattaches its client's link and passes on what the link has reported, but that subscription is gone.
 		g.reported = store.ReportedGaps{Subscription: sub}
 	}
 	if d.gap == nil {
@@ -85,7 +87,8 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 	}
 	// The shard's total does not include the partition loss.
 	r.Total += g.loss.UpperBound
-	// The delivery keeps d.gap even without a report, so accepting it still acknowledges the drops.
+	// If nothing new remains, the subscriber gets no report. d.gap stays set, so accepting the delivery still acknowledges the
+	// drops that the leader attached.
 	if r.Messages == 0 && r.UnknownCause == 0 && r.PendingNodes == 0 {
 		return nil
 	}
@@ -96,7 +99,8 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 	return r
 }
 
-// addLoss adds the partition loss that is neither acknowledged nor reported on this link.
+// addLoss adds to r the part of the partition loss that the subscriber has not acknowledged and that this link has not reported
+// yet.
 func (g *linkGaps) addLoss(r *store.GapReport) {
 	known := max(g.ackedLoss.UpperBound, g.reported.Partitioned)
 	grown := g.loss.UpperBound > known
@@ -215,7 +219,8 @@ func (s *subscription) unackedLoss() uint64 {
 	return s.gaps.loss.UpperBound - min(s.gaps.loss.UpperBound, s.gaps.ackedLoss.UpperBound)
 }
 
-// ackLoss acknowledges the partition loss that d carried, if the committed outcome of d is accepted.
+// ackLoss is called when the outcome of d is committed. If d carried partition loss and the subscriber accepted d, ackLoss
+// records that loss as acknowledged, and tells meta in the background.
 func (s *subscription) ackLoss(d *delivery) {
 	if !d.carriesLoss() || d.outcome.State != rpc.Accepted {
 		return

@@ -72,14 +72,14 @@ type lease struct {
 
 	mu        sync.Mutex
 	session   *rpc.Session
-	update    tableUpdate // A table update may span several messages. While updating is set, update holds the parts received so far.
+	update    tableUpdate // the parts received so far of an update that spans several messages; valid while updating is set
 	updating  bool
 	wantFull  bool // an update could not be applied, so request the whole table
 	lastID    uint64
 	renewals  map[uint64]time.Duration // when each unanswered renewal was sent, by ID
 	renewed   time.Duration            // when the last renewal was sent
 	interval  time.Duration            // between renewals
-	persisted uint64                   // the newest epoch that lease.persist has handled, and that may be acknowledged
+	persisted uint64                   // the epoch that renewals acknowledge; lease.persist advances it
 	periods   uint64                   // number of periods without a lease so far
 
 	// Only the goroutine lease.run uses these fields.
@@ -123,8 +123,8 @@ func (l *lease) run() {
 // canSkipTick reports whether the next tick would have nothing to do.
 func (l *lease) canSkipTick() bool {
 	if l.currentMode() != leased || l.awake < resumeGrace {
-		// startupGrace and resumeGrace are measured by l.awake, which grows by at most tickInterval with each tick. Skipping
-		// ticks would stretch these periods.
+		// Do not skip ticks without a lease, or just after a start or a suspension. startupGrace and resumeGrace are measured by
+		// l.awake, which grows by at most tickInterval with each tick, so skipping ticks would stretch these periods.
 		return false
 	}
 	l.mu.Lock()
@@ -281,7 +281,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 				l.client.tableChanged()
 				l.client.onAdmission.call()
 			}
-		case *pb.AuthUpdate: // The users, roles and grants are persisted with the table, when the LeaseUpdate that follows arrives.
+		case *pb.AuthUpdate: // The users, roles and grants are persisted with the table, after the next LeaseUpdate.
 			if err := l.client.cfg.Guard.Update(m.State, false); err != nil {
 				l.log.Error("closing the session with meta", "node", s.Node(), "error", err)
 				s.Close(err.Error())
@@ -308,8 +308,9 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 		return false, nil
 	}
 	old := l.table.Load()
-	// Acknowledge only the messages that meta sent unasked (ID 0). An acknowledgment is itself a renewal, to which meta responds.
-	// Acknowledging that response too would loop for as long as the leader cannot grant leases.
+	// The router acknowledges an epoch by sending a renewal, and meta responds to each renewal with a LeaseUpdate. So acknowledge
+	// only a LeaseUpdate that meta sent unasked (ID 0). Acknowledging the responses too would make the two sides exchange
+	// messages without pause for as long as the leader cannot grant leases.
 	ack := m.Id == 0
 	carriesUpdate := m.Full || m.Epoch != old.epoch || l.updating
 	if carriesUpdate {
@@ -318,7 +319,8 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 			var next *addressTable
 			if next, err = l.update.apply(old, l.client.shardOf); err == nil {
 				// Install the table before acknowledging its epoch or extending the lease. After the acknowledgment, meta relies
-				// on the router using the new table, and the extended lease may vouch only for the new table.
+				// on the router using the new table. And a lease that m grants may promise only that the new table is complete,
+				// not the old one.
 				l.table.Store(next)
 				l.persist(next)
 				changed = true
@@ -364,8 +366,9 @@ func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	}
 	before := l.expiry.Swap(int64(until))
 	if l.currentMode() == leased {
-		// If the old lease had expired, Admit may have told publishes to wait. Read the clock after the swap, so that this check
-		// sees every expiry that Admit has seen.
+		// The old lease may have expired since the last tick, in which case Admit may have told publishes to wait, and they must
+		// be woken. Read the clock after the swap: Admit can see the old expiry only before the swap, so this check cannot miss
+		// an expiry that Admit has seen.
 		return int64(l.client.cfg.Clock()) >= before
 	}
 	if l.currentMode() == partitioned {

@@ -38,7 +38,8 @@ type lossTracker struct {
 		period    *lossPeriod             // nil unless the router is partitioned
 		reports   []*pb.ReportLossRequest // not committed yet, oldest first
 		reporting bool                    // a goroutine is sending reports
-		// requested is the version of the newest scheduled update of the file.
+		// Each call of saveLocked schedules an update of the file, and numbers that update with a version. requested is the
+		// newest version. pass compares an address's version with written to learn whether the address still waits for its write.
 		requested uint64
 		written   uint64 // version of the newest update whose write was attempted
 		total     uint64 // publishes counted by this process
@@ -80,16 +81,18 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range found {
-		// Each run (incarnation) of a router numbers its partitions in Period, so that meta can ignore a repeated report. Meta
-		// accepts such a number only from a run that it knows, and may not know the run that wrote the file. Period 0 skips that
-		// check.
+		// Meta recognizes a repeated report by Period, the partition's number within one run (incarnation) of the router. But
+		// meta accepts such a number only from a run that it knows, and may not know the earlier run that wrote the file. So send
+		// Period 0, for which meta skips that check.
 		r.Period = 0
 		t.enqueueLocked(r)
 	}
 	return t
 }
 
-// begin starts a lossPeriod, unless a period is already in progress. The arguments become the fields of the period's report.
+// begin starts a lossPeriod, unless a period is already in progress. period numbers the partition within this run of the router,
+// epoch is the newest epoch of the address table that the router knows, and from is when the partition began. An edge passes 0
+// for period and epoch.
 func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -100,8 +103,9 @@ func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	t.mu.period = &lossPeriod{report: r, counts: map[string]*lossCount{}}
 }
 
-// pass counts a publish to address, and reports whether the publish may proceed. It returns false, and counts nothing, if the
-// period has ended or the address has not been written to the file yet.
+// pass counts a publish to address, and reports whether the publish may be delivered without being stored. It returns false, and
+// counts nothing, if no period is in progress, or while the write that adds the address to the file is pending. Publishes wait
+// for that write for at most lossFileTimeout.
 func (t *lossTracker) pass(address string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -192,7 +196,7 @@ func (t *lossTracker) unreported() any {
 
 func (t *lossTracker) enqueueLocked(r *pb.ReportLossRequest) {
 	if n := len(t.mu.reports); n >= maxReports {
-		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // merge into the last report, because the first may be in flight
+		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // not into the oldest report, which sendReports may be sending
 	} else {
 		t.mu.reports = append(t.mu.reports, r)
 	}

@@ -35,15 +35,17 @@ type deliveryMemory struct {
 	total    int64
 	users    account.Registry[store.Memory, deliveryAccount]
 	changes  atomic.Uint64 // counts the changes of any user's creditThrottle
-	onChange func()        // onChange is called when changes grows, and when memory is released while wanted is set. It must not block.
-	wanted   atomic.Bool   // a shard waits for memory
+	onChange func()        // called when changes grows, and when memory is released while wanted is set; must not block
+	// wanted is set by mustWait when a shard waits for memory. It is cleared by the release that calls onChange.
+	wanted atomic.Bool
 }
 
 func (h *deliveryMemory) own() int64   { return h.bytes.Load() - h.borrowed.Load() }
 func (h *deliveryMemory) scarce() bool { return h.own() >= h.total/2 }
 func (h *deliveryMemory) full() bool   { return h.own() >= h.total }
 
-// mustWait reports whether the given check finds the memory full. If so, onChange will be called when memory is released.
+// mustWait reports whether the caller must wait for memory. full is the check that applies to the caller: deliveryMemory.full for
+// the node, or deliveryAccount.full for one user. If the caller must wait, onChange will be called when memory is released.
 func (h *deliveryMemory) mustWait(full func() bool) bool {
 	if !full() {
 		return false
@@ -56,7 +58,7 @@ func (h *deliveryMemory) mustWait(full func() bool) bool {
 type deliveryAccount struct {
 	node   *deliveryMemory
 	lender store.Memory // the router's message memory, from which the user borrows; may be nil
-	isUser bool
+	isUser bool         // the account belongs to a logged-in user
 
 	bytes   atomic.Int64
 	records recordAccount
@@ -101,7 +103,8 @@ func (u *linkUsage) free(size int64) {
 	u.freed++
 }
 
-// creditThrottle says why a link gets less credit when a group of links, such as all links of a user, holds too much.
+// creditThrottle says whether a link's credit is reduced, and why. The cause is not the link's own usage, but the total usage of
+// a group of links, such as all links of the link's user.
 type creditThrottle struct {
 	withheld bool // The user exceeds the allowance and cannot borrow, so the link gets no credit.
 	// The link gets one delivery at a time, because its user or its store.UnsettledBound has too many unsettled deliveries.
@@ -258,7 +261,8 @@ func (s *subscription) stuckRounds(round uint64) int {
 	defer s.mu.Unlock()
 	before := s.usage.lastSample
 	s.usage.lastSample = memorySample{}
-	// A link is not at fault if it holds no memory, or waits for memory that other links hold.
+	// The link is not stuck if it holds no memory. Nor is it stuck if its consumer has read all that has arrived of a large
+	// message and is waiting for the next chunk, which cannot be fetched while delivery memory is full.
 	if s.usage.bytes == 0 || slices.ContainsFunc(s.deliveries.tails, (*deliveryTail).starved) {
 		return 0
 	}

@@ -59,7 +59,8 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)
 	case len(o.readable) > 0:
-		// The tail of a large delivery has more bytes to read, or has ended.
+		// The tail of a large delivery has more bytes to read, or has ended, so call the function that notifies the tail's
+		// reader.
 		more := o.readable[0]
 		o.readable = o.readable[1:]
 		s.mu.Unlock()

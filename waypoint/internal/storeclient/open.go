@@ -35,8 +35,9 @@ type attachState struct {
 	answered bool   // Consumer.Attached has been called
 }
 
-// checkRecovery reports whether the link may attach, given the ID of the shard's last recovery. A link must not outlive a
-// recovery, because a recovery returns the shard to an earlier state, in which the link's deliveries may not exist.
+// checkRecovery reports whether the link may attach, given the ID of the shard's last recovery. Before the link's first attach,
+// checkRecovery only records the ID. A different ID at a later attach means that a recovery has returned the shard to an earlier
+// state. The link's deliveries may not exist in that state, so the link must not continue.
 func (a *attachState) checkRecovery(id uint64) bool {
 	if !a.sent {
 		a.recovery = id
@@ -153,8 +154,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
-	// A link that reopenLocked has restarted already has a shard. Such a link cannot move to another shard, because the old
-	// shard's goroutine may still have work for the link.
+	// s.shard is already set if the attach has started over (reopenLocked) because the subscription was deleted meanwhile. Such a
+	// link cannot move to another shard, because the old shard's goroutine may still have work for the link.
 	if s.shard != nil && s.shard.id != r.Shards[0] {
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
@@ -253,9 +254,12 @@ func (s *subscription) join(sh *shard) {
 	s.mu.Lock()
 	ended := s.phase == finished
 	s.mu.Unlock()
-	s.client.applyEarlyLoss(s) // Apply the loss again, because another report may have arrived just before addLink.
+	// Apply the loss again, because meta may have reported more between the first call and addLink.
+	s.client.applyEarlyLoss(s)
 	if ended {
-		sh.removeLink(s) // If the link finished before addLink, its own removal came too early, so remove the link here.
+		// The link may have finished before addLink, when there was nothing to remove from the shard yet. Remove the link now, or
+		// it would stay registered.
+		sh.removeLink(s)
 	} else if sh.stopped.Load() {
 		s.attachTimedOut()
 	}
@@ -271,8 +275,8 @@ func (s *subscription) attachTimedOut() {
 		s.mu.Unlock()
 		return
 	}
-	// Although the consumer is refused, the link must go through a normal detach, because the attach may still reach a leader,
-	// and meta counts the link as attached.
+	// Refuse the consumer, but also go through a normal detach. The attach may still reach a shard leader, and meta has counted
+	// the link as attached since subscription.open.
 	s.settleAll(detaching)
 	s.pending.ended = unavailable()
 	if s.shard.stopped.Load() {

@@ -111,8 +111,11 @@ func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Unknown += s.gaps.loss.PendingNodes
 }
 
-// WatchPattern implements store.Store.
+// WatchPattern implements store.Store. The returned function reports whether the address of a queue or durable subscription
+// overlaps pattern, not counting the subscriptions named in except.
 func (c *Client) WatchPattern(pattern string, except []string) func() bool {
+	// An address does not count if it is not in the table, if its queue is removed or takes messages only from exchanges, if it
+	// has no durable subscription (as when it is stored only for replay), or if its only subscription is in except.
 	ignored := []interest{noInterest, tombstoneInterest, boundInterest, interest(rpc.NoSubscribers)}
 	for _, name := range except {
 		ignored = append(ignored, interest(rpc.SoleSubscriber(name)))
@@ -121,6 +124,8 @@ func (c *Client) WatchPattern(pattern string, except []string) func() bool {
 	var searched uint64 // the address table's epoch at the last search
 	return func() bool {
 		t := c.lease.table.Load()
+		// A search may scan the whole table. So search again only if the table has changed, and the last search found either
+		// nothing or an address that no longer counts.
 		if slices.Contains(ignored, t.interest(found)) && t.epoch != searched {
 			found = t.findOverlap(pattern, ignored)
 			searched = t.epoch

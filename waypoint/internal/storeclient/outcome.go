@@ -68,10 +68,12 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
-		// After an ack-timeout, the link holds messages back from the consumer. d may be one of these, so first return all held
-		// messages to the leader.
+		// The consumer has not received d. Either d is in s.deliveries.waiting, or the link is holding d back because the
+		// consumer let an earlier delivery of the message time out (ackTimeout.heldCopies). To cover the second case, release all
+		// held copies to the leader.
 		s.returnHeldCopies()
-		// The consumer never sees d, so the credit that d used is available for the new delivery.
+		// If d is still waiting, remove it. The consumer never sees d, so the credit that d used is available for the new
+		// delivery.
 		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
 			s.deliveries.waiting = slices.Delete(s.deliveries.waiting, i, i+1)
 			s.credit.received--
@@ -145,8 +147,9 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	d.outcome = &d.outcomeBuf
 	s.leader.unsent = append(s.leader.unsent, d)
 	s.ackTimeout.advance()
-	// Free the payload if the consumer never got it, or if the link is ending. Otherwise leave that to delivery.Release, because
-	// a client can settle a message after reading only the start, while the router still holds the payload.
+	// Release the memory that is charged for the payload if the consumer never got the message, or if the link is ending.
+	// Otherwise leave that to delivery.Release, because a client can settle a message after reading only the start, while the
+	// router still holds the payload.
 	if !d.delivered || s.phase >= deleting {
 		s.free(d.size.Swap(0))
 	}
@@ -196,7 +199,8 @@ func (s *subscription) releaseUndelivered(d *delivery) {
 	s.settle(d, amqp.Released{})
 }
 
-// outcomeLimit returns how many bytes of details an outcome may keep now.
+// outcomeLimit returns the size in bytes to which an outcome's error or annotations are shortened. While s.memory is full, the
+// limit is smallOutcome, so that the outcome needs no further charge.
 func (s *subscription) outcomeLimit() int {
 	if s.memory.full() {
 		return smallOutcome

@@ -41,7 +41,7 @@ type origin uint8
 const (
 	fromMeta   origin = iota // received from meta by this process
 	fromDisk                 // persisted by an earlier process; has neither an epoch nor the shard map
-	fromConfig               // has only the configured policy, so any address may be durable
+	fromConfig               // no usable file: has the configured policy but no addresses, so any address may be durable
 )
 
 // savedTable is the content of tableFile.
@@ -81,7 +81,8 @@ func loadTable(f *stateFile, guard *auth.Guard, log *slog.Logger) (*savedTable, 
 	return nil, nil
 }
 
-// restore fills the router's first table from the file.
+// restore fills t, the table that the router uses until meta sends one, from the file. If there is no usable file, restore only
+// marks t as fromConfig.
 func (l *lease) restore(t *addressTable) {
 	t.origin = fromConfig
 	if s, policy := loadTable(l.file, l.client.cfg.Guard, l.log); s != nil {

@@ -22,7 +22,8 @@ import (
 // 8192 messages and 16 MiB become 128 messages and 256 KiB.
 const pressureDivisor = 64
 
-// refusals describes which publishes a shard currently refuses, so that Admit can reject such publishes locally.
+// refusals describes which publishes a shard currently refuses, so that Admit can reject such publishes at the router, without
+// sending them to the leader.
 type refusals struct {
 	mu        sync.RWMutex
 	all       *amqp.Error  // if set, the error for every publish
@@ -72,8 +73,8 @@ func (x *refusalIndex) update(v *refusedView) {
 	}
 }
 
-// lookUp returns an error if every publish to address is refused. Otherwise lookUp returns the views with a selector, which
-// refuse only matching messages.
+// lookUp returns an error if every publish to address is refused. Otherwise lookUp returns the refusing subscriptions of address
+// that have a selector. These refuse only the messages that match, so the caller must test each message with refusedViews.check.
 func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Error) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -153,7 +154,8 @@ func (s *shard) handleAddressStatus(m *pb.AddressStatus) {
 	})
 }
 
-// handleSelectorStatus adds or removes a refused selector of an address.
+// handleSelectorStatus applies the leader's report that a subscription with a selector has begun to refuse the matching messages
+// or, if m.Refusal is nil, has stopped refusing them.
 func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 	parsed, err := selector.Parse(m.Selector)
 	if err != nil {
@@ -173,8 +175,8 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 // clearViews removes the refusals that are caused by the limits of subscriptions. The caller holds r.mu.
 func (r *refusals) clearViews() { r.addresses, r.selected = refusalIndex{}, refusalIndex{} }
 
-// updateRefusals sets the pressure to p and calls the function change on the refusals. The shard's goroutine notifies the router
-// in its next round (shard.step). The caller holds s.mu.
+// updateRefusals sets the pressure to p, and calls change, with refusals.mu held, to edit the shard's refusals. The shard's
+// goroutine notifies the router in its next round (shard.step). The caller holds s.mu.
 func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 	next := s.refusals.Load()
 	if next == nil {

@@ -35,7 +35,8 @@ type progress struct {
 	outstanding bool        // requests were outstanding at the previous sample
 }
 
-// sample reports whether requests have been outstanding, without a response, since the previous sample.
+// sample reports whether the leader has made no progress: requests were outstanding at the previous call, requests are
+// outstanding now (as the argument says), and no response has arrived in between.
 func (p *progress) sample(outstanding bool) (waiting bool) {
 	waiting = !p.responded.Swap(false) && p.outstanding && outstanding
 	p.outstanding = outstanding
@@ -45,8 +46,8 @@ func (p *progress) sample(outstanding bool) (waiting bool) {
 // shardProgress tracks each kind of request separately, so that progress of one kind does not hide a stall of another.
 type shardProgress struct {
 	publishes, parts, outcomes progress
-	// outcomesSent is set when outcomes are sent, and cleared when all are committed. While the flag is clear, shard.waiting need
-	// not scan the links for uncommitted outcomes.
+	// outcomesSent is set when a link sends outcomes, and shard.waiting clears the flag when it finds no uncommitted outcome.
+	// While the flag is clear, shard.waiting need not scan the links.
 	outcomesSent atomic.Bool
 }
 

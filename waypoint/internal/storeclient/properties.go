@@ -67,7 +67,7 @@ type linkOptions struct {
 	start  string // the requested start position as the text of a model.Start, or empty
 	limits model.Limits
 
-	forwarder         uint64 // the value of PropertyForward; 0 unless the link belongs to a forwarding rule
+	forwarder         uint64 // the value of PropertyForward (see wire.PropForward); 0 unless a forwarding rule's link
 	refuseLowerLimits bool   // PropertyLowerLimits is "refuse"
 }
 
@@ -206,8 +206,8 @@ func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
 	case requested == "":
 		return nil
 	case r.Created, r.Gen == 1 && r.Start == requested:
-		// The second condition covers a retry: this is the subscription's first link (generation 1), but an earlier request,
-		// which timed out, has already created the subscription at the requested start.
+		// The subscription starts where the link asked. r.Created is false after a retry, if the attempt that timed out had
+		// already created the subscription. So also accept the subscription's first link (generation 1) if the starts match.
 		return map[amqp.Symbol]any{PropertyStart: requested}
 	}
 	return map[amqp.Symbol]any{PropertyStartIgnored: "the subscription exists, having started at " + cmp.Or(r.Start, "latest") +
@@ -312,8 +312,11 @@ type subscriptionState struct {
 	Standby         bool
 	StartAdjusted   bool
 	Shared          bool
-	Address         string       // the subscription's current address if an operator has edited it; otherwise empty
-	StoredAddresses string       // covers the addresses from before an edit, as long as their messages may still be delivered
+	// Address is the subscription's current address if an operator has edited the address or the selector, and otherwise empty.
+	Address string
+	// StoredAddresses lists the current and earlier addresses while messages from before an edit may still be delivered, and is
+	// otherwise empty. The link needs the receive permission for these addresses too.
+	StoredAddresses string
 	Notice          *model.Stamp // the state to report to a forwarding rule; nil for any other link
 }
 

@@ -81,8 +81,8 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
-	// Bound the pending calls. To leave room for other users, a user who has more than half of maxQueueCalls may not take the
-	// last tenth.
+	// Refuse the request if maxQueueCalls calls are pending. To leave room for other users, a user who already has more than half
+	// of that number is refused earlier, when only the last tenth is left.
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
@@ -169,7 +169,8 @@ func (c *Client) awaitQueueInTable(address string) {
 	}
 }
 
-// admitMissingQueue requests a queue that is not in the address table, and makes the publish wait for it.
+// admitMissingQueue handles a publish to a queue that is not in the address table. It asks meta to open the queue, and tells the
+// publisher to wait meanwhile. The publish is rejected if the request has recently failed, or if too many calls are pending.
 func (c *Client) admitMissingQueue(request store.QueueRequest) store.Admission {
 	if call := c.openQueue(request, true); call.completed() && call.err != nil {
 		return store.Admission{Kind: store.Reject, Err: call.err}
@@ -177,7 +178,7 @@ func (c *Client) admitMissingQueue(request store.QueueRequest) store.Admission {
 	return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.createTimeout()}
 }
 
-// createTimeout is how long a client waits for a queue to be created.
+// createTimeout returns how long a publish or an attach waits for a queue to be created.
 func (c *Client) createTimeout() time.Duration {
 	if c.lease.currentMode() == partitioned {
 		return c.cfg.LeaderTimeout
@@ -204,7 +205,8 @@ func (c *Client) AdmitQueue(request store.QueueRequest) store.Admission {
 	return c.admitMissingQueue(request)
 }
 
-// ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
+// ResolveQueue implements store.Store. Without AutoCreate there is nothing to ask meta, because the address table already lists
+// every queue. ResolveQueue then returns false, and does not call done.
 func (c *Client) ResolveQueue(request store.QueueRequest, done func(bool, *amqp.Error)) bool {
 	if request.AutoCreate {
 		c.createQueue(request, func(err *amqp.Error) { done(err == nil, err) })
@@ -216,8 +218,8 @@ func (c *Client) ResolveQueue(request store.QueueRequest, done func(bool, *amqp.
 // called with a nil error, every router with a lease stores publishes to the address.
 func (c *Client) createQueue(request store.QueueRequest, done func(*amqp.Error)) {
 	if c.queues.awaiting.count(request.User) >= maxQueueCalls {
-		// The waiting jobs need a bound of their own. The limit on a user's links does not bound them, because a job keeps
-		// waiting after its link has detached.
+		// Each createQueue adds a job to queues.awaiting, which waits for meta's response. The limit on a user's links does not
+		// bound these jobs, because a job keeps waiting after its link has detached. So they need a bound of their own.
 		go done(errTooManyQueueCalls)
 		return
 	}
@@ -264,7 +266,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 			"use `posthouse subscription seek`, or read its history without the source capability queue")
 	}
 	request := store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}
-	// A cached response may name a removed queue. The shard then ends the link, and reopenLocked starts over.
+	// Try a cached response first. If the queue has been removed since, the shard's leader refuses the attach, and the link is
+	// opened again with a new response (reopenLocked).
 	call := s.client.openQueue(request, false)
 	if call.completed() && call.err == nil && !s.mayReuse(call.response) {
 		call = s.client.openQueue(request, true)
@@ -287,8 +290,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return err
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
-	// A cached response may have an outdated count of the messages that bypassed the queue during partitions. s.join applies the
-	// later updates of that count.
+	// Loss counts the messages that routers without a lease did not store for the queue. In a cached response the count may be
+	// outdated, but s.join applies the latest update that meta has sent (applyEarlyLoss).
 	s.gaps.loss = rpc.PartitionLossFromProto(call.response.Loss)
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
@@ -296,8 +299,9 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	return nil
 }
 
-// mayReuse reports whether a new link may use a cached response. The queue must be neither bound (see openBoundLink) nor
-// exclusive, and must still be in the same shard. If the queue has since been removed, the shard will say so.
+// mayReuse reports whether a new link may use a cached response. The queue must be neither bound to exchanges (see openBoundLink)
+// nor exclusive to one connection (see checkClaim), and must still be in the same shard. mayReuse does not check that the queue
+// still exists, because the shard's leader refuses an attach to a removed queue.
 func (s *subscription) mayReuse(cached *pb.OpenQueueResponse) bool {
 	t := s.client.lease.table.Load()
 	address := s.req.Source.Address
@@ -352,8 +356,9 @@ func (s *subscription) openBoundLink(ctx context.Context, name string) error {
 // maxReopens bounds how often one link is reopened.
 const maxReopens = 3
 
-// reopenLocked prepares to open a queue or subscription again, because it was deleted or considered unused before the link
-// reached the shard. The result is false if the link cannot be reopened.
+// reopenLocked is called when the shard's leader refuses an attach because the queue or subscription was deleted, or was about to
+// be removed as unused, after meta had opened it. reopenLocked returns the link to the phase opening, so that the caller can ask
+// meta again. The result is false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
 	// Only a link that still waits for the shard's attach response (phase joining) can start over without the consumer noticing.
 	// In any later phase, the consumer's attach is already being answered.

@@ -82,7 +82,8 @@ func (s *shard) Received(session *rpc.Session, list []rpc.Message) {
 	s.wakeUp()
 }
 
-// Closed forgets the session. The dialer then finds the next leader.
+// Closed records that the session has ended, unless a newer session has already replaced it. The dialer then finds the next
+// leader.
 func (s *shard) Closed(session *rpc.Session, err error) {
 	s.mu.Lock()
 	if s.session == session {
@@ -110,8 +111,9 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
-		// Charge the user's memory in handleDeliver before counting the delivery in s.window. In the opposite order, shard.step
-		// could extend the window before noticing that the user is out of memory and must lose all credit; see deliveryMemory.
+		// The order matters: handleDeliver charges the delivery to the user's memory, and only then is the delivery counted in
+		// s.window. In the opposite order, shard.step could see the new count and let the leader send more (extend the window),
+		// before noticing that the user is out of memory and that the user's links must lose their credit; see deliveryMemory.
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
 		// Count the delivery even if its link is gone, because the leader has counted the delivery against the window too.
@@ -155,7 +157,8 @@ func (s *shard) withLink(sub, gen uint64, f func(*subscription)) {
 	}
 }
 
-// handleStreamExpired resets the publish stream and closes the session.
+// handleStreamExpired handles the leader's notice that the shard has expired this router's publish stream. The results of the
+// unanswered publishes are then unknown. handleStreamExpired resets the stream and closes the session.
 func (s *shard) handleStreamExpired(session *rpc.Session) {
 	s.mu.Lock()
 	stream := s.stream.id

@@ -11,7 +11,8 @@ const (
 	// recordBytes estimates the size of a record: the state that this client and the leader keep for one delivery until its
 	// outcome is committed.
 	recordBytes = 512
-	// recordsPerCharge is the unit in which records are charged, so that most deliveries take no lock.
+	// recordsPerCharge is the granularity of the charge. recordAccount.add takes the lock and updates the charge only when the
+	// number of records crosses a multiple of this value, so most deliveries take no lock.
 	recordsPerCharge = 64
 )
 
@@ -71,7 +72,8 @@ func (a *recordAccount) balance(recheck bool) {
 	}
 }
 
-// countRecords updates the user's charge to match the link's current records. The caller holds s.mu.
+// countRecords updates the user's recordAccount, and the link's store.UnsettledBound, to match the number of records that the
+// link has now. The caller holds s.mu.
 func (s *subscription) countRecords() {
 	records := s.deliveries.records()
 	s.memory.records.add(int64(records - s.usage.records))
@@ -82,8 +84,9 @@ func (s *subscription) countRecords() {
 	s.deliveries.parked.charge(&s.memory.records)
 }
 
-// recordsFreed updates the user's charge after records were removed. If the link is limited to one delivery at a time, and that
-// delivery is now finished, recordsFreed also gives the leader credit for the next delivery.
+// recordsFreed updates the user's charge after records were removed. A link is limited to one delivery at a time while it is
+// short of records, or on probation after an ack-timeout. If such a link's delivery is now finished, recordsFreed also gives the
+// leader credit for the next delivery. The deliveries in heldCopies do not count, because the consumer never sees them.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
 	oneAtATime := s.creditThrottle.shortOfRecords || s.ackTimeout.probation

@@ -19,8 +19,8 @@ const maxOutcomeItems = 1000
 type leaderSession struct {
 	session *rpc.Session // the session with the shard's leader in which the link has attached, or nil
 
-	used       uint64 // the credit that the leader has used
-	allowed    uint64 // the last credit limit sent to the leader
+	used       uint64 // the credit that the leader has used since the link attached in this session
+	allowed    uint64 // the last credit limit sent to the leader; cumulative, like used
 	announced  uint64 // the credit withheld for lack of memory (consumerCredit.deferred), as last reported to the leader
 	draining   bool   // the last drain flag sent to the leader
 	detachSent bool
@@ -40,7 +40,8 @@ func (l *leaderSession) restart(session *rpc.Session) {
 // unusedCredit returns how many more deliveries the leader may send. l.allowed may have been lowered below l.used.
 func (l *leaderSession) unusedCredit() uint64 { return l.allowed - min(l.used, l.allowed) }
 
-// updateCredit records the leader's new credit, and reports whether the credit has changed and must be sent.
+// updateCredit records the values for the next pb.Credit message. It reports whether they differ from the values that were last
+// sent to the leader, in which case the caller must send the message.
 func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasChanged bool) {
 	hasChanged = limit != l.allowed || deferred != l.announced || drain != l.draining
 	l.allowed = limit
@@ -76,9 +77,9 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		s.returnHeldCopies()
 	}
 	if s.ackTimeout.probation && s.isThrottled() && s.leader.unusedCredit() > 0 {
-		// After an ack-timeout the link is on probation, and may hold only one delivery at a time, so withdraw the leader's
-		// unused credit. The withdrawal must precede the outcomes, or the leader would use the credit to redeliver the same
-		// messages immediately.
+		// After an ack-timeout the link is on probation, and may hold only one delivery at a time. The link can take no delivery
+		// now, so withdraw the leader's unused credit. The withdrawal must precede the outcomes, or the leader would use the
+		// credit to immediately redeliver the messages that the outcomes give back.
 		s.leader.allowed = s.leader.used
 		s.leader.draining = false
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.leader.allowed, Deferred: s.leader.announced})
@@ -107,7 +108,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 }
 
 // attachTo attaches the link in a new session, and reports the link's unacknowledged deliveries and credit to the leader. It
-// requeues the uncommitted outcomes, which may have been lost with the previous session.
+// also puts the uncommitted outcomes back into s.leader.unsent, because they may have been lost with the previous session.
 func (s *subscription) attachTo(session *rpc.Session) {
 	s.leader.restart(session)
 	s.attach.sent = true
@@ -156,7 +157,8 @@ func (s *subscription) attachTo(session *rpc.Session) {
 func (s *subscription) sendOutcomes(session *rpc.Session) {
 	for unsent := s.leader.unsent; len(unsent) > 0; {
 		n := min(len(unsent), maxOutcomeItems)
-		// All links of the shard reuse this message, since only the shard's goroutine sends.
+		// To save allocations, all links of the shard reuse one Outcome message. That is safe because only the shard's goroutine
+		// sends outcomes.
 		m := &s.shard.outcome
 		m.Sub = s.link.sub
 		m.Gen = s.link.gen

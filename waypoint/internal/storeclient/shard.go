@@ -40,17 +40,17 @@ type shard struct {
 	full              atomic.Bool
 	disconnected      atomic.Bool                       // session is nil
 	leaderless        atomic.Bool                       // disconnected for at least Config.LeaderTimeout
-	stopped           atomic.Bool                       // disconnected, and rpc.ShardWatch reports that the shard stays without a leader
-	refusals          atomic.Pointer[refusals]          // nil if nothing is refused
+	stopped           atomic.Bool                       // disconnected, and a stopped shard according to rpc.ShardWatch
+	refusals          atomic.Pointer[refusals]          // the publishes that the shard refuses; nil if there are none
 	blockedPublishers atomic.Pointer[blockedPublishers] // the publishers that must wait; nil if there are none
 
 	mu               sync.Mutex
 	closed           bool
 	session          *rpc.Session // nil while disconnected
-	recovery         uint64       // the ID of the shard's last recovery, as the leader reported it when the session opened
+	recovery         uint64       // the ID of the shard's last recovery, from the leader; see attachState.checkRecovery
 	disconnectedAt   time.Time    // when the last session ended
 	stream           publishStream
-	links            map[uint64][]*subscription // by subscription ID; the links of one subscription differ in their generation number
+	links            map[uint64][]*subscription // by subscription ID; the links of one subscription differ in generation
 	dirty            []*subscription            // links with messages for the leader
 	reattaching      bool                       // the session is new, so the next step must send ReattachDone after the attaches
 	ready            []*subscription            // links with callbacks for their consumer
@@ -72,7 +72,7 @@ type shard struct {
 	outcome          rpc.Outcome
 	spare            []completion
 	reportedPressure rpc.Pressure
-	memoryChanges    uint64 // deliveryMemory.changes at the last step
+	memoryChanges    uint64 // the value of deliveryMemory.changes that markThrottleChanges last saw
 }
 
 // linkID identifies a link as one generation of a subscription.
@@ -94,7 +94,8 @@ type windowCounter struct {
 	limit    uint64
 }
 
-// isDue reports whether a window of the given size should be extended, because a quarter is used or the window was never opened.
+// isDue reports whether a window of the given size should be extended: either the window was never opened, or at least a quarter
+// of size has been received since the last extension.
 func (c *windowCounter) isDue(size uint64) bool {
 	return c.limit == 0 || c.received+size-c.limit >= size/4
 }
@@ -154,7 +155,8 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if session == nil && cfg.Hub.Shards().Stopped(s.id) {
 		s.stop(now)
 	}
-	// Most steps have no large publishes, and skip the work for them.
+	// large is set if there are uploads of large messages to continue or to clean up. Most steps have none, and skip
+	// expireUploads and pumpUploads.
 	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
 	var due time.Time
 	var window *pb.DeliveryWindow
@@ -213,13 +215,14 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 			sub.send(session, recovery)
 		}
 		if window != nil {
-			// The extension must follow the credit updates above. Otherwise the leader could spend the new window on links whose
-			// credit is being withdrawn; see deliveryMemory.
+			// Send the window extension after the links' credit updates, which sub.send has just sent. A user who is short of
+			// delivery memory has its links' credit withdrawn (see deliveryMemory). If the extension came first, the leader could
+			// spend the new window on those links.
 			session.Send(window)
 		}
 		if reattaching {
-			// ReattachDone must follow all attaches. On receiving it, the leader gives any message that no attach has listed to
-			// other consumers.
+			// ReattachDone must follow all attaches, because each attach lists the deliveries that its link still holds. On
+			// receiving ReattachDone, the leader gives any message that no attach has listed to other consumers.
 			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
@@ -279,7 +282,8 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 			return false
 		}
 		if s.items[0].Transaction {
-			// Checking the first item is enough, because an item that needs fragments is alone in its batch.
+			// A transaction's part may be too large for one packet, and sendFragments then sends the start of the part ahead of
+			// the batch. Such a part is alone in its batch, so checking the first item is enough.
 			sendFragments(session, &s.items[0])
 		}
 		session.Send(&rpc.PublishBatch{Items: s.items})
@@ -318,11 +322,12 @@ func (s *shard) checkLeaderless(now time.Time) {
 		s.leaderless.Store(true)
 		s.stream.requeueAllDeferred()
 		s.admissionChanged = true
-		s.dirty = s.linkList() // so that the step ends the drains that links are waiting for
+		s.dirty = s.linkList() // so that shard.step calls abandonDrain for every link
 	}
 }
 
-// checkCapacity unblocks publishers once a quarter of the stream is free.
+// checkCapacity unblocks the publishers that checkFull has blocked, once the stream is down to three quarters of both bounds
+// (messages and bytes).
 func (s *shard) checkCapacity() {
 	messages, bytes := s.bounds()
 	if s.full.Load() && s.stream.len() <= messages*3/4 && s.stream.bytes <= bytes*3/4 {

@@ -22,8 +22,8 @@ func (s *subscription) identity() *pb.Identity {
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
 	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
-		// Use the link name as it is, because PropertySubscription supplies the name, or the subscription is neither shared nor
-		// global.
+		// The JMS mapping does not apply, so do not cut the link name at "|". Either the link names its subscription with the
+		// property posthouse:subscription (i.Name), or the subscription is neither shared nor global.
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -44,9 +44,9 @@ func (s *subscription) isShared() bool { return s.req.Shared || s.state.Shared }
 // removesShared reports whether the detach e should remove the link's shared subscription, provided that no other link is left.
 func (s *subscription) removesShared(e store.DetachInfo) bool {
 	if s.req.Volatile {
-		// A volatile subscription is removed, unless the link was detached abnormally, for example with an error. Such a link may
-		// belong to an edge router, whose client is about to attach again through another router, and still needs the
-		// subscription.
+		// Remove a volatile subscription, unless the link alone was detached abnormally, for example with an error. Such a link
+		// may belong to an edge router, whose client is about to attach again through another router, and still needs the
+		// subscription. If the link ended with its session or connection, the subscription is removed even after an abnormal end.
 		return !e.Abnormal || e.Event != store.LinkDetach
 	}
 	return s.unsubscribes(e)
@@ -61,8 +61,9 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(sub, 0)
 			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
-				// Ignore the error. Meta eventually removes a volatile subscription anyway, and a subscription that is still in
-				// use is an error only if the link set posthouse:on-close.
+				// Report success to the client in two cases. If the subscription is volatile, meta eventually removes it anyway.
+				// If other links still use the subscription (resource-locked), that is an error only for a link that has
+				// explicitly requested the removal with posthouse:on-close.
 				err = nil
 			}
 			done(err)

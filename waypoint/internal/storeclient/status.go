@@ -95,8 +95,7 @@ func (s *subscription) isDetaching() bool {
 	return s.phase == deleting || s.phase == detaching
 }
 
-// linksOf returns the links of subscription id whose generation (the number that distinguishes a subscription's links) is at most
-// gen.
+// linksOf returns this router's links to the subscription with the given id, omitting those whose generation is above gen.
 func (s *shard) linksOf(id, gen uint64) []*subscription {
 	s.mu.Lock()
 	defer s.mu.Unlock()

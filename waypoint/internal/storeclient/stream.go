@@ -33,8 +33,8 @@ type publishStream struct {
 	last  uint64 // the highest sequence number assigned
 
 	queue    queue.FIFO[entry]
-	numbered int
-	canceled int
+	numbered int // how many entries at the front of queue have a number, including the canceled entries
+	canceled int // how many entries at the front of queue have timed out
 	sent     int // how many numbered entries have been sent to the current leader
 	bytes    int64
 
@@ -64,10 +64,12 @@ type entry struct {
 	client         selector.ClientHash
 	user           string
 	deferralBuffer *deferralBuffer // the buffer that the entry came from, or nil
-	resumes        bool            // the publisher's first entry after a deferral
+	resumes        bool            // the first entry resent after a deferral; tells the leader to end the deferral
 	// The publish has moved to a deferral buffer, and this entry is only a placeholder that keeps the number.
-	moved     bool
-	waits     bool   // do not reject the publish early when an outage begins
+	moved bool
+	// waits is set if the publisher has asked to wait during an outage (store.Publish.Wait). While there is no leader, the unsent
+	// entry then waits for at least publishTimeout before it is rejected; see unsentTimeout.
+	waits     bool
 	toQueue   bool   // the address must be a queue
 	noLease   bool   // the router had no lease, so it may have chosen the wrong shard
 	targetSub uint64 // if not 0, only this subscription gets the message
@@ -172,7 +174,7 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 		ps.uploadsChanged = true
 	}
 	ps.queue.Advance()
-	// All three counters count from the front of the queue.
+	// numbered, canceled and sent each count entries from the front of the queue, so none may include the popped entry any more.
 	ps.numbered--
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
@@ -192,7 +194,8 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 		ps.id = w.Stream
 		ps.last = w.LastSeq
 		if w.LastSeq > 0 && len(w.Refused) > 0 {
-			// No entry waits for these refusals, so let the shard discard them.
+			// The Welcome lists refusals, but after the reset no numbered entry waits for a result. Acknowledge the refusals, so
+			// that the shard can forget them.
 			ps.ackRefusals = w.LastSeq
 		}
 		return nil
@@ -235,9 +238,10 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 		return
 	}
 	if model.Reason(r.Reason) == model.ReasonDeferred {
-		// The publisher must wait and resend, so the publish has no result yet. The first deferral moves all of the publisher's
-		// entries to a deferral buffer, and leaves placeholders without receipts in the queue. Later deferrals only pop those
-		// placeholders.
+		// The leader has deferred the publisher, so the publish has no result yet, and the stream will resend it later. At the
+		// first such refusal, deferPublisher moves all of the publisher's entries to a deferral buffer, and leaves placeholders
+		// without receipts in the queue. The leader also refuses the publisher's later entries that were already sent, and those
+		// refusals only pop the placeholders.
 		if e := ps.at(0); !e.moved {
 			ps.deferPublisher(e.publisher(), time.Duration(r.RetryAfterMs)*time.Millisecond)
 		}
@@ -362,7 +366,8 @@ func (ps *publishStream) expireUnanswered(before time.Time) {
 	}
 }
 
-// nextDeadline returns when the oldest sent or the oldest unsent entry times out.
+// nextDeadline returns the earlier of two timeouts: that of the oldest numbered entry that is not canceled, and that of the
+// oldest entry that was never sent. ok is false if neither entry exists.
 func (ps *publishStream) nextDeadline(leaderTimeout time.Duration) (at time.Time, ok bool) {
 	if ps.canceled < ps.numbered {
 		at, ok = ps.at(ps.canceled).since.Add(publishTimeout), true

@@ -37,7 +37,9 @@ type subscription struct {
 	shard   *shard
 	link    linkID
 	info    store.SubscriptionInfo
-	expires bool // The subscription can expire, so meta must also learn when the link's AMQP session and connection end.
+	// expires is set if the subscription's expiry policy is not "never". The end of the link's AMQP session or connection may
+	// then start the expiry timeout, so ParentEnded reports these events to meta.
+	expires bool
 
 	marks shardMarks // guarded by shard.mu
 
@@ -51,8 +53,8 @@ type subscription struct {
 	credit consumerCredit
 	leader leaderSession
 	usage  linkUsage
-	// creditThrottle is the snapshot that subscription.send last took. Only the shard's goroutine writes the field, so that
-	// goroutine may read it without mu.
+	// creditThrottle records the memory shortages that reduce this link's credit, as of the last subscription.send. Only the
+	// shard's goroutine writes the field, so that goroutine may read it without mu.
 	creditThrottle creditThrottle
 
 	deliveries linkDeliveries
@@ -63,7 +65,7 @@ type subscription struct {
 	pending notifications
 }
 
-// phase is the lifecycle stage of a link. It only advances, except in reopenLocked.
+// phase is the lifecycle stage of a link. It only advances, except that reopenLocked takes a link from joining back to opening.
 type phase uint8
 
 const (
@@ -121,7 +123,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	// before the link withdrew the leader's credit.
 	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
-		// The consumer must not get the message, but the leader needs an outcome to take it back.
+		// The link is ending, or an ack-timeout restricts its deliveries, so the consumer must not get the message. Release the
+		// delivery, because the leader needs an outcome to take the message back.
 		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
 		return
@@ -244,8 +247,8 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 		delete(s.deliveries.unacked, i.Seq)
 		d.releaseOutcome()
 		if undeliverable(d) && s.phase < deleting {
-			// The consumer has declared the message undeliverable-here. Remember that beyond the delivery, because a new leader
-			// must also learn not to send the message to this link.
+			// The consumer has declared the message undeliverable-here. The delivery is now forgotten, so keep its seq in parked,
+			// because a new leader must also learn not to send the message to this link.
 			s.deliveries.parked.add(d.seq)
 		}
 		// d may have carried a report of partition loss: messages that a router without a lease did not store for this

@@ -36,9 +36,9 @@ type addressTable struct {
 // interest is the reason why the table lists an address, for example because the address has a queue. The values are persisted,
 // and so must not change.
 //
-// A value above boundInterest is an rpc.Subscribers value. Like subscriptionInterest, it means that the address's messages are
-// stored. In addition, it either identifies the address's only durable subscription, or says that there is none, as when the
-// messages are stored only for replay.
+// Besides the constants below, an interest can hold an rpc.Subscribers value, which is greater than boundInterest. Like
+// subscriptionInterest, such a value means that the address's messages are stored. The value is either a hash of the name of the
+// address's only durable subscription, or rpc.NoSubscribers, as when the messages are stored only for replay.
 type interest uint32
 
 const (
@@ -223,14 +223,15 @@ type tableUpdate struct {
 	add         []string
 	subscribers []uint32
 	queues      []string
-	bound       []string // the bound queues, which are also listed in queues
+	bound       []string // the queues that are fed by exchanges (boundInterest); these are also listed in queues
 	tombstones  []string
 	del         []string
 	policy      []byte
 	slots       []uint32
 }
 
-// added returns the interest of c.add[i].
+// added returns the interest of the address c.add[i]. That is the rpc.Subscribers value in c.subscribers[i], or the plain
+// subscriptionInterest if the address has several subscriptions or the update has no such value for it.
 func (c *tableUpdate) added(i int) interest {
 	if i >= len(c.subscribers) || rpc.Subscribers(c.subscribers[i]) == rpc.SeveralSubscribers {
 		return subscriptionInterest

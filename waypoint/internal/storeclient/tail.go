@@ -23,8 +23,8 @@ type deliveryTail struct {
 	onReadable    func()
 }
 
-// starved reports whether the consumer has read every byte that has arrived and waits for more, while no fetch is outstanding. In
-// that state the tail waits for memory that other links hold.
+// starved reports whether the consumer has read every byte that has arrived and waits for more, while no fetch is outstanding. A
+// tail stays in that state while fetchTails lacks the delivery memory to request the next chunk.
 func (f *deliveryTail) starved() bool {
 	return !f.closed && f.readerWaiting && f.requested == f.received && f.read == f.received && f.received < f.size
 }
@@ -187,7 +187,8 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 		default:
 			f.chunks = append(f.chunks, m.Payload)
 			f.received += n
-			// The user was charged when the chunk was requested, so only the link's usage changes now.
+			// fetchTails charged the chunk to the user's delivery memory (s.memory) when it sent the request. The link's own
+			// count, s.usage, includes only bytes that have arrived, so add the chunk there now.
 			s.usage.bytes += int64(n)
 			f.wakeReader()
 			s.shard.markDirty(s)
@@ -203,7 +204,8 @@ func (s *shard) awaitMemory(sub *subscription) {
 	s.starved[sub] = struct{}{}
 }
 
-// wakeStarved reschedules the links that awaitMemory registered, if there is memory. The caller holds s.mu.
+// wakeStarved reschedules each link that awaitMemory registered, once the node and the link's user have delivery memory again.
+// The caller holds s.mu.
 func (s *shard) wakeStarved() {
 	for sub := range s.starved {
 		if s.client.memory.mustWait(sub.memory.full) {

@@ -36,9 +36,9 @@ const (
 	// maxRejectionBytes bounds the total size of the errors in a transaction's rejected outcomes. Each error is shortened to an
 	// equal share.
 	maxRejectionBytes = 256 << 10
-	// minRejectionShare is the smallest share, which still holds an error condition and a line of text. With very many
-	// rejections, these shares add up to more than maxRejectionBytes. The errors that no longer fit, after about 1,400 long ones,
-	// are omitted.
+	// minRejectionShare is the fewest bytes that an error is shortened to, which is enough for the error condition and a line of
+	// text. With very many rejections, errors of this size would together exceed maxRejectionBytes. Once that total is reached,
+	// after about 1,400 long errors, the remaining rejections are sent without their errors.
 	minRejectionShare = 256
 )
 
@@ -216,7 +216,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)
 		}
-		// x accepts the delivery unless it is changed here.
+		// transactionOutcome has returned an acceptance. If the consumer rejected the delivery, turn x into a rejection.
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
 			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {
@@ -338,7 +338,8 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 	return result
 }
 
-// send appends the part to its shard's publish stream. id is nil if the transaction has no other part.
+// send appends the part to its shard's publish stream, and reports the result to receipt. id is nil if the transaction has no
+// other part. participants is set only for the decider's part, and lists the shards that have prepared their parts.
 func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, receipt partReceipt) {
 	payload, err := proto.Marshal(&pb.TransactionPart{
 		Id: id, Participants: participants, Publishes: rpc.EncodePublishes(p.publishes), Outcomes: p.outcomes,
@@ -369,8 +370,8 @@ func (s *shard) awaitStream() uint64 {
 	}
 }
 
-// sendFragments handles a part that is too large for one packet. It sends the start of the payload as fragments, and leaves only
-// the remainder in item.
+// sendFragments handles an item whose payload, an encoded transaction part, is too large for one packet. It sends the start of
+// the payload as fragments, and leaves only the remainder in item, which the caller must send next.
 func sendFragments(session *rpc.Session, item *rpc.PublishItem) {
 	for ; len(item.Payload) > rpc.MaxInlineBytes; item.Payload = item.Payload[rpc.MaxPartBytes:] {
 		session.Send(&pb.TransactionFragment{Data: item.Payload[:rpc.MaxPartBytes]})

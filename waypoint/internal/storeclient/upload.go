@@ -39,9 +39,9 @@ type upload struct {
 	sent      int           // how many of those parts have been sent to the current leader
 	committed uint64        // bytes committed, which is the offset of parts[0]
 	size      uint64        // bytes read
-	idle      bool          // waiting for the tail's OnReadable callback
+	idle      bool          // the tail has no bytes to read until its OnReadable callback clears this flag
 	eof       bool          // the tail has been read to its end
-	ended     bool
+	ended     bool          // removeUpload was called, because the upload has finished or failed
 	// lastProgress is when the wait for the leader began: at the last commit of a part, or when a part was sent while no other
 	// part was outstanding.
 	lastProgress time.Time
@@ -125,7 +125,8 @@ func (s *shard) activeUploads() (live []uint64) {
 		}
 	}
 	for _, u := range s.uploaded {
-		// Skip an upload of an expired stream. Upload IDs restart with each stream, so its ID could name another upload.
+		// s.uploaded holds the finished uploads of transactions. Skip an upload that belongs to an earlier, expired publish
+		// stream: upload IDs restart with each stream, so its ID could now name another upload.
 		if u.stream == s.stream.id {
 			live = append(live, u.upload)
 		}
@@ -245,8 +246,9 @@ func (p *uploadPart) free(budget *uploadBudget) {
 func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	if n := len(u.parts); n > 0 {
 		p := u.parts[n-1]
-		// A partly filled part is sent only if no earlier part is outstanding, and otherwise keeps filling. While memory is
-		// scarce, even a part below minPartBytes is sent, because the commit frees its buffer.
+		// Close the last part if it is full or the tail has ended. Otherwise close it early (flush) only if no earlier part is
+		// waiting for its commit, and the part has at least minPartBytes. While memory is scarce, a smaller part is flushed too,
+		// because the commit frees its buffer.
 		flush := n == 1 && (p.n >= minPartBytes || s.client.uploadBudget.scarce())
 		p.closed = p.closed || p.n == len(p.b) || u.eof || flush
 	}
@@ -350,7 +352,7 @@ func (s *shard) resumeUploads() {
 		case u.stream == 0 || u.stream == s.stream.id:
 			// The upload has not started, or its committed parts are still valid.
 		case u.committed == 0:
-			// The stream has expired, but no part has been freed, so start again under a new ID.
+			// The stream has expired, but all bytes read so far are still in u.parts, so start again. sendParts assigns a new ID.
 			u.stream = 0
 			u.upload = 0
 		default:

@@ -59,8 +59,12 @@ type Copy struct {
 	Returns  uint16 // how often a client has given the copy back
 	Failures uint16 // how many of those returns were failures, which raise the delivery-count
 	Paced    bool   // the copy holds its publisher's credit; see delivery.Delivery.AddWaiter
-	Expires  bool   // the copy blocks its publisher, so it is dropped after Window.Timeout
-	Copied   bool   // in a temporary queue: consumers at other routers also got a copy
+	// Expires makes Sweep drop the copy once it has waited for Window.Timeout. The owner sets Expires if the publisher waits for
+	// the copy, for example because the message gets its outcome from the receiver.
+	Expires bool
+	// Copied is used by a temporary queue. It means that consumers at other routers got their own copies when the message
+	// arrived, so the queue must not forward this copy to them later.
+	Copied bool
 
 	Messages uint8 // messages still to be sent; 1 unless the copy is a bundle
 	Sent     uint8 // messages of a bundle that have been sent
@@ -218,9 +222,9 @@ func (q *Buffer) ReplaceFirst(left Copy) {
 	q.stalled = time.Now()
 }
 
-// UnpaceOldest turns the oldest paced copy into a counted copy, which frees its publisher's credit. The copy must fit into
-// 1/divisor of the window. The owner calls UnpaceOldest for each copy that a client consumes, so that publishers keep moving
-// while the client works through its prefetch.
+// UnpaceOldest turns the oldest paced copy into a counted copy, which frees its publisher's credit. UnpaceOldest does nothing
+// unless the copy fits into 1/divisor of the window (see Fits). The owner calls UnpaceOldest for each copy that a client
+// consumes, so that publishers keep moving while the client works through its prefetch.
 func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
 		return
@@ -238,12 +242,14 @@ func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 // Rules says how Sweep treats the copies.
 type Rules struct {
 	UnpaceUpTo uint64 // stop pacing the copies up to this Seq
-	// The receiver is not active. While memory is short, its copies expire after Window.Timeout even without Copy.Expires.
+	// Idle says that the receiver is not active. While memory is short, the receiver's copies then expire after Window.Timeout
+	// even without Copy.Expires.
 	Idle bool
 }
 
-// NeedsSweep reports whether the owner must call Sweep before Add. Only a sweep notices that a copy's pacing has ended. Without
-// these extra sweeps, such copies could grow far beyond the window between two periodic sweeps.
+// NeedsSweep reports whether the paced copies have grown so much since the last Sweep that the owner must sweep before Add. A
+// copy whose pacing has ended, for example because another subscriber took the message, stays outside the window until a sweep
+// notices. With periodic sweeps alone, such copies could grow far beyond the window.
 func (q *Buffer) NeedsSweep() bool {
 	return q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes
 }

@@ -50,8 +50,10 @@ type Envelope struct {
 	User    UserID
 	// Conn identifies the publisher's connection to this router, so that a no-local subscriber can skip the messages of its own
 	// connection. Conn is 0 for a copy from another router.
-	Conn      uint64
-	Publisher uint32 // distinguishes the clients of one user; need not be unique
+	Conn uint64
+	// Publisher distinguishes the clients of one user, and need not be unique. Links between routers keep copies in order if they
+	// have the same Address, User, Publisher and Priority.
+	Publisher uint32
 	Priority  endpoint.Priority
 	CallPart  CallPart
 	BundleLen uint8 // the number of messages in a bundle (bundle.go); 0 for a single message
@@ -126,8 +128,8 @@ type Balancer interface {
 type source struct {
 	origin Origin               // nil if nothing is left to report
 	ref    endpoint.DeliveryRef // invalid if settled
-	index  *Index               // set while the delivery is in the Index
-	shared bool                 // Delivery.Origin has handed out origin, so other code may still use it
+	index  *Index               // the incoming link's Index, while that holds the delivery
+	shared bool                 // Delivery.Origin has returned origin, which therefore must not be reused (Result.OriginShared)
 
 	// These fields do not change after the first copy, and need no lock.
 	settled    bool // the sender waits for no outcome
@@ -205,8 +207,9 @@ func (d *Delivery) Origin() Origin {
 // IsSettled reports whether the sender waits for no outcome.
 func (d *Delivery) IsSettled() bool { return d.source.settled }
 
-// Presettle records that the sender already has an outcome, as a transaction's message does before the commit. Only the goroutine
-// that read the message may call Presettle, before passing the message on. The Origin still gets a result.
+// Presettle makes d count as settled, because the sender already has an outcome. For example, a message in a transaction gets its
+// outcome on arrival, but is distributed only at the commit. Only the goroutine that read the message may call Presettle, before
+// passing the message on. The Origin still gets a result.
 func (d *Delivery) Presettle() {
 	d.source.settled = true
 	d.source.ref = endpoint.DeliveryRef{}

@@ -50,8 +50,8 @@ type Result struct {
 	exact amqp.DeliveryState   // the outcome from the single consumer of an anycast message, or nil
 	Kind  Kind
 
-	// Interim means that the message has made progress, and that another result follows. A client never gets an interim result.
-	// Only another router does, or the origin of a flush marker (a probe that follows earlier copies; see NewMarker).
+	// Interim means that the message has made progress, and that another result follows. Interim results go to another router, or
+	// to the origin of a flush marker (a probe that follows earlier copies; see NewMarker), but never to a client.
 	Interim    bool
 	Decided    bool // this router or the store decided the outcome, not a receiver
 	Unselected bool // the selector of a subscriber or of a stored subscription did not match
@@ -234,11 +234,13 @@ func (d *Delivery) finishAndUnlock(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// advanceAndUnlock acts on a change of d's state, and unlocks d.mu. It ends pacing if that is due, and reports the outcome to the
-// origin once the outcome is ready. If that result is interim, the final result follows when pacing ends.
+// advanceAndUnlock acts on a change of d's state, and unlocks d.mu. It lets pacing end if the message no longer has to hold its
+// publisher's credit, and reports the outcome to the origin once isOutcomeReadyLocked allows that. If the reported result is
+// interim because the message is still paced, the call in which pacing ends reports the final result.
 func (d *Delivery) advanceAndUnlock(b *endpoint.Batch) {
 	o := &d.outcome
 	pacingEnded := d.pacing.advance(o, b)
+	// If d is a bundle that was split into single messages, those that are paced count as taken when the bundle's pacing ends.
 	if messages := d.pacing.split; pacingEnded && messages != nil {
 		d.pacing.split = nil
 		defer messages.markTaken(b) // deferred, because markTaken must not run under d.mu
@@ -271,13 +273,13 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 	abandoned := o.abandoned.Load()
 	switch {
 	case o.best == Aborted || o.best == Unknown:
-		// No outcome will be sent, so there is nothing to wait for.
+		// These two kinds are not AMQP outcomes, and override the result of any copy, so tell the origin at once.
 		return true
 	case d.stream != nil && d.stream.arriving:
 		// A client may miss an outcome that arrives before the client has sent the last byte (stream.go).
 		return false
 	case abandoned == Canceled:
-		// The sender wants no result, and only needs the credit back.
+		// The sender has given up on the message and settled it (abandon.go), so it needs only its credit back.
 		return true
 	case o.storing || d.pacing.deferred:
 		// Wait for the store, because its result can override the results of the copies (G1). Also wait if the Pacer has deferred
@@ -303,13 +305,13 @@ func (d *Delivery) resultLocked() Result {
 	r := Result{Ref: d.source.ref, Kind: o.best, Err: o.err, exact: o.exact, Decided: o.decided, Unselected: o.unselected}
 	r.OriginShared = d.source.shared
 	if copiesInFlight := o.routed && !o.decided && o.pending > 0; copiesInFlight && r.Kind == NoReceiver {
-		// Copies are in flight, but the sender does not wait for their results. Report accepted, because NoReceiver would wrongly
-		// count the message as having had no receivers.
+		// No receiver has answered yet, so o.best still has its initial value, NoReceiver. But copies are in flight, and the
+		// sender does not wait for their results. Report accepted, so that the message is not counted as having had no receivers.
 		r.Kind = Accepted
 	}
 	if r.Kind == Accepted {
-		// While a copy from another router is paced, the result is only interim. The copy then stays unsettled, so that the
-		// publisher's router keeps withholding the credit.
+		// If the message came from another router and is still paced here, make the result interim. That router's transfer then
+		// stays unsettled, so that the publisher's router keeps withholding the credit.
 		r.Interim = d.source.fromRouter && d.pacing.on.Load()
 		r.Buffered = d.OnEnqueue && !d.Taken()
 	}

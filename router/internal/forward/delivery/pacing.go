@@ -51,14 +51,14 @@ type pacing struct {
 
 	charged  bool  // the message is included in the totals of pacer
 	withheld bool  // the outcome was sent without returning the credit
-	deferred bool  // the outcome is delayed until pacing ends
+	deferred bool  // Pacer.Limit was exceeded, so the outcome is delayed until pacing ends
 	credit   uint8 // the credit held: 1, or one for each message of a bundle (small messages in one delivery; bundle.go)
 
 	waiters   int    // copies that wait for active receivers
 	pacer     *Pacer // the publisher's Pacer; nil for another router's copy, or after pacing
 	size      int64
 	throttled *endpoint.Session // the session whose window Throttle has closed, or nil
-	split     *pacedMessages    // the paced messages that were split from a bundle
+	split     *pacedMessages    // for a bundle: the paced messages split from it, marked as taken when its pacing ends
 }
 
 // Pace starts pacing, and must be called before any copy is made. p is nil for a copy from another router. A stream (a message
@@ -74,7 +74,8 @@ func (d *Delivery) Pace(p *Pacer) {
 	}
 }
 
-// SkipPacing records that the store or a subscriber elsewhere has taken the message. It must be called before Pace.
+// SkipPacing marks the message as taken, so that a later call of Pace does nothing. Callers use it for a message that goes to the
+// store or to a queue, or that a subscriber elsewhere has already taken. It must be called before Pace.
 func (d *Delivery) SkipPacing() { d.pacing.taken.Store(true) }
 
 // IsPaced reports whether the message holds its publisher's credit.
@@ -101,9 +102,10 @@ func (d *Delivery) RemoveWaiter(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// TryTrackUnsettledCopy reports whether an unsettled copy may keep a pointer to d. A subscriber that is far behind with settling
-// takes a message only by settling it, and needs the pointer to call MarkTaken then. The pointer keeps the whole Delivery in
-// memory, at the expense of each such subscriber's budget, so only 8 copies of a paced message may keep one.
+// TryTrackUnsettledCopy reports whether a copy that is being sent unsettled may keep a pointer to d. If a subscriber is far
+// behind with settling, the message counts as taken only when the subscriber settles the copy, and the pointer is needed to call
+// MarkTaken then. The pointer keeps the whole Delivery in memory, and is charged to each such subscriber's budget, so only 8
+// copies of a paced message may keep one.
 func (d *Delivery) TryTrackUnsettledCopy() bool {
 	const maxTrackedUnsettledCopies = 8
 	return d.IsPaced() && d.pacing.trackedUnsettledCopies.Add(1) <= maxTrackedUnsettledCopies
@@ -148,15 +150,15 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	if !p.on.Load() {
 		return false
 	}
-	// Count the unfinished work that may still lead to a subscriber taking the message: making the copies, and the copies at
-	// other routers. That is everything in o.pending except the wait for the store.
+	// parts counts the unfinished work that may still lead to a subscriber taking the message: the distributor that is making the
+	// copies, and the copies at other routers. That is everything in o.pending except the wait for the store.
 	parts := o.pending
 	if o.storing {
 		parts--
 	}
 	if mayBeTaken := p.waiters > 0 || parts > 0; mayBeTaken && !p.taken.Load() {
-		// Pacing continues. The Pacer is charged only once all copies are made, because a message that is taken by then needs no
-		// charge. A copy from another router has no Pacer, because the publisher's router withholds the credit.
+		// Pacing continues. The Pacer is charged only once all copies are made (o.routed), because a message that is taken by
+		// then needs no charge. A copy from another router has no Pacer, because the publisher's router withholds the credit.
 		if o.routed && !p.charged && p.pacer != nil {
 			p.charged = true
 			p.deferred = p.pacer.charge(int(p.credit), p.size)
@@ -177,9 +179,10 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	return true
 }
 
-// withholdCredit is called just before the outcome of a paced message is sent. The outcome returns the message's credit, so
-// withholdCredit deducts the same amount, which advance grants again when pacing ends. Deducting earlier would make a message
-// without an outcome cost two credits, and so halve the publisher's window.
+// withholdCredit is called just before the outcome of a paced message is sent. Sending the outcome returns the message's credit
+// to the publisher, but a paced message must keep that credit. So withholdCredit deducts the same amount, which advance grants
+// again when pacing ends. Deducting earlier would make a message without an outcome cost two credits, and so halve the
+// publisher's window.
 func (p *pacing) withholdCredit() {
 	if p.charged && !p.withheld {
 		p.withheld = true
@@ -202,8 +205,9 @@ func (d *Delivery) updateThrottleLocked() {
 	if d.pacing.throttled == nil {
 		return
 	}
-	// If the message is accepted on enqueue, all copies are made and the store has finished, only buffered copies remain. A
-	// subscriber's buffer or the Pacer bounds those, so the window can reopen.
+	// Reopen the window if the content is freed, or if only buffered copies remain, which a subscriber's buffer or the Pacer
+	// bounds. The latter holds for a message that is accepted on enqueue, once all copies are made and the store has finished. In
+	// both cases, the window stays closed while the Pacer delays the outcome (pacing.deferred).
 	onlyBuffered := d.outcome.routed && d.OnEnqueue && !d.outcome.storing
 	if !d.pacing.deferred && (d.refs.count == 0 || onlyBuffered) {
 		d.pacing.throttled.Throttle(false)

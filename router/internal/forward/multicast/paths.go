@@ -97,7 +97,8 @@ type cache struct {
 // maxCacheBytes bounds the cache, because clients and other routers choose the keys. A full cache is replaced by an empty cache.
 const maxCacheBytes = 4 << 20
 
-// chargeCache counts a new entry of c, whose size is estimated from the length of the key.
+// chargeCache adds the size of a new entry, estimated from the length of its key, to c.bytes. If c then exceeds maxCacheBytes and
+// is still the current cache, an empty cache replaces it.
 func (p *Paths) chargeCache(c *cache, key string) {
 	if c.bytes.Add(int64(2*len(key)+256)) > maxCacheBytes {
 		p.cache.CompareAndSwap(c, &cache{})
@@ -132,7 +133,8 @@ func (p *Paths) SetLink(node string, link *neighbor.Link) (changed bool) {
 	return true
 }
 
-// Reroute applies a change of the topology, or of the routers' grants.
+// Reroute applies a change of the topology, or of the routers' grants. A grant limits the addresses for which an untrusted
+// router gets copies.
 func (p *Paths) Reroute() { p.change(func() {}) }
 
 // change calls edit under the locks, and starts a new epoch.
@@ -209,7 +211,8 @@ type hop struct {
 	// path is the text for the copy's wire.Label.Path: the epoch, followed by the subtree (see appendPath). The subtree is
 	// omitted if the copy is only for the neighbor.
 	path string
-	// restricted is set if the neighbor gets only the addresses that are granted to it.
+	// restricted is set if this router does not trust the neighbor (auth.Guard.Trusts). Paths.sendAlong then drops a copy unless
+	// the neighbor's grant allows the copy's address. Flush markers are exempt.
 	restricted bool
 }
 
@@ -286,8 +289,8 @@ func (p *Paths) treeLocked(nodes []string) tree {
 	return p.hopsLocked(p.epochLocked(), p.branchesLocked(nodes))
 }
 
-// branchesLocked returns the branches that reach nodes. A router that is not in the topology gets a separate branch, because a
-// direct connection to that router may work.
+// branchesLocked returns the subtrees (branches), each starting at a neighbor, that together reach the routers in nodes. A router
+// that is not in the topology gets a branch of its own, because this router may still have a direct link to it.
 func (p *Paths) branchesLocked(nodes []string) []mesh.Branch {
 	branches, unknown := p.topology.MulticastTree(nodes)
 	for _, node := range unknown {

@@ -43,8 +43,8 @@ import (
 const (
 	// maxSharedSize is the largest message on a shared lane, in bytes.
 	maxSharedSize = 2 << 20
-	// softMaxBulkLanes limits how far one fairness key can spread. Once this many bulk lanes are busy in total, a key that
-	// already has a busy lane gets no further lane.
+	// softMaxBulkLanes keeps one user (fairnessKey) from occupying all bulk lanes. Once this many bulk lanes are busy in total, a
+	// user who already has a busy lane gets no further lane.
 	softMaxBulkLanes = 8
 	// maxBulkLanes bounds the bulk lanes to one router. When that many are busy, different fairness keys share lanes.
 	maxBulkLanes = 32
@@ -74,6 +74,8 @@ type bulkPosition struct {
 	number uint64 // lane.enqueued just after that copy was added
 }
 
+// isWritten reports whether the lane is done with the copy at v. A lane writes in order, so that is the case once the lane's
+// unwritten copies are no more than the copies that were added after v.
 func (v bulkPosition) isWritten() bool { return uint64(v.lane.unwritten()) <= v.lane.enqueued-v.number }
 
 // fairnessKey identifies the user who published a message. Without a login, the first segment of the address is used instead,
@@ -130,7 +132,8 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushOrigin{l, d}, d.Priority)
-	// A full buffer must not drop the marker. Pace exempts the marker from the buffer's limits (see package delivery).
+	// A full buffer must not drop the marker, so mark it as paced, which exempts it from the buffer's limits (see package
+	// delivery). Pace has no effect unless OnEnqueue is set.
 	marker.OnEnqueue = true
 	marker.Pace(nil)
 	marker.AddPart()
@@ -219,8 +222,8 @@ func (l *Link) tickBulkLocked(now time.Time) (busy bool) {
 		if x.writer.Progressed(now) || awaitsFlush {
 			x.buffer.RestartTimeouts(now)
 		}
-		// Allow a stream twice the usual timeout. The other router may have stopped reading because one of its receivers is
-		// stalled, and needs one timeout to abort that receiver's copy.
+		// Abort a stalled stream only after twice the usual timeout. The other router may have stopped reading because one of its
+		// own receivers is stalled. That router aborts the receiver's copy after one timeout, and the stream can then continue.
 		l.set.Metrics.Dropped(delivery.DropTime, x.writer.AbortStalled(now, 2*l.set.Window.Timeout))
 		busy = busy || len(x.writer.Streams()) > 0
 	}

@@ -41,8 +41,8 @@ type Set struct {
 	Memory  *buffer.UserMemory // charged for buffered copies; belongs to no user
 	Metrics *delivery.Metrics
 
-	// watched holds the links that Tick must visit: those with buffered copies or busy bulk lanes. Lock Link.mu before this set's
-	// own lock.
+	// watched holds the links that Tick must visit: those with buffered copies or busy bulk lanes. watched has its own lock,
+	// which comes after Link.mu in the lock order.
 	watched syncutil.Set[*Link]
 }
 
@@ -79,7 +79,7 @@ type lane struct {
 	paused bool // set by Link.Pause, before another connection takes over
 
 	// Only for a bulk lane.
-	fairnessKey fairnessKey // the last key that the lane was assigned to
+	fairnessKey fairnessKey // the key of the large messages that the lane was last chosen for
 	enqueued    uint64      // copies sent or buffered so far
 }
 
@@ -202,8 +202,9 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	case d.IsStream() && x.writer.IsStalled():
 		l.set.drop(d, delivery.DropTime, b)
 	default:
-		// x is a bulk lane. If d is the first copy of its route to use x, earlier copies of the route may still wait on the
-		// shared lane. d must then wait for a flush marker.
+		// x is a bulk lane. If d moves its route from the shared lane to x, earlier copies of the route may still wait on the
+		// shared lane, and d must not overtake them. flushBeforeLocked therefore queues a flush marker behind those copies, and
+		// holds d back until the marker has a result.
 		mayOvertake := isFirst && shared.unwritten() > 0
 		if mayOvertake && !l.flushBeforeLocked(d, shared, b) {
 			l.set.drop(d, delivery.DropMemory, b) // without a marker, d could overtake earlier copies (G3)
@@ -228,8 +229,9 @@ func (l *Link) offerLocked(x *lane, d *delivery.Delivery, path string, b *endpoi
 	}
 	c := x.buffer.NewCopy(d)
 	c.Path = path
-	// While the copy waits here, it holds a unit of its publisher's credit, which slows the publisher down. That is only useful
-	// for subscribers that are still taking messages, but only the other router knows whether they are, so assume it.
+	// A paced copy holds a unit of its publisher's credit while it waits in the buffer, which slows the publisher down. A
+	// publisher should wait only for subscribers that are still taking messages. Only the other router knows whether its
+	// subscribers are, so ask for pacing regardless.
 	c.Paced = true
 	c.Expires = true
 	before := x.buffer.Len()

@@ -27,9 +27,9 @@ type admissionQueue struct {
 	// message. So with equal nextTurn, a 1 KiB message goes before a 1 MiB message. Only Manager.Run uses clock.
 	clock uint64
 
-	// admittedBytes is the size of the messages that the store has admitted but not yet received. The reader goroutines of all
-	// connections ask for admission concurrently, so the store could promise the same free space to every reader.
-	// admissionQueue.enter prevents that by bounding admittedBytes.
+	// admittedBytes is the size of the messages that the store has admitted but not yet received. Admission reserves no space,
+	// and the reader goroutines of all connections ask for it concurrently, so the store could promise the same free space to
+	// every reader. admissionQueue.enter limits that overcommitment by bounding admittedBytes.
 	admittedBytes atomic.Int64
 }
 
@@ -112,7 +112,8 @@ func (r *route) firstBlockedSize() uint64 {
 	return uint64(r.blocked[0].Content.Size())
 }
 
-// giveTurn gives a turn to the first route that can send, and returns the routes after that one.
+// giveTurn tries one user's routes in order, until a route sends something. It returns the routes that it has not tried, for the
+// next round of admissionQueue.retry.
 func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	for i, r := range routes {
 		bytes := r.retry()
@@ -122,8 +123,8 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 			return len(r.blocked) == 0
 		})
 		if bytes > 0 {
-			// Schedule the route's next turn from q.clock rather than from the route's previous turn, so that an idle route
-			// cannot save up turns.
+			// A route that has been idle has a nextTurn far behind q.clock. Compute the new nextTurn from q.clock rather than
+			// from that old value. Otherwise the route would go ahead of the user's other routes until it had caught up.
 			q.clock = max(q.clock, r.nextTurn)
 			r.nextTurn = q.clock + uint64(bytes)
 			return routes[i+1:], true
@@ -137,8 +138,9 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 // holds back the messages of a user who has reached the bound.
 const uplinkWindow = 8 << 20
 
-// usesUplinkWindow reports whether m counts against uplinkWindow. A message whose outcome comes from a consumer does not count,
-// because the consumer could keep the window occupied indefinitely.
+// usesUplinkWindow reports whether m counts against uplinkWindow. At an edge, m counts if it is accepted as soon as it is stored
+// or queued for a subscriber (OnEnqueue). A message whose outcome comes from a consumer, as at an anycast address, does not
+// count, because the consumer could keep the window occupied indefinitely.
 func (r *route) usesUplinkWindow(m *message) bool {
 	uplink := r.p.manager.uplink
 	return uplink != nil && (m.OnEnqueue || r.isStored()) && !uplink.IsAnycast(r.address.Name)
@@ -184,7 +186,8 @@ func (m *message) leaveUplinkWindow() {
 // block registers a route whose messages wait for admission.
 func (mgr *Manager) block(r *route) {
 	mgr.admission.routes.Add(r)
-	mgr.AdmissionChanged() // Retry at once, because the store may have gained room after the caller asked and before r was registered.
+	// Retry at once, because the store may have gained room after the caller asked and before r was registered.
+	mgr.AdmissionChanged()
 }
 
 // BlockedAddresses returns the addresses for which publishes wait for the store's admission.

@@ -28,10 +28,11 @@ type edgeLink struct {
 	resentUpTo uint64   // messages up to this sequence number may have been sent before
 	large      bool     // the link carries a single large message
 	// reported is the store.AdmissionKind that ReportAdmission last sent to the edge for the link's address. All links of the
-	// edge to that address share the variable. store.Wait is never sent, and here means that a report is due.
+	// edge to that address share the variable. The kind store.Wait is never reported, so attached stores that value to force the
+	// next report.
 	reported *atomic.Uint32
 
-	// The user of the last message. Owned by the reader goroutine.
+	// userHash and user cache the result of EdgeConn.Payer for the last message. They are owned by the reader goroutine.
 	userHash auth.UserHash
 	user     string
 }
@@ -91,7 +92,8 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 	m.user = e.user
 	m.User = delivery.IDOf(e.user)
 	if m.expects == store.ExistingQueueType {
-		// With this type, the edge says that its client expects a queue, but has no permission to create one.
+		// With ExistingQueueType, the edge says that its client expects a queue, and that the client has no permission to create
+		// one.
 		m.expects = store.QueueType
 		m.noCreate = true
 	}
@@ -120,8 +122,9 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 		m.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(m.key.ID[8:], number)
 		if e.large {
-			// Set a high byte, so that the ID does not look like a sequence number. A large message travels on a separate link,
-			// outside the sequence, and is never resent.
+			// The store takes an ID that starts with eight zero bytes for a sequence number, and requires such messages to arrive
+			// in order. A large message travels on a separate link, outside the sequence, and is never resent. So make the first
+			// byte nonzero.
 			m.key.ID[0] = 1
 		}
 	}
@@ -135,13 +138,15 @@ func outcomeForEdge(m *message, result *delivery.Result) amqp.DeliveryState {
 	state, kind := result.State(), result.Kind
 	switch {
 	case kind == delivery.NoReceiver && m.resent:
-		// The edge has resent the message, and a subscriber may have received the first attempt.
+		// There is no receiver now, but the edge may have sent the message before, and a subscriber may have received that
+		// attempt. So do not report that nobody got the message.
 		return amqp.Modified{DeliveryFailed: true}
 	case kind == delivery.NoReceiver:
 		return nil
 	case result.Buffered:
-		// The message is queued, but no subscriber has taken it. Say so, because the edge must then keep withholding its
-		// publisher's credit while the edge's own subscribers wait for the message.
+		// A copy waits in a buffer, but no subscriber has taken the message. The outcome accepted would make the edge return its
+		// publisher's credit. After StateBuffered, the edge keeps withholding the credit while its own subscribers wait for the
+		// message.
 		return wire.StateBuffered
 	case kind == delivery.Rejected && !result.Decided:
 		// Mark the rejection as not final, so that a subscriber at the edge can still accept the message. It concerns only the
@@ -178,6 +183,8 @@ func (e *edgeLink) reportAdmission(address string, a store.Admission) {
 		// waiting for a report before it sends that message, so report the address as stored already.
 		a.Kind = store.Durable
 	}
+	// e.reported holds only the kind, and two rejections may have different errors. So pass every rejection to ReportAdmission,
+	// which compares the errors.
 	unchanged := uint32(a.Kind) == e.reported.Load() && a.Kind != store.Reject
 	if unchanged || a.Kind == store.Wait {
 		return

@@ -26,9 +26,11 @@ import (
 type message struct {
 	*delivery.Delivery
 	publisher *Publisher
-	read      uint64      // the number of the socket read that brought the message
-	released  atomic.Bool // set by the first of the two calls of message.release
-	route     *route      // nil until the address is known and permitted
+	// read numbers the socket read that brought the message. Messages from the same read can share one admission; see
+	// route.isAdmitted.
+	read     uint64
+	released atomic.Bool // set by the first of the two calls of message.release
+	route    *route      // nil until the address is known and permitted
 
 	// refusedAddress is the address to log if an anonymous link's message is refused before it has a route.
 	refusedAddress string
@@ -38,7 +40,7 @@ type message struct {
 	// posting is the message's transaction, or nil. Once the transaction has taken the message, Posting.add clears posting and
 	// sets posted. The sender has then been sent a presumptive outcome: an "accepted" that applies only if the commit succeeds.
 	posting      *Posting
-	tag          []byte // the delivery tag; kept only if presettled on an anonymous link
+	tag          []byte // the delivery tag of a presettled message on an anonymous link; see Publisher.newMessage
 	arrived      int64  // the value of Manager.ticks on arrival
 	settleSecond bool   // the link uses receiver settle mode second
 	posted       bool   // a transaction holds the message; see posting
@@ -49,19 +51,24 @@ type message struct {
 	key      *store.DedupKey // may be nil
 	origin   *model.Origin   // nil unless another cluster forwards the message
 	delay    amqp.Delay
-	expects  store.AddressType // queue, topic or any; corrected by message.admitted
+	expects  store.AddressType // the type of address that the sender expects; message.admitted may change it
 	resent   bool              // resent by an edge, so direct subscribers may already have a copy
 	noCreate bool              // the user may not auto-create a queue
 
 	// What the route has decided.
-	wait           store.OutageWait
-	plan           copyPlan
-	atUplink       bool // counts toward the user's bytes in flight from this edge (uplinkWindow)
+	wait store.OutageWait
+	plan copyPlan
+	// atUplink is set at an edge while the message counts toward its user's bytes in flight to the interior router
+	// (uplinkWindow).
+	atUplink       bool
 	storedInParts  bool // large, and so stored as a head and a tail (route.storeLarge)
 	storedByCommit bool // passed to the store by the transaction's commit
-	// passedThrough means that the message neither waited nor was stored. Only the reader goroutine uses the field.
+	// passedThrough means that the reader goroutine has distributed the message itself, without a wait for admission and without
+	// storing it. message.endRead may then recycle the message. Only the reader goroutine uses the field.
 	passedThrough bool
-	exclude       *neighbor.Link // the edge that sent the message and needs no copy, or nil
+	// exclude is the edge that sent the message, if that edge serves its own subscribers and so needs no copy. Otherwise exclude
+	// is nil.
+	exclude *neighbor.Link
 	// noQuorum is set if the message was let through to live subscribers while the store had no quorum. If no subscriber gets a
 	// copy after all, the message is rejected with this error.
 	noQuorum  *amqp.Error
@@ -124,7 +131,8 @@ func (m *message) isRecent() bool {
 // toQueue reports whether the publisher expects a queue or, after admission, whether the message goes to a queue.
 func (m *message) toQueue() bool { return m.expects == store.QueueType }
 
-// admitted records whether the store has admitted the message to a queue.
+// admitted records the address type that admission has found, which replaces the sender's expectation in message.toQueue. queue
+// is true if the message goes to a queue.
 func (m *message) admitted(queue bool) {
 	m.ToQueue = queue
 	if queue {

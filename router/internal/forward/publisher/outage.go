@@ -48,7 +48,7 @@ const outageDivisor = 3
 type linkOutage struct {
 	waits             bool        // the link's messages wait in an outage, unless the policy forbids it
 	creditIsRevocable bool        // the client tolerates the withdrawal of credit
-	lackedQuorum      atomic.Bool // a message of the link was rejected for lack of a quorum
+	lackedQuorum      atomic.Bool // a message was rejected for lack of a quorum, or Publisher.closeConnection was called
 	closeOnce         sync.Once   // makes Publisher.closeConnection close only once
 }
 
@@ -71,7 +71,8 @@ type routeOutage struct {
 
 // observe records that the store has just refused a message with err.
 func (o *routeOutage) observe(err *amqp.Error, now time.Time) {
-	// An idle route cannot observe the end of an outage, so a refusal after a long pause starts a new outage.
+	// A route learns that an outage has ended only when it has a message to send. If the last refusal was more than
+	// store.FailoverTime ago, the store may have recovered in between, so count this refusal as the start of a new outage.
 	if now.Sub(o.lastSeen) > store.FailoverTime {
 		o.began = now
 	}
@@ -91,8 +92,8 @@ func (o *routeOutage) mayPauseReads() bool {
 	return o.err == nil || (!o.outlastsFailover() && o.err.Info["reason"] != model.ReasonDisk.String())
 }
 
-// policyWait returns how long the route's unsettled messages wait during an outage. The result does not apply to messages from an
-// edge or in a transaction.
+// policyWait returns how long the route's unsettled messages wait during an outage, according to the link's options and the
+// address's policy. The result does not apply to messages from an edge or in a transaction.
 func (r *route) policyWait() store.OutageWait {
 	st, address := r.p.manager.store, r.address.Name
 	neverStored := !r.typed || st.Brokered(address) != ""
@@ -114,8 +115,8 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	// decides what happens to it.
 	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
 	if goesDirect && r.p.manager.uplink == nil {
-		// A direct message has no outage to wait for. An edge keeps m.wait, because closesInsteadOfRejecting needs it if the
-		// uplink is down and m reaches no subscriber.
+		// This is an interior router, where a direct message has no outage to wait for. An edge, in contrast, leaves m.wait
+		// unchanged, because closesInsteadOfRejecting needs it if the uplink is down and m reaches no subscriber.
 		m.wait = store.NoWait
 	}
 	if goesDirect || !store.IsOutage(a.Err) {
@@ -147,7 +148,8 @@ func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 	return r.mayAwaitUplink(m, a) && r.maySkip(m) && isUnselected()
 }
 
-// maySkip reports whether a disconnected edge knows enough to settle m although nobody has received m.
+// maySkip reports whether a disconnected edge may settle m although nobody has received m. The risk is that the address is stored
+// at the interior router, which the edge cannot ask now.
 func (r *route) maySkip(m *message) bool {
 	mgr := r.p.manager
 	switch {
@@ -186,9 +188,9 @@ func (r *route) prepareForOutage() {
 		// lost, and a disconnected edge lets a message bypass the store unless it knows that the address is stored.
 		mgr.uplink.RequestStatus(r.address.Name)
 	case mgr.store.PartitionedFor() > 0 && r.isStored():
-		// An outage is in progress, so give the link a single credit. That credit lets one message wait here. A router without a
-		// quorum closes a connection, so that the client can try another node, only if something on that connection is waiting
-		// (see WaitsForRecovery).
+		// An outage is in progress, so cut the link's credit to one message, but not to zero. A router without a quorum closes a
+		// connection, so that the client can try another node, only if something on that connection is waiting (see
+		// WaitsForRecovery). The single credit lets one message wait here.
 		r.p.link.PauseCredit()
 	}
 }
@@ -263,7 +265,8 @@ func (mgr *Manager) boundHeldMessages(now time.Time) {
 			continue
 		}
 		// Only a route's first waiting message is checked against the store's timeouts, and that message may wait for the whole
-		// outage. So time out the messages behind it here, unless they too may wait for recovery.
+		// outage. The messages behind it would then never time out. So reject those that have been blocked for store.FailoverTime
+		// here, except those that may also wait for the whole outage (store.WaitForRecovery).
 		isOverdue := func(m *message) bool { return !waitsForRecovery(m) && now.Sub(m.blockedAt) >= store.FailoverTime }
 		r.refuseBlocked(delivery.Rejected, cause, isOverdue)
 
@@ -287,7 +290,8 @@ func (mgr *Manager) boundHeldMessages(now time.Time) {
 	}
 }
 
-// heldBytes returns the memory of the messages that wait for a long outage to end, and the store's error.
+// heldBytes returns the memory of the route's messages that wait for a long outage to end, and the store's error. The result is 0
+// while the router may instead limit that memory by not reading the connection (routeOutage.mayPauseReads).
 func (r *route) heldBytes() (bytes int64, cause *amqp.Error) {
 	r.p.mu.Lock()
 	defer r.p.mu.Unlock()

@@ -15,8 +15,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// maxInlinePosting bounds the bytes that a transaction commits in one piece. Of a large message (over delivery.MaxInline), only
-// the head counts. The tail, which is the rest of the message, is uploaded separately.
+// maxInlinePosting bounds the total payload that one transaction passes to the store inline, that is, in the commit itself. Of a
+// large message (over delivery.MaxInline), only the head counts, because the tail, which is the rest of the message, is uploaded
+// separately.
 const maxInlinePosting = 8 << 20
 
 // connectionShare limits a connection to a quarter of the memory for transactions (buffer.PostingDivisor), so that one connection
@@ -136,8 +137,9 @@ func (t *Posting) check(m *message) *amqp.Error {
 		// (endpoint.Config.TransactionReadAhead), so getting an unfinished stream here means that memory is short.
 		t.Fail(errPostingMemory("the node is short of memory for a message of over %d bytes in a transaction; try again later", size))
 	case used > t.charged && used+size > share:
-		// Apply the connection's share only if the connection has other open transactions. used includes overhead, so a lone
-		// transaction could otherwise fail although its payloads are within the share.
+		// The connection has other open transactions (used > t.charged), and together they would exceed its share. A lone
+		// transaction is exempt, because used includes overhead for each message, so the transaction could fail here although its
+		// payloads are within the share.
 		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
 	case !t.memory.Posted.Fits(size):
 		t.Fail(errPostingMemory("open transactions use the %d bytes that the node has for them; try again later, or raise its memory", total))
@@ -158,7 +160,9 @@ func errPostingMemory(format string, limit int64) *amqp.Error {
 	return err
 }
 
-// add takes ownership of a checked message, and answers the publisher. From then on the message is treated as presettled.
+// add takes ownership of a message that has passed Posting.check, and sends the publisher the presumptive outcome accepted. From
+// then on the message is treated as presettled, so that the publisher gets no second outcome. add rejects the message instead if
+// its head is too large, or if the transaction would exceed maxInlinePosting.
 func (t *Posting) add(r *route, m *message, b *endpoint.Batch) {
 	entry := posted{message: m}
 	size := int64(m.Content.Size())
@@ -255,7 +259,7 @@ func (m *posted) storePublish() store.Publish {
 		return m.route.storePublish(m.message, m.Content.ForStore())
 	}
 	publish := m.route.storePublish(m.message, m.head)
-	// The tail is never nil, because the message has arrived completely and cannot be aborted any more.
+	// tailFrom returns nil only for an aborted message. That cannot happen here, because the message has arrived completely.
 	publish.Tail = m.tailFrom(m.tailOffset)
 	return publish
 }
@@ -330,9 +334,9 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	return false, nil
 }
 
-// reserve limits the bytes that one user commits at a time. It reserves the transaction's bytes once, and returns false if there
-// is no room. The store cannot enforce this limit, because the store counts a transaction's bytes only in Store.Commit, and could
-// admit many other transactions before that call.
+// reserve limits the bytes that one user commits at a time. The first successful call reserves t.commitBytes, and later calls do
+// nothing. reserve returns false if the user's other commits leave no room. The store cannot enforce this limit, because the
+// store counts a transaction's bytes only in Store.Commit, and could admit many other transactions before that call.
 //
 // Small transactions are exempt, so that they proceed even if commits to a leaderless shard have used up the limit.
 func (t *Posting) reserve() bool {
@@ -369,8 +373,8 @@ func (m *posted) wouldBeReleased() bool {
 // Distribute gives the messages of a committed transaction to the direct subscribers.
 func (t *Posting) Distribute(b *endpoint.Batch) {
 	for _, m := range t.messages {
-		// The message's credit was returned with the presumptive outcome. Withhold one credit again while the copies are
-		// outstanding, until settleCommitted returns it.
+		// The publisher got this message's credit back with the presumptive outcome, but the copies for the subscribers are made
+		// only now. Deduct one credit from the link's future grants, until settleCommitted returns that credit.
 		m.route.p.link.Withhold(1)
 		m.route.distribute(m.message, b)
 	}

@@ -34,8 +34,8 @@ type Publisher struct {
 	memory  *buffer.UserMemory
 	expects store.AddressType // topic or queue, if the target's capabilities ask for a type
 
-	// Closed to cancel the link's messages that still wait in the store; see withdrawsWaitingMessages. Nil unless the sender
-	// redelivers or names a producer.
+	// withdrawn is closed when the link ends, if the link's messages that still wait in the store are to be canceled; see
+	// withdrawsWaitingMessages. It is nil unless the sender redelivers (Sender.redelivers) or the link names a producer.
 	withdrawn chan struct{}
 	outage    linkOutage
 
@@ -50,15 +50,18 @@ type Publisher struct {
 	containerID string // cached, because reading it would lock the connection
 
 	producer  *[16]byte // the producer that the link names for deduplication (producer.go), or nil
-	container *[16]byte // The producer that is derived from the container-id, computed on first use. Owned by the reader goroutine.
+	container *[16]byte // The producer derived from the container-id, computed on first use. Owned by the reader goroutine.
 
 	mu            sync.Mutex
 	ended         bool   // the link is gone, or this router is detaching the link
 	closed        bool   // Close has run, so each route releases its table.Address once idle
-	withheld      uint32 // credit withheld because of pressure (a shortage of memory or disk space)
+	withheld      uint32 // by how many credits the link's window is reduced under pressure (low memory or disk space)
 	pressure      store.Pressure
 	pressureSince time.Time
-	rejectedOnce  bool // under full pressure, the client has had a rejection and gets no credit
+	// rejectedOnce takes away all of the link's credit. Under full pressure the link keeps one credit, so that a rejection can
+	// tell the client the reason, and that rejection sets the flag. The flag is also set while an anycast address has no
+	// consumers.
+	rejectedOnce bool
 
 	// In receiver settle mode second, the client settles first. Both maps are nil in the other mode.
 	//   - awaiting: deliveries that have an outcome, but that the client has not settled. True means that settling returns a
@@ -70,10 +73,11 @@ type Publisher struct {
 	loggedRefusal atomic.Bool // a refusal has been logged; only a link's first refusal is logged
 
 	bundle openBundle
-	open   delivery.Index
+	open   delivery.Index // the deliveries that the sender may still settle
 	pacer  delivery.Pacer
 	// retained counts three kinds of the link's messages: those that an open transaction still needs, those that wait for an
-	// anycast consumer, and streams (large messages that are forwarded while they arrive) whose bytes are still in use.
+	// anycast consumer, and streams (large messages that are forwarded while they arrive) whose bytes are still in use. These
+	// messages refer to the Publisher, so it lingers after the link's end while retained is above 0; see isReferenced.
 	retained atomic.Int32
 }
 
@@ -356,9 +360,9 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	p.closed = true
 	for r := range p.routesLocked {
 		var remaining []*message
-		// Once a named producer has to resend one message, it resends all later messages too. So after a rejection for lack of a
-		// quorum, or after the first discard, pipelined messages are discarded as well. Keeping them would store them out of
-		// order (G3).
+		// resends says that the client will resend the remaining messages, even those that it has pipelined. That is the case for
+		// a named producer once one of its messages has been rejected for lack of a quorum, or is discarded below, because the
+		// producer resends from that message on. Keeping the later messages would store them out of order (G3).
 		resends := p.producer != nil && p.outage.lackedQuorum.Load()
 		for _, m := range r.blocked {
 			pipelined := orderly && !p.sender.sharesLink && !m.IsStream() && m.isRecent()

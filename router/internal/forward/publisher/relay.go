@@ -65,8 +65,8 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 		p.link.Conn().CountRequest()
 	}
 	if !taken {
-		// The address has stopped producing outcomes, and has used up its share of the window (windowShare). A message that was
-		// to be stored is rejected, so that the publisher gets an error. Any other message is released.
+		// The address has stopped producing outcomes, and has used up its share of the window (windowShare), so refuse the
+		// message. If the message would have been stored, reject it, so that the publisher gets an error. Otherwise release it.
 		p.manager.cfg.Copies.Dropped(delivery.DropShare, 1)
 		if !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct) {
 			m.Refuse(delivery.Released, nil, b)
@@ -89,8 +89,8 @@ func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 		return
 	}
 	if p.relay == nil {
-		// The link's fixed target was checked at the attach, but the queue may have been removed since. Detach the link in two
-		// cases:
+		// The link is not anonymous. Its target was checked at the attach, but the queue may have been removed since. Detach the
+		// link in two cases:
 		//   - The message is presettled, so no outcome can carry the error.
 		//   - Without its queue, the address now defaults to a topic. If the link stayed attached, the publisher could mistake
 		//     later messages for stored, because a topic accepts messages even without a subscriber. A bridge from an external
@@ -173,7 +173,7 @@ func (p *Publisher) quarter() int { return max(p.manager.cfg.LinkCredit/4, 1) }
 // credits back. The next 650 outcomes for that address return no credit. With 250 messages left, the limit is lifted.
 type windowShare struct {
 	outstanding  int       // messages without an outcome
-	refunded     int       // outstanding messages whose credit has been refunded
+	refunded     int       // outstanding messages whose credit refundIfStuck has already returned to the link
 	lastProgress time.Time // time of the last outcome, or of the first message
 	stuck        bool
 
@@ -187,8 +187,8 @@ const stuckTimeout = 2 * time.Second
 
 // take counts a new message. It returns false if the address has used up its share.
 func (s *windowShare) take(quarter int, now time.Time) bool {
-	// A single outcome clears s.stuck, so s.refunded is checked too: the address stays limited until every refunded credit has
-	// been matched by an outcome.
+	// A single outcome clears s.stuck, although the address may still be far above its quarter. So check s.refunded too, which
+	// stays above 0 until finish has counted one outcome for each credit that refundIfStuck has returned to the link.
 	if s.outstanding >= quarter && (s.stuck || s.refunded > 0) {
 		return false
 	}
@@ -247,7 +247,9 @@ func (p *Publisher) refundStuck(now time.Time) {
 		}
 	}
 	if len(p.relay) > p.chargedRoutes+1 {
-		p.forgetRoutesLocked() // routeTo has created routes that the link could not be charged for. Drop the routes that are idle by now.
+		// The link has more routes than it is charged for (the first is free), because a charge in routeTo has failed. Drop the
+		// routes that are idle by now.
+		p.forgetRoutesLocked()
 	}
 	p.mu.Unlock()
 	if more > 0 {

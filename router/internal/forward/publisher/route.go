@@ -47,7 +47,8 @@ type route struct {
 	addressReleased bool
 	wasQueue        bool     // the link's target has been a queue; see rejectIfQueueRemoved
 	large           *message // a large message that is being stored; later messages wait
-	// The bytes charged for copying the head of that large message.
+	// largeHead is the memory, in bytes, that is charged to the user for a copy of the head of route.large. largeDone releases
+	// it.
 	largeHead int64
 	share     windowShare // the address's share of an anonymous link's credit window
 
@@ -122,6 +123,8 @@ func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.las
 // sendOrBlock asks for the admission of a new message, and then sends, queues or rejects the message.
 func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	p := r.p
+	// The address's policy says how long an unsettled message may wait while the store is unavailable. An edge (tagsMessages)
+	// instead passes that time in each message's delivery tag.
 	if !p.sender.tagsMessages && !m.IsSettled() {
 		m.wait = r.wait
 	}
@@ -221,8 +224,8 @@ func (r *route) admit(m *message) store.Admission {
 		r.keepsReading = !r.outage.mayPauseReads()
 		return store.Admission{Kind: store.Wait}
 	}
-	// An error means that the store is unavailable or full, and not just busy. So does Partitioned, which says that the store
-	// cannot reach a leader. Note that a store.Wait with a timeout carries an error too.
+	// If the admission has an error, or is Partitioned (the store cannot reach a leader), the store is unavailable or full, and
+	// not just busy. That includes a store.Wait with a timeout, which carries the error for when the timeout ends.
 	r.keepsReading = a.Err != nil || a.Partitioned
 	if err := r.p.sender.refusal(&a); err != nil {
 		return store.Admission{Kind: store.Reject, Err: err}
@@ -268,7 +271,8 @@ func (r *route) admitAddress() (a store.Admission) {
 	return a
 }
 
-// expect returns the store's admission for the type of address that m expects.
+// expect returns the store's admission for m, taking into account whether the publisher expects the address to be a queue or a
+// topic (m.expects). A message that expects a topic is rejected if the address is a queue.
 func (r *route) expect(m *message) store.Admission {
 	if m.toQueue() && r.mayBeStored() {
 		return r.admitToQueue(m)
@@ -422,7 +426,8 @@ func (r *route) storePublish(m *message, payload []byte) store.Publish {
 		Address: r.address.Name, Type: r.publishType(m), Payload: payload, Admitted: true, Wait: m.wait,
 		Key: m.key, Origin: m.origin, Client: m.client, User: m.user,
 	}
-	// The end of the link may cancel the publish only if the sender will resend the message.
+	// If the link ends while the message waits in the store, closing Publisher.withdrawn may cancel the publish. Allow that only
+	// if the sender can resend the message: the sender redelivers, or the message is unsettled.
 	if r.p.sender.redelivers || !m.IsSettled() {
 		publish.Cancel = r.p.withdrawn
 	}
@@ -464,9 +469,9 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 		m.SkipPacing() // a wildcard subscriber must not slow the queue down
 	}
 	from := table.Source{Edge: m.exclude}
-	// from.Reader names the user whose connection this goroutine reads. The goroutine may spend more time on copies for that
-	// user's subscribers, because the delay affects only that user (subscriber.Fanout). Leave Reader empty if the goroutine
-	// serves several users. That includes every call without a batch, such as a retry of blocked messages.
+	// If this goroutine is reading a single user's connection, from.Reader names that user. The goroutine may then spend more
+	// time on copies for that user's subscribers, because the delay affects only that user (subscriber.Fanout). Leave Reader
+	// empty if the goroutine serves several users, which includes every call with a nil b, such as a retry of blocked messages.
 	if b != nil && !r.p.sender.sharesLink && !m.posted {
 		from.Reader = r.p.access.actor.User
 	}

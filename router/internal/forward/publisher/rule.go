@@ -36,12 +36,13 @@ type ruleLink struct {
 	permitted       []string // the parts of pattern that the user may forward to (model.Origin.Patterns)
 	reverseBacklogs []string
 
-	// The last message's subscription ID and model.Origin.Source, cached to avoid hashing for every message.
+	// source is the model.Origin.Source of the last message, which is a hash of ruleLink.cluster and subscription, the ID of the
+	// rule's subscription in the source cluster. ruleLink.read computes the hash again only if that ID changes.
 	subscription uint64
 	source       model.Digest
 
-	// One function for each permitted pattern, which reports whether a queue or durable subscription overlaps the pattern.
-	// Guarded by Publisher.mu.
+	// watches has one function for each pattern in permitted. The function reports whether a queue or durable subscription in
+	// this cluster overlaps that pattern; see watchSubscriptions. Guarded by Publisher.mu.
 	watches []func() bool
 }
 
@@ -207,7 +208,9 @@ func (r *route) distributeStored(m *message, b *endpoint.Batch) {
 	}
 }
 
-// distributeAfter distributes a message whose copies have waited for the store's result.
+// distributeAfter is called with the store's result for a message whose copies distributeStored has deferred. Subscribers get no
+// copies if the result is Rejected or Unknown. After the route's last such message, distributeAfter has the blocked messages
+// retried, because some may be waiting in order not to overtake the deferred copies (G3).
 func (r *route) distributeAfter(m *message, result store.Result) {
 	if result.Kind == store.Rejected || result.Kind == store.Unknown {
 		m.plan = copyNever

@@ -46,7 +46,9 @@ const (
 	// Per message, if the distributor reads another user's connection. This is enough for 250 plain selectors.
 	otherUserAllowance = 500 * time.Microsecond
 	sharedAllowance    = TickInterval / 5 // per tick, in total for all distributors that serve several users
-	unmeteredAllowance = 8 * copyWork     // per message; work up to this amount is not recorded
+	// unmeteredAllowance is the work per message that is too small to be recorded in the user's workMeter. A shared distributor
+	// may still do this much after the user has used up sharedAllowance.
+	unmeteredAllowance = 8 * copyWork
 )
 
 // User holds the state that the subscribers of one user share.
@@ -75,8 +77,8 @@ type Group struct {
 	lastJoined uint64
 	members    atomic.Pointer[[]*Subscriber] // the subscribers, in the order in which they joined
 	activity   Activity                      // when any member last took or settled a message
-	// lastWork predicts the cost of the group's next message. It is the work of a recent message, as a time.Duration. The worker
-	// always updates it, and a distributor only for work of at least otherUserAllowance.
+	// lastWork is the work that a recent message caused for the group, as a time.Duration. Offer uses it to predict the cost of
+	// the next message. The worker sets lastWork after each job, but a distributor only if its work reached otherUserAllowance.
 	lastWork atomic.Int64
 	servedAt atomic.Int64  // Set.ticks when the worker last finished a message for the group
 	dropped  atomic.Uint64 // messages that the worker has dropped
@@ -87,9 +89,11 @@ type Group struct {
 
 // membership is a subscriber's place in its group. Members are numbered in the order in which they joined.
 type membership struct {
-	group        *Group
-	joined       uint64
-	groupDropped uint64 // the part of Group.dropped that predates the join or is already counted for the subscriber's gap report
+	group  *Group
+	joined uint64
+	// groupDropped is the value of Group.dropped when the subscriber joined, or last added the group's drops to its gap report.
+	// Drops beyond this value have yet to be reported to the subscriber.
+	groupDropped uint64
 }
 
 // NewGroup returns an empty group for an address or pattern.
@@ -194,8 +198,8 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 		}
 	}
 	// With d.OnEnqueue, the publisher does not wait for the subscribers' outcomes: the message counts as accepted once any
-	// subscriber is offered a copy. If a subscriber took its copy in the loop above, Delivery.MarkTaken has recorded that
-	// already.
+	// subscriber is offered a copy, so record that outcome. Skip this if a subscriber took its copy in the loop above
+	// (justTaken), because Delivery.MarkTaken has then recorded the same outcome.
 	if justTaken := d.Taken() && !wasTaken; offered && d.OnEnqueue && !justTaken {
 		d.Record(delivery.Accepted, b)
 	}

@@ -136,7 +136,8 @@ func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool
 	return true
 }
 
-// maxPrefetch keeps a client that only fills its prefetch buffer from making publishers outrun the subscribers that really
+// maxPrefetch is how many copies a client may get without reporting an outcome, and still count as consuming them. Without this
+// bound, a client that grants much credit and only buffers the copies would let publishers outrun the subscribers that really
 // consume.
 //
 // A message holds its publisher's credit until some subscriber has "taken" the message, so the fastest subscriber sets the
@@ -148,9 +149,9 @@ const maxPrefetch = 250
 // Delivery or nothing. This cookie keeps the Delivery in memory, and the client may never settle. So the cookie is charged to the
 // client's memory budget.
 func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Delivery, receipt Receipt) {
-	// A copy beyond maxPrefetch counts as taken only when settled, so Outcome needs the Delivery as the cookie. Beyond
-	// 4*maxPrefetch, omit the cookie to save memory: such a client is evidently not the fastest subscriber, so it does not set
-	// the pace.
+	// Once the client has been sent maxPrefetch copies since its last outcome, a further copy counts as taken only when the
+	// client settles it. Outcome then needs the Delivery as the cookie, in order to call markTaken. Beyond 4*maxPrefetch copies,
+	// omit the cookie to save memory: such a client is evidently not the fastest subscriber, so it does not set the pace.
 	prefetches := s.sinceOutcome >= maxPrefetch && s.sinceOutcome < 4*maxPrefetch
 	switch {
 	case receipt != nil:
@@ -163,13 +164,15 @@ func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Deliver
 	out.CookieSize = int(delivery.BufferedOverhead)
 }
 
-// paceLocked updates the pacing for a copy that has been sent.
+// paceLocked is called after a copy of d, a message that is accepted on enqueue, has been sent. It records that the subscriber is
+// active, and normally marks d as taken, which returns the publisher's credit.
 func (s *Subscriber) paceLocked(d *delivery.Delivery, unsettled bool, b *endpoint.Batch) {
 	s.touchLocked()
 	if unsettled {
 		s.sinceOutcome++
 	}
-	// A client that only fills its prefetch and settles nothing must not set the pace for subscribers that really consume.
+	// A client that has been sent more than maxPrefetch unsettled copies since its last outcome may only be buffering them. So
+	// leave d untaken until the client settles the copy or another subscriber takes d.
 	if reads := !unsettled || s.sinceOutcome <= maxPrefetch; reads {
 		s.markTaken(d, b)
 	}
@@ -188,8 +191,8 @@ func (s *Subscriber) tooManyUnsettledLocked() bool {
 
 func (s *Subscriber) addUnsettledLocked(n int) {
 	s.unsettled += n
-	// The bound may be shared by several subscribers of one user. The others are not woken, and notice the change at their next
-	// outcome or at the next tick.
+	// UnsettledBound is shared by one user's links at one edge. If the count falls below the bound here, the other subscribers
+	// that wait for the bound are not woken. They notice the change at their next outcome or at the next tick.
 	s.opts.UnsettledBound.Add(int64(n))
 }
 
@@ -204,7 +207,9 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	s.mu.Lock()
 	wasStopped := s.tooManyUnsettledLocked()
 	s.addUnsettledLocked(-1)
-	// A real outcome, unlike a lost link, shows that the client is reading.
+	// Update the pacing, in which end-to-end messages take no part. An outcome from the client, unlike the loss of the link,
+	// shows that the client is consuming. So restart the count toward maxPrefetch, and let the publisher of the oldest paced copy
+	// in the buffer have its credit back, if the window has room for that copy.
 	if !out.Lost && !endToEnd {
 		s.sinceOutcome = 0
 		s.touchLocked()
@@ -215,8 +220,8 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	switch receipt, _ := out.Cookie.(Receipt); {
 	case receipt != nil && out.Aborted:
 		// The copy was a stream (a message forwarded while still arriving), and was aborted. A stream cannot be redelivered, so
-		// report the copy as rejected. No drop is counted here: either the publisher aborted the message, or the router counted
-		// the drop when it aborted the copy.
+		// report the copy to the receipt as rejected. The drop metrics need no update: an abort by the publisher is not a drop,
+		// and if the router aborted the copy, the router counted the drop then.
 		receipt.Settled(amqp.Rejected{}, true, b)
 	case receipt != nil:
 		receipt.Settled(s.outcomeOf(out), out.Lost, b)

@@ -45,7 +45,8 @@ type Subscriber struct {
 	opts     Options
 	mode     amqp.SenderSettleMode
 	wildcard bool // the client has subscribed to a pattern, so each copy names its address
-	// The pattern begins with a wildcard, so the client takes no part in pacing: it neither holds a message's credit nor frees it.
+	// exemptFromPacing is set if the client's pattern begins with a wildcard. A copy that waits for this client then does not
+	// hold the publisher's credit, and sending the client a copy does not mark the message as taken.
 	exemptFromPacing bool
 	takesBundles     bool
 	activity         Activity
@@ -58,7 +59,7 @@ type Subscriber struct {
 	gap          gap
 	dropped      uint64 // all copies dropped so far, whether or not reported to the client
 	unsettled    int    // copies sent and without an outcome
-	sinceOutcome int    // unsettled copies sent since the client's last outcome
+	sinceOutcome int    // unsettled copies sent since the client's last outcome; compared with maxPrefetch
 	redelivers   bool   // copies that the client gives back are sent again (EnableRedelivery)
 	readsLarge   bool   // the link may still be writing a large message
 	watched      bool   // the subscriber is in Set.watched
@@ -109,8 +110,8 @@ func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
 	}
 	d := c.Delivery
 	active := s.set.IsActive(&s.activity)
-	// Sending an end-to-end message does not make a subscriber active. So for such a message, we cannot conclude that an inactive
-	// client is idle.
+	// The rules for idle subscribers below apply only to messages that are accepted on enqueue. Taking an end-to-end message does
+	// not make a subscriber active, so a client that consumes such messages can look inactive while it is busy.
 	idle := !active && d.OnEnqueue
 	switch {
 	case idle && s.buffer.Memory.UnderPressure():
@@ -139,8 +140,8 @@ func (s *Subscriber) Flush(b *endpoint.Batch) {
 //
 // As the client consumes, the oldest paced copies are unpaced: the publisher gets their credit back, and they count against the
 // window instead. Only half of the window is filled in this way. The other half is reserved for copies that stop being paced
-// because another subscriber has taken the message first. Even the fastest subscriber needs that reserve, because a subscriber
-// with a selector can be first for some messages.
+// because another subscriber has taken the message first, and that are dropped if the window has no room. Even the fastest
+// subscriber needs that reserve: a slower subscriber whose selector skips most messages can reach a message first.
 const unpaceWindowDivisor = 2
 
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {
@@ -177,7 +178,8 @@ func (s *Subscriber) watchLocked() {
 	}
 }
 
-// tick drops the copies that have waited too long.
+// tick drops the copies that have waited too long, and retries the others. The subscriber leaves Set.watched once it has no
+// buffered copy and is not writing a large message.
 func (s *Subscriber) tick(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -27,7 +27,8 @@ func (t *Table) SetQueue(a *Address, q Queue) {
 	t.routeLocked(a)
 }
 
-// HasQueue reports whether a is a temporary address of this router that still exists.
+// HasQueue reports whether a has a queue (see SetQueue), which means that a is a temporary address that this router has created
+// and that still exists.
 func (a *Address) HasQueue() bool { return a.exact.Load().queue != nil }
 
 // Source says how a message has reached this router. The zero value is for a message that the router has generated or delayed.
@@ -72,8 +73,8 @@ type Arrival struct {
 	Router string // the sending router; empty for this edge's interior router
 	Path   string // the routers that the copy must still reach, encoded as in wire.Label.Path
 	// Bulk is set if the copy came on a link for large messages. When the path between two routers changes, a copy on the new
-	// path can overtake a copy on the old path, and the late copy is dropped to preserve the order. Bulk copies are delivered
-	// even if late, because a path change does not wait for them.
+	// path can overtake a copy on the old path. The late copy is normally dropped, to preserve the order. But a bulk copy is
+	// delivered even if late, because a path change does not wait for the bulk copies on the old path to arrive.
 	Bulk bool
 }
 
@@ -82,7 +83,7 @@ type Arrival struct {
 // the message twice (G5). Like Distribute, DistributeCopy takes over the duty to call d.Distributed or d.Refuse.
 func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.Batch) {
 	// Between interior routers, a copy without a path is for either an anycast (balanced or closest) address or a temporary
-	// address. This address is not temporary, so the copy goes to the balancer.
+	// address. So if the address is not temporary, give the copy to the address's balancer.
 	if from.Router != "" && from.Path == wire.NoPath && naming.TemporaryOwner(d.Address) == "" {
 		if x := t.Find(d.Address).Balancer(); x != nil {
 			x.OfferRemote(from.Router, d, b)
@@ -117,7 +118,8 @@ func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.B
 
 var noTargets = &Targets{}
 
-// localTargets returns the local receivers of an address, even if the address is not in the table.
+// localTargets returns the local receivers of an address. Even an address that is not in the table can have receivers: the
+// attached edge that owns the temporary address, or the consumers of matching patterns.
 func (t *Table) localTargets(address string) *Targets {
 	if a := t.Find(address); a != nil && !a.pattern {
 		return a.Targets()

@@ -28,7 +28,8 @@ type Config struct {
 
 // Hooks are a table's calls into the components above the table. The hooks may be called with Table.mu held, and must not block.
 type Hooks struct {
-	// SetInterest announces the approximate number of local consumers of an address to the network. 0 withdraws the interest.
+	// SetInterest tells the other routers that this router has consumers of an address. The value 0 withdraws the interest. For
+	// an anycast address the value is normally the approximate number of consumers; SetRemoteInterest lists the possible values.
 	SetInterest func(address string, consumers uint64)
 	// NewBalancer returns a new balancer for an address, or nil if the address is not anycast.
 	NewBalancer func(*Address) Balancer
@@ -56,8 +57,8 @@ type Table struct {
 
 	mu        sync.Mutex
 	addresses map[string]*Address
-	// The addresses whose Targets hold links to specific routers, and must be recomputed when the topology changes
-	// (usesPeerLinks).
+	// peerLinked holds the addresses whose Targets contain links to specific routers (see usesPeerLinks). These Targets must be
+	// recomputed when the topology changes.
 	peerLinked map[*Address]struct{}
 	stale      []*Address                // Anycast (balanced or closest) addresses that Table.refresh has yet to recompute.
 	edges      map[string]*neighbor.Link // the edges attached to this router, by name
@@ -81,18 +82,20 @@ type Address struct {
 	matched atomic.Pointer[Targets] // a cache of the targets including those consumers; may be nil or stale
 
 	// Guarded by Table.mu.
-	refs            int // publishers, consumers and interested routers
-	subscribers     []*subscriber.Subscriber
-	withoutBundles  int // subscribers that cannot take bundles (batches of small messages)
-	selective       int // subscribers with a selector
-	groups          []*subscriber.Group
-	edges           []*neighbor.Link
-	balancer        Balancer
-	queue           Queue
-	interest        int64              // this address's part of networkInterest.bytes
-	remote          multicast.Audience // interested routers
-	remoteConsumers map[string]uint64  // The value that each interested router has announced, unless the value is 1 (SetRemoteInterest).
-	announced       uint64             // the last value passed to Hooks.SetInterest
+	refs           int // references from publishers, consumers and interested routers; at 0 the address is removed
+	subscribers    []*subscriber.Subscriber
+	withoutBundles int // the number of subscribers that cannot take bundles (batches of small messages)
+	selective      int // the number of subscribers with a selector
+	groups         []*subscriber.Group
+	edges          []*neighbor.Link
+	balancer       Balancer
+	queue          Queue
+	interest       int64              // the bytes that this address adds to networkInterest.bytes
+	remote         multicast.Audience // the other routers that have consumers of the address
+	// remoteConsumers holds, by router, the value that the router has announced for the address: normally a number of consumers
+	// for anycast, and otherwise interestSelective. The usual value 1 is not stored (see SetRemoteInterest).
+	remoteConsumers map[string]uint64
+	announced       uint64 // the last value passed to Hooks.SetInterest
 }
 
 // Targets is an immutable snapshot of where the direct messages of an address go. A direct message is forwarded to its receivers
@@ -114,7 +117,9 @@ type Targets struct {
 	audience multicast.Audience  // the other routers, for multicast
 	matches  *matches            // what matching patterns add; nil in Address.exact
 
-	avoidsBundles bool // A local subscriber cannot take bundles, or a receiver at another router may take only some messages.
+	// avoidsBundles keeps publishers from batching small messages into bundles (see TakesBundles). It is set if a local
+	// subscriber cannot take bundles, or if a receiver at another router may take only some messages (interestSelective).
+	avoidsBundles bool
 }
 
 // New returns an empty table. Connect must be called next.
@@ -285,7 +290,9 @@ func (t *Table) Reroute() {
 func (t *Table) rerouteAddresses() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.wildcards.invalidate() // The routers' grants may have changed, and they decide whose patterns count as matches.
+	// Another router's pattern matches only if that router's grant allows the pattern. The grants may have changed, so discard
+	// the cached matches.
+	t.wildcards.invalidate()
 	// If t.stale is not empty, a call of Table.refresh is already scheduled, and will work through the list that is rebuilt
 	// below.
 	scheduled := len(t.stale) > 0

@@ -50,12 +50,13 @@ type Queue struct {
 	messages  buffer.Buffer      // charged to the memory budget of the queue's creator
 	postponed []buffer.Unsettled // messages that were given back too often, and wait for the next tick
 	skipped   uint64             // the highest serial number (buffer.Copy.Seq) that any consumer has skipped
-	returns   uint64             // counts the times that a message was put back into the list
+	returns   uint64             // counts the messages put back into the list; a change makes each consumer rescan the list
 	dropped   uint64
 	consumers []*Consumer
 	selective int // the number of consumers that may skip messages (Consumer.selective)
 	turn      int // the index of the consumer that is served next
-	// The turns left before the dispatcher stops. Reset to the number of consumers whenever a consumer takes or skips a message.
+	// unserved is the number of turns left before the dispatcher stops. It is reset to the number of consumers whenever a
+	// consumer takes or skips a message, so the dispatcher stops after a whole round without progress.
 	unserved int
 	running  bool // the queue's goroutine is the dispatcher
 	closed   bool
@@ -71,7 +72,8 @@ type Consumer struct {
 	selective   bool   // the consumer has a selector, or has skipped a message that was too large
 	returns     uint64 // Queue.returns when skippedUpTo was last reset
 	draining    bool
-	// The link's count of flow frames when the client asked to drain, so that the answer is not applied to a later request.
+	// flows is the link's count of flow frames when Credit last set draining. The dispatcher may complete the drain later, and
+	// passes flows to DrainedAt, which does nothing if the client has sent another flow frame in the meantime.
 	flows uint32
 	delay delay
 }
@@ -93,7 +95,7 @@ func (q *Queue) countDroppedLocked(cause delivery.Cause) {
 }
 
 // Offer gives a published message to a consumer, or buffers or drops the message. It implements table.Queue, and always returns
-// true.
+// true, which tells the caller not to give each local subscriber a copy.
 func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -130,8 +132,8 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 		return
 	}
 	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) && !slices.ContainsFunc(q.consumers, (*Consumer).hasCredit) {
-		// The consumers have taken nothing for Window.Timeout, so drop the stream at once. In the list, the stream would block
-		// its publisher until the timeout had passed again.
+		// The consumers have taken nothing for Window.Timeout, and none has credit, so drop the stream at once. If the stream
+		// waited in the list, it would block its publisher for another Window.Timeout before expiring.
 		q.countDroppedLocked(delivery.DropTime)
 		return
 	}
@@ -139,8 +141,8 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 		q.sweepLocked(time.Now(), b)
 	}
 	// A paced message holds its publisher's credit until a consumer takes the message, which slows the publisher down. Pace only
-	// once the queue is half full, because the publisher is typically a server that replies to many temporary queues, and one
-	// queue should not delay the replies to the others.
+	// once the queue is half full (m does not fit into 1/2 of the window), because the publisher is typically a server that
+	// replies to many temporary queues, and one queue should not delay the replies to the others.
 	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2)
 	m.Expires = m.Delivery.IsStream()
 	// If the queue is full, evict old messages that a consumer has skipped, rather than drop the new message. A typical example
@@ -154,8 +156,9 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 
 func hasRemoteConsumers(t *table.Targets) bool { return len(t.Edges)+len(t.Peers) > 0 }
 
-// forwardIfOnlyRemoteLocked reports whether all consumers are at other routers. If so, it forwards the waiting messages to these
-// routers.
+// forwardIfOnlyRemoteLocked reports whether the queue has consumers at other routers, and none at this router. If so, it empties
+// the list, and forwards each waiting message to these routers, unless copies were already sent when the message arrived
+// (Copied).
 func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 	targets := q.address.Targets()
 	if len(targets.Subscribers) > 0 || !hasRemoteConsumers(targets) {
@@ -309,7 +312,8 @@ func (q *Queue) dispatchLocked(b *endpoint.Batch) {
 	}
 }
 
-// run is the queue's goroutine. It holds user.Background for each turn, so that one user's queues share a processor.
+// run is the queue's goroutine. It locks user.Background for each turn, so that the goroutines of all of one user's queues
+// together use at most one processor.
 func (q *Queue) run(user *subscriber.User) {
 	for running := true; running; {
 		user.Background.Lock()
@@ -330,7 +334,7 @@ func (q *Queue) serveNextLocked(b *endpoint.Batch) {
 	c := q.nextTurnLocked()
 	if c.pullLocked(b) {
 		q.unserved = len(q.consumers)
-	} else if c.draining && !c.delay.timing { // a drain also waits for the messages that are held back
+	} else if c.draining && !c.delay.timing { // if c.delay is holding messages back, the drain must wait for them
 		c.draining = false
 		c.subscriber.Link.DrainedAt(c.flows, b)
 	}
@@ -396,7 +400,7 @@ func (c *Consumer) selectsUnlocking(d *delivery.Delivery) bool {
 	return c.subscriber.Selects(d)
 }
 
-// fits reports whether the consumer accepts a message of d's size.
+// fits reports whether d is within the max-message-size of the consumer's link.
 func (c *Consumer) fits(d *delivery.Delivery) bool {
 	limit := c.subscriber.Link.Remote().MaxMessageSize
 	return limit == 0 || uint64(d.Content.Size()) <= limit
@@ -431,8 +435,8 @@ func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Bat
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
-		// The consumer does not want this message again, and the queue usually has no other consumer. The message would only fill
-		// the queue, so it is dropped below.
+		// The consumer does not want this message again, and the queue usually has no other consumer, so the message would only
+		// fill the queue. Count the drop here. m.Settle returns false for this outcome, so the switch below discards the message.
 		q.countDroppedLocked(delivery.DropFailures)
 	}
 	switch givenBack := m.Settle(outcome); {

@@ -52,9 +52,9 @@ type Registry struct {
 	edges       Edges
 
 	mu       sync.Mutex
-	all      map[string]*entry
-	remote   map[string]map[endpoint.Link]struct{}
-	anyStale bool // MarkStale has marked a router's links, so Registry.expire may have work to do
+	all      map[string]*entry                     // this router's addresses, and the proxies for its edges' addresses, by name
+	remote   map[string]map[endpoint.Link]struct{} // the local links to other routers' addresses, by address name
+	anyStale bool                                  // MarkStale has marked links, so Registry.expire may have work to do
 }
 
 // NewRegistry returns the empty registry of the named router. Connect must be called next.
@@ -62,7 +62,8 @@ func NewRegistry(node string, addresses *table.Table, subscribers *subscriber.Se
 	return &Registry{node: node, table: addresses, subscribers: subscribers, all: map[string]*entry{}, remote: map[string]map[endpoint.Link]struct{}{}}
 }
 
-// Connect attaches the components that were built on top of the registry.
+// Connect sets the components through which the registry notifies other routers. They are not arguments of NewRegistry, because
+// they need the registry and so are created after it.
 func (r *Registry) Connect(upstream Upstream, edges Edges) {
 	r.upstream = upstream
 	r.edges = edges
@@ -267,8 +268,8 @@ func (r *Registry) Delete(name string) {
 // deleteLocked deletes an address if force is set, or if the address has no links left and belongs to no connection. It returns
 // the links that must be detached.
 func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.Link]struct{} {
-	// There is no need to check the lifetime policy. A delete-on-close address always has a link, its creator, until Detach
-	// forces the deletion.
+	// The lifetime policy need not be checked here. A delete-on-close address cannot be deleted early for lack of links, because
+	// its creator stays in x.links until the creator detaches.
 	hasLinks := len(x.links)+len(x.nodes) > 0
 	ownedByConnection := x.creator != nil && naming.IsExclusive(name)
 	if !force && (hasLinks || ownedByConnection) {
@@ -312,8 +313,8 @@ func (r *Registry) SetRemoteLinked(node, name string, linked bool) {
 	detachDeleted(name, orphans)
 }
 
-// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. A proxy also records this
-// router's own links, so node can be this router.
+// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. node can also be this router,
+// because a proxy records this router's own links to the edge's address in entry.nodes, like those of any other router.
 func (r *Registry) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
 	x := r.all[name]
 	switch edge := naming.TemporaryOwner(name); {
@@ -347,8 +348,9 @@ func (r *Registry) RemoteDeleted(name string) {
 	detachDeleted(name, links)
 }
 
-// MarkStale marks the links of a router as unconfirmed. The links expire after staleLinkTimeout unless the router reports them
-// again.
+// MarkStale marks the links that the router node has to this router's addresses as unconfirmed. It is called when the connection
+// to that router ends, or when that router starts to report all its links afresh. The links expire after staleLinkTimeout unless
+// the router reports them again.
 func (r *Registry) MarkStale(node string, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -431,7 +433,8 @@ func (r *Registry) DetachLater(name string, l endpoint.Link) {
 	}
 }
 
-// EdgeDeleted handles the deletion of an attached edge's address.
+// EdgeDeleted is called when an attached edge has deleted one of its addresses. It deletes the proxy, tells the routers that have
+// links to the address, and detaches the local links.
 func (r *Registry) EdgeDeleted(name string) {
 	r.Delete(name)
 	r.RemoteDeleted(name)
@@ -465,7 +468,8 @@ func (r *Registry) EdgeDetached(edge string) {
 	}
 }
 
-// notifyLinkedLocked tells owner, another router, whether this router has links to owner's temporary address.
+// notifyLinkedLocked tells owner, another router, whether this router has links to owner's temporary address. If owner is an edge
+// that is attached to this router, the links are recorded in the address's proxy instead.
 func (r *Registry) notifyLinkedLocked(owner, name string, linked bool) {
 	if r.upstream.SetTemporaryLinked(owner, name, linked) {
 		r.setRemoteLinkedLocked(r.node, name, linked)

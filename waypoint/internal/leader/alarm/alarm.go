@@ -89,7 +89,7 @@ type limitAlarm struct {
 
 type alarmState struct {
 	reported   bool
-	wasBelow   bool // the backlog has been below the limit since lastRaised, however briefly
+	wasBelow   bool // FellBelowLimit has been called since lastRaised, so the next check clears the alarm
 	lastRaised time.Time
 }
 
@@ -105,8 +105,9 @@ func New(cfg Config) *Alarms {
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
-			// This is a shortcut for a full subscription without a subscriber. There may be thousands of those, and copying their
-			// cursors for the exact test below in every check would be slow.
+			// Without a subscriber, the whole backlog counts toward the limits, so a backlog above the low mark keeps the alarm
+			// raised. Return early in that case. There may be thousands of such subscriptions, and copying their cursors for the
+			// exact test below in every check would be slow.
 			if shard.AboveLowMark(limits, backlog) && !cfg.HasSubscriber(sub) {
 				return false
 			}
@@ -120,8 +121,8 @@ func New(cfg Config) *Alarms {
 		},
 	}
 	// The age alarm clears after a tenth of max-age without a drop, but no sooner than minAgeAlarmClearDelay: after 2.4 h if
-	// max-age is 24 h, and after 10 min if it is 1 h. The age of the oldest message would be a poor test. With little traffic,
-	// that message is young after each drop, even if every message is eventually dropped.
+	// max-age is 24 h, and after 10 min if it is 1 h. Clearing the alarm whenever the oldest message is young would be wrong.
+	// With little traffic, the oldest remaining message is young after each drop, even if every message is eventually dropped.
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
@@ -162,7 +163,8 @@ func (a *Alarms) LimitReached(sub uint64) {
 	}
 }
 
-// RaiseIfFull calls LimitReached if a subscription is suspended, or has no room for another message of its feed's average size.
+// RaiseIfFull calls LimitReached if a subscription is suspended, or has no room for another message of the average size in its
+// feed t. RaiseIfFull ignores max-messages while Config.Counted may report too many messages.
 func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Feed) {
 	counted, isExact := a.cfg.Counted(cur)
 	over := shard.Excess(cur.SizeLimits(), counted.Add(t.AverageMessage()))
@@ -172,7 +174,8 @@ func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Feed) {
 	}
 }
 
-// FellBelowLimit clears a subscription's size alarm at the next check, even if the backlog has grown again by then.
+// FellBelowLimit makes the next check clear a subscription's size alarm, even if the backlog is above the low mark again by then.
+// A call of LimitReached before that check keeps the alarm raised.
 func (a *Alarms) FellBelowLimit(sub uint64) {
 	if state, ok := a.size.raised[sub]; ok {
 		state.wasBelow = true
@@ -316,8 +319,8 @@ func (a *Alarms) reportDropped() {
 			a.cfg.Log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
 				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 				"messages", e.Messages, "causes", e.Causes, "total", e.TotalDropped)
-			// The log line counts the messages that the subscriber itself has rejected, but the event leaves them out, like the
-			// report of missed messages that a subscriber gets (a gap).
+			// The log line above includes the messages that the subscriber itself has rejected. The event leaves them out, just
+			// as they are left out of the gaps (reports of missed messages) that the subscriber gets.
 			e.Causes = maps.Clone(e.Causes)
 			delete(e.Causes, model.CauseRejected.String())
 			e.Messages -= a.dropped[sub][model.CauseRejected]

@@ -39,9 +39,13 @@ type Batch struct {
 	statuses map[uint64]int     // the index in Cmd.SetStatus, by subscription
 	Searches message.SearchCache
 
+	// ChangesDiskLimits is set if the batch sets or removes the limit that low disk space imposes on a backlog
+	// (shard.SubscriptionStatus.DiskLimit). The batch then takes no publishes, because they would be checked against the old
+	// limit.
 	ChangesDiskLimits bool
-	// CompletesFork is set if the batch finishes a fork, which is the private copy of a subscription's messages that a change of
-	// address or selector needs. The batch must then take no publishes, because the copy would miss them.
+	// CompletesFork is set if the batch finishes a fork. When a subscription's address or selector is changed, the leader may
+	// have to make a private copy (the fork) of the subscription's messages. The batch that finishes the copy must take no
+	// publishes, because the copy would miss them.
 	CompletesFork bool
 
 	// NeedsClock asks for a command even if the batch is empty, so that the state machine's time advances to the present.
@@ -51,8 +55,8 @@ type Batch struct {
 // Change is what a batch removes from one subscription's backlog.
 type Change struct {
 	Settled  shard.Totals  // acknowledged, rejected or dropped
-	Outcomes uint64        // how many messages of Settled leave by a consumer's outcome
-	Dropped  []shard.Range // dropped without an outcome
+	Outcomes uint64        // how many of the messages in Settled are removed by a consumer's outcome
+	Dropped  []shard.Range // dropped without an outcome, plus the ranges passed to Exclude
 	unsorted bool          // Dropped may be out of order
 	Evicts   bool          // Dropped includes messages that could still be sent, so dispatch must pause
 }
@@ -63,8 +67,9 @@ func (c *Change) Drop(x shard.Range) {
 	c.Settled = c.Settled.Add(x.Totals())
 }
 
-// Exclude keeps the batch from choosing x for a drop. Unlike Drop, it does not subtract x from the backlog, so it suits messages
-// that the backlog never counted, such as those that arrived during a suspension.
+// Exclude adds x to c.Dropped, so that later components skip x when they choose messages to drop. Unlike Drop, it does not add x
+// to c.Settled. It is for messages that the backlog never counted: when the batch resumes a suspended subscription, those that
+// arrived during the suspension.
 func (c *Change) Exclude(x shard.Range) {
 	if n := len(c.Dropped); n > 0 && c.Dropped[n-1].From > x.From {
 		c.unsorted = true

@@ -31,7 +31,7 @@ const (
 // The zero value does not wait.
 type Linger struct {
 	deadline time.Time // zero unless the leader waits
-	answered int       // the number of publishes in the previous batch
+	answered int       // the number of publishes that the previous batch acknowledged, and that the leader waits for
 	arrived  int       // the number of publishes that have arrived since the previous batch was applied
 
 	skip    int // the number of batches that skip the wait before the leader tries again
@@ -71,7 +71,8 @@ func (l *Linger) Remaining(now time.Time) time.Duration {
 	if enoughArrived := 3*l.arrived > 2*l.answered; enoughArrived {
 		l.backoff = 0
 	} else {
-		// The first futile wait causes no skip, because a brief pause of one router may explain it.
+		// Too few publishes arrived, so the next batches skip the wait. After the first futile wait, l.backoff is still 0 and no
+		// batch skips, because a brief pause of one router may explain a single futile wait.
 		l.skip = l.backoff
 		l.backoff = min(2*l.backoff+1, maxLingerBackoff)
 	}

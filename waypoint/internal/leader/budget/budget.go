@@ -51,7 +51,7 @@ type Budget struct {
 
 	mu       sync.Mutex
 	machines []*shard.Machine
-	tracked  int64 // of all state machines, as of the last Refresh
+	tracked  int64 // the sum of the tracked bytes of machines, as of the last Refresh
 	entries  int64 // bytes of the entries of all cursors
 	users    map[string]userCharge
 }
@@ -59,7 +59,7 @@ type Budget struct {
 // userCharge is the memory that the open cursors of one user hold.
 type userCharge struct {
 	bytes   int64
-	cursors int64 // the cursors whose Charge.Total is not 0
+	cursors int64 // the number of the user's cursors whose Charge.Total is not 0
 }
 
 // Charge is a cursor's state in the Budget.
@@ -67,10 +67,11 @@ type Charge struct {
 	// Tracked is the state machine's memory for this cursor (Machine.TrackedBytes). The dispatcher keeps the field up to date.
 	Tracked int64
 	MayGrow bool // the cursor's scan may continue
-	// MayOvertake allows the cursor to send high-priority messages ahead of its scan, or a last-value index to add new keys.
+	// MayOvertake allows the cursor to send high-priority messages ahead of its scan. The field turns false earlier than MayGrow
+	// as memory gets short, so package lastvalue also uses it to decide whether an index may add new keys.
 	MayOvertake bool
 
-	Total   int64 // bytes, as last charged; read-only
+	Total   int64 // Tracked plus entries, in bytes, as of the last Budget.Update; only the Budget may change it
 	entries int64 // the part of Total that the entries of the dispatch.Cursor use
 }
 
@@ -168,8 +169,9 @@ func (b *Budget) Excess(c *Charge, payer string) int64 {
 	defer b.mu.Unlock()
 	share := b.shareLocked(b.users[payer])
 	if c.Tracked >= share/32 {
-		// Shedding could deadlock this cursor. Its settled ranges are freed only after the shed messages are scanned again and
-		// settled. But the ranges alone may use enough memory to keep the scan stopped.
+		// The cursor has much tracked memory, such as settled ranges above its floor, so shedding could deadlock the cursor. The
+		// ranges are freed only after the shed messages are scanned again and settled. But the ranges alone may be enough to keep
+		// MayGrow false, and the scan would then never return to these messages.
 		return 0
 	}
 	return c.Total - (share - share/8)

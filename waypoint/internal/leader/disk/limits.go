@@ -66,11 +66,11 @@ type LimitsConfig struct {
 type Limits struct {
 	cfg LimitsConfig
 
-	limited  map[uint64]uint64 // by subscription with a disk limit, the subscription's feed
+	limited  map[uint64]uint64 // maps each subscription that has a disk limit to its feed
 	feeds    map[uint64]int    // by feed, the number of subscriptions with a disk limit
 	survey   *Survey           // the latest survey
 	pending  []uint64          // subscriptions that Collect has yet to compare with survey
-	proposed []uint64
+	proposed []uint64          // subscriptions whose disk limit the current batch sets or removes
 
 	nextVolumeWarning time.Time
 }
@@ -135,8 +135,8 @@ func (d *Limits) poll() {
 	}
 }
 
-// canRemoveLimit reports whether a backlog no longer needs its disk limit: either disk space has recovered, or the backlog has
-// mostly been consumed and is not among the largest.
+// canRemoveLimit reports whether a backlog no longer needs its disk limit: either disk space has recovered (Threshold is 0), or
+// the backlog has fallen below both Threshold and half of the limit on bytes that is in force.
 func (s *Survey) canRemoveLimit(cur *shard.Cursor) bool {
 	return s.Threshold == 0 || cur.DiskBytes < min(s.Threshold, cur.SizeLimits().MaxBytes/2)
 }

@@ -111,6 +111,7 @@ func (t *Trimmer) Tick() {
 			continue
 		}
 		waited := now.Sub(state.ended) >= max(delay, time.Duration(state.steps)*trimDelayPerStep)
+		// A disk limit on the feed's history counts too. state.history is that history's own feed, or 0.
 		isDiskLow := t.cfg.HasDiskLimit(id) || t.cfg.HasDiskLimit(state.history)
 		if waited || isDiskLow || t.needsEarlySweep(id, state) {
 			t.startSweep(id, state)
@@ -125,8 +126,8 @@ func (t *Trimmer) needsEarlySweep(id uint64, state *trimState) bool {
 	}
 	feed, _ := t.cfg.Machine.Feed(id)
 	hasGrown := feed.Stored.Bytes >= state.remaining+max(uint64(t.cfg.TrimBytes), state.remaining/4)
-	// A feed may store up to twice the bytes that its subscriptions need (G14). Below that size, an early sweep is unnecessary,
-	// and would only slow down the consumers.
+	// G14 allows a feed to store up to twice the bytes that its subscriptions need. Below that size, an early sweep is
+	// unnecessary, and would only slow down the consumers.
 	return hasGrown && feed.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
 }
 
@@ -175,6 +176,8 @@ func (t *Trimmer) Collect(b *batch.Batch) {
 		t.sweeping = t.sweeping[1:]
 		budget -= t.advance(b, state)
 		if s := &state.sweep; s.Done && state.history != 0 && !s.OnlyCopies {
+			// The sweep has stopped where the history begins. The history's messages must stay, but copies of redelivered
+			// messages need not, so go through the feed a second time for those.
 			*s = shard.Sweep{Feed: s.Feed, Through: s.Through, OnlyCopies: true}
 		}
 		if state.sweep.Done {
@@ -230,15 +233,15 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	return steps
 }
 
-// shorten cuts x off after the given seq. The result may be empty. x must have no holes.
+// shorten returns the part of x up to the seq through. The result may be empty. x must have no holes.
 func (t *Trimmer) shorten(feed uint64, x shard.Range, through uint64) (shard.Range, error) {
 	if x.From > through {
 		return shard.Range{}, nil
 	}
 	end, err := t.cfg.Machine.PositionAt(feed, through)
 	x.Through = through
-	// The shortened range must not end after the original range. If x has no message after the new end, PositionAt may have
-	// skipped a hole that follows x. In that case, x.After is already correct.
+	// If x has no message after through, and a hole follows x, PositionAt may return totals that include the hole's messages.
+	// These totals lie beyond x, and x.After is then already correct. So only ever lower x.After.
 	if end.Totals.Messages < x.After.Messages {
 		x.After = end.Totals
 	}

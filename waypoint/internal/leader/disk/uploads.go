@@ -42,8 +42,8 @@ func NewUploadLimiter(m *shard.Machine, shardCount uint32, survey func() *Upload
 
 // Measure refreshes the free space and each user's total. Call it once per batch, before Admit.
 //
-// The user of an upload is not replicated. After a failover, an upload counts toward its user's total only once another part has
-// been admitted.
+// Only l.users records which user an upload belongs to, and that map is not replicated. After a failover, an existing upload
+// therefore counts toward its user's total only once the new leader has admitted another part of that upload.
 func (l *UploadLimiter) Measure() {
 	l.space = l.survey()
 	l.held = account.Tally{}
@@ -56,7 +56,8 @@ func (l *UploadLimiter) Measure() {
 	}
 }
 
-// smallAllowance divides half of the free space among the shards. Each user may hold that many bytes of uploads in this shard.
+// smallAllowance returns how many bytes of uploads each user may hold in this shard while space is low. That is half of the free
+// space, divided by the number of shards.
 func (l *UploadLimiter) smallAllowance() uint64 {
 	return l.space.Free / 2 / uint64(max(l.shardCount, 1))
 }

@@ -72,11 +72,12 @@ type Config struct {
 type Allowance struct {
 	Bytes                             uint64 // disk space for recoverable messages
 	RecoverableExtents, ClosedExtents uint64 // extents in memory; a closed extent is no longer recoverable
-	// SpareExtents is how many recoverable extents can be added before some drop log on the node must fold a recoverable extent
-	// to save memory. Folding makes the extent's messages unrecoverable.
+	// SpareExtents is how many more recoverable extents fit into memory. Beyond that number, some drop log on the node must fold
+	// a recoverable extent, which makes the extent's messages unrecoverable.
 	SpareExtents uint64
-	// DiskIsLow means that no messages may be redelivered. The copies could leave a quorum of the replicas low on disk space, and
-	// the leader would then limit the size of other users' backlogs to save space.
+	// DiskIsLow means that no dropped messages may be redelivered. A redelivery appends copies of the messages to the backlog,
+	// and these copies could leave a quorum of the replicas low on disk space. The leader would then limit the size of other
+	// users' backlogs to save space.
 	DiskIsLow bool
 }
 
@@ -84,8 +85,10 @@ var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableExtents: math.MaxUi
 
 func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
-// Erase makes the batch erase the messages that an operator's request names, if req.Erase is set. It returns how many of these
-// messages were already dropped and still recoverable. An error means that a read has failed.
+// Erase handles the flag req.Erase of an operator's request to drop messages, and does nothing if the flag is not set. The
+// request names one message, or all messages up to a seq. Some of these messages may still be in the backlog, and the caller
+// drops those. Others may have been dropped earlier, and still be recoverable. Erase adds an operation to b that makes both kinds
+// unrecoverable, and returns the number of the second kind. An error means that a read has failed.
 func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (earlier uint64, err error) {
 	if !req.Erase {
 		return 0, nil

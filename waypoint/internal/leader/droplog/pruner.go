@@ -40,7 +40,7 @@ type Pruner struct {
 	pending   []task
 	rounds    int
 	nextRound time.Time
-	diskBytes uint64 // of all recoverable messages, as of the last round
+	diskBytes uint64 // the disk space that all recoverable messages take, as of the last round
 
 	warned       map[earlyErasure]bool // the warnings logged in the current warningInterval
 	nextWarnings time.Time             // the end of the current warningInterval
@@ -58,7 +58,8 @@ type task struct {
 	sub       uint64
 	keepBytes uint64 // the bytes that may stay recoverable
 	shrink    uint64 // how many extents the drop log must remove, by merging or folding
-	// The subscription has dropped messages while suspended that are not written to its drop log yet. Any EditDrops writes them.
+	// unlogged means that the subscription has dropped messages while suspended, and that these drops are not in its drop log
+	// yet. Any EditDrops adds them, so Collect proposes one even if there is nothing to erase or shrink.
 	unlogged bool
 }
 
@@ -89,13 +90,15 @@ func (p *Pruner) Tick() {
 		quota := p.cfg.Quota(u.Payer)
 		t := task{sub: u.Sub, keepBytes: min(u.LimitBytes, quota), unlogged: checksAge && u.Unlogged}
 		if share := maxBytes[u.Payer]; u.DiskBytes > share {
+			// share is in DiskBytes, which are scaled down if several subscriptions have dropped the same messages. keepBytes is
+			// in RecoverableBytes, so cut those by the same fraction.
 			fraction := float64(share) / float64(u.DiskBytes)
 			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.RecoverableBytes)))
 		}
 		t.shrink = excessExtents(u.ClosedExtents, maxClosed[u.Payer])
 		if excess := excessExtents(u.RecoverableExtents, maxRecoverable[u.Payer]); excess > 0 {
-			// A drop log folds all closed (unrecoverable) extents before any recoverable extent, so the count must include the
-			// closed extents.
+			// The log has too many recoverable extents. A drop log folds all closed (unrecoverable) extents before any
+			// recoverable extent, so shrink must count every closed extent in order to reach the excess.
 			t.shrink = u.ClosedExtents + excess
 			p.warn(&u, "memory")
 		}
@@ -188,12 +191,13 @@ func (p *Pruner) Collect(b *batch.Batch) {
 		ranges := p.findErasable(b, &budget, &cur, t.keepBytes)
 		if len(ranges) > 0 || t.shrink > 0 || t.unlogged {
 			b.EditDrops(shard.EditDrops{Sub: t.sub, Ranges: ranges, Shrink: t.shrink})
-			// Removing an extent takes about as long as applying a range, so charge each removed extent as one range.
+			// The budget measures a command in bytes, but Shrink is a single number, however many extents it removes. Removing an
+			// extent takes about as long as applying a range, so charge the size of one range for each.
 			budget.Charge(batch.RangesBytes(int(t.shrink)))
 		}
 		if budget.Exhausted() {
 			if len(ranges) > 0 {
-				// The subscription may have more to erase.
+				// findErasable may have stopped for lack of budget, so look at this subscription again in a later batch.
 				p.pending = append(p.pending, task{sub: t.sub, keepBytes: t.keepBytes})
 			}
 			return
@@ -211,8 +215,9 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 			x := extent.Range
 			switch {
 			case !drops.IsRetained(&extent), excess >= x.Totals().Bytes:
-				// Erase the whole extent.
+				// The extent has outlived keep-dropped, or all of it is in excess of keepBytes. Erase the whole extent.
 			case excess > 0:
+				// Erase just enough of the extent's oldest messages to get down to keepBytes.
 				last, _ := finder.First(x, message.Target{Bytes: x.Before.Bytes + excess})
 				x = prefixThrough(x, &last)
 			default:
@@ -252,7 +257,9 @@ func (p *Pruner) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x sha
 		return x
 	}
 	if expired.Next == now {
-		p.rounds = 0 // The search has stopped early. Resetting the count makes the next round check ages again.
+		// More messages have expired, but the search has used up its budget. Only one round in roundsPerAgeCheck looks for such
+		// messages, so reset the count to make the next round do so.
+		p.rounds = 0
 	}
 	return prefixThrough(x, &expired.Last)
 }
@@ -265,7 +272,8 @@ func prefixThrough(x shard.Range, last *message.Message) shard.Range {
 	return shard.Range{From: x.From, Through: last.Seq, Before: x.Before, After: last.After}
 }
 
-// Applied makes the trimmer watch each feed in which the batch has edited a drop log, whichever component added the edit.
+// Applied makes the trimmer watch each feed in which the batch has edited a drop log, because the trimmer may now be able to
+// delete the erased messages from disk. This includes the edits that components other than the Pruner have added.
 func (p *Pruner) Applied(b *batch.Batch) {
 	for i := range b.Cmd.EditDrops {
 		if feed, ok := p.cfg.Machine.FeedOf(b.Cmd.EditDrops[i].Sub); ok {

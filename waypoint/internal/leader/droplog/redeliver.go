@@ -35,10 +35,11 @@ type Redeliverer struct {
 
 	pending  []*page // pages that have been read, and wait for a batch
 	proposed *page
-	hadTurn  bool // The last call of Collect took a page, so that batch took no publishes.
+	hadTurn  bool // The last call of Collect added a page, which kept publishes out of that batch.
 
 	allowance *Allowance // the latest limits on the memory and disk space of the shard's drop logs
-	// splits counts the extents that redeliveries have split since the latest allowance arrived; see splitsExtent.
+	// splits counts the splits of extents that redeliveries have made or attempted since the latest allowance arrived.
+	// takeSpareExtent compares the count with Allowance.SpareExtents.
 	splits uint64
 }
 
@@ -84,7 +85,8 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 	})
 }
 
-// cursorOf returns the cursor of a page, or fails the request.
+// cursorOf returns the cursor of the subscription that p's request names. If the subscription has been removed, cursorOf replies
+// with an error and returns false.
 func (r *Redeliverer) cursorOf(p *page) (shard.Cursor, bool) {
 	cur, ok := r.cfg.Machine.Cursor(p.req.Sub)
 	if !ok || cur.Status.Removed {
@@ -111,7 +113,7 @@ func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 		case m.Seq > p.req.Through, size >= r.cfg.CommandBytes, search.Exhausted():
 			return false
 		case needsPayload && !search.Read(m):
-			// The selector does not match.
+			// Skip the message, because the request's selector does not match, or the payload could not be read.
 		case cur.Limits.MaxBytes != 0 && totals.Bytes > cur.Limits.MaxBytes:
 			// The message would never fit, and must not block the later messages.
 			p.response.TooLarge++
@@ -149,8 +151,8 @@ func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 	limits := cur.SizeLimits()
 	switch {
 	case backlog.Messages == 0:
-		// An empty backlog may be filled up to its limits, without the margins of the next two cases. Otherwise a large message,
-		// such as one of more than half the limit, might never be redelivered.
+		// An empty backlog may be filled up to its full limits, whereas the next two cases allow only half of a limit (LeaveRoom)
+		// or 90%. Otherwise a message that is larger than that share might never be redelivered.
 	case p.req.LeaveRoom:
 		filled = filled.Add(filled)
 	case cur.Limits.Overflow == model.OverflowReject, cur.Limits.Overflow == model.OverflowSuspend:
@@ -175,7 +177,8 @@ func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 }
 
 // Collect adds the next page to the batch, and reports whether a page was added. The batch must then take no publishes, and must
-// not change subscriptions. If publishesWait is set, Collect leaves every second batch to the publishes.
+// not change subscriptions. publishesWait says that publishes are waiting for a batch. In that case, Collect adds no page if its
+// previous call added one, so that redeliveries do not starve the publishers.
 func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
 	yields := r.hadTurn && publishesWait
 	for !yields && r.proposed == nil && len(r.pending) > 0 {
@@ -251,8 +254,9 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	}
 	all := shard.Range{From: a.Messages[0].Seq, Through: seq, Before: feed.Head.Totals, After: feed.Head.Totals.Add(a.Added)}
 	a.Targeted = []limiter.TargetedMessage{{Sub: cur.Sub, At: all}}
-	// Pass an empty limiter.Near (the subscriptions that may reach a limit), because the copies take no subscription over a
-	// limit.
+	// Other subscriptions that share the feed must not get the copies. Enforce drops the copies from them, because a.Targeted
+	// names only this subscription. Pass an empty limiter.Near (the subscriptions that may reach a limit), because the copies
+	// take no subscription over a limit.
 	r.cfg.Limiter.Enforce(b, a, new(limiter.Near))
 	p.feed = r.cfg.Dispatch.Appending(b, feed.ID, seq)
 	r.proposed = p
@@ -276,9 +280,9 @@ func splitsExtent(original, extent, previous shard.Range) bool {
 	return !isFirst && !isLast && !becomesFirst
 }
 
-// takeSpareExtent counts the split of an extent, and reports whether the allowance has memory for the additional extent. Without
-// that memory, some drop log would have to fold an extent (keep only its totals), which makes the extent's messages
-// unrecoverable.
+// takeSpareExtent is called for each redelivery that would split an extent in two. It counts the split, and reports whether the
+// allowance has memory for the additional extent. Without that memory, some drop log would have to fold an extent (keep only its
+// totals), which makes the extent's messages unrecoverable.
 func (r *Redeliverer) takeSpareExtent() bool {
 	if latest := r.cfg.allowance(); latest != r.allowance {
 		r.allowance = latest
@@ -300,8 +304,9 @@ func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
 
 // copyOf returns the operation that copies a message. The copy gets the remainder of the original's TTL and delivery delay.
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
-	// The copy inherits the original's age. Include any downtime of the cluster that is still unconfirmed, because confirming it
-	// later ages only the messages stored before the downtime, and the copy is stored after it.
+	// The copy inherits the original's age. If the cluster has been down, the timeline may have a clock jump that is not
+	// confirmed yet. Count that downtime now (AssumeConfirmed): a later confirmation adds it only to the ages of messages that
+	// were stored before the jump, and the copy is stored after the jump.
 	age := r.cfg.Raft.Timeline().AssumeConfirmed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{
 		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,
@@ -332,7 +337,7 @@ func (r *Redeliverer) Applied(res *shard.Result) {
 		p.feed.Append(m)
 	}
 	r.cfg.Dispatch.Grew(p.copies.ID)
-	r.cfg.Trimmer.Watch(p.copies.ID) // the originals can be deleted
+	r.cfg.Trimmer.Watch(p.copies.ID) // the originals are no longer recoverable, so the trimmer may be able to delete them
 	p.count(p.copies.Added)
 	r.respond(p)
 }

@@ -27,6 +27,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			in.cfg.Metrics.Published(op, result.Status)
 		} else {
 			in.partApplied(p.part, b.Cmd.Publish[next:], res.Publish[next:], res.Time, &payloads)
+			// In the command, a part that commits is followed by one operation for each of its publishes. Skip these.
 			next += len(p.part.publishes)
 		}
 		next++
@@ -56,7 +57,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 				// outcome.
 				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
 			}
-		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // acknowledged as stored
+		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // a success, so no exception is listed
 		case shard.StatusRefused:
 			refusal := &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 			// op.Refusal is nil if the router canceled the publish, or if the state machine refused it.
@@ -65,8 +66,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			}
 			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq, Refusal: refusal})
 		default:
-			// The publish stream was deleted, or another command has already used this item's stream number. Acknowledge nothing,
-			// and end the session.
+			// The state machine has ignored the item, because the stream no longer exists, or the item's number is not the
+			// stream's next number. Acknowledge nothing, and end the session.
 			ack.Through = 0
 			s.Reset("the publish stream is out of sync")
 		}

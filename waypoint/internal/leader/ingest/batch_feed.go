@@ -26,15 +26,17 @@ type batchFeed struct {
 	feed           Feed          // nil until the batch stores a message in the feed
 	selector       *feedSelector // nil until first needed
 	offered        shard.Totals  // all publishes that match the feed, whether or not they are admitted
-	recordBytes    uint64        // the part of Added that is not payload
-	refusal        *pb.Refusal   // If set, a subscription has reached its limit, and the feed refuses publishes with this refusal.
+	// recordBytes is the part of FeedAppend.Added.Bytes that is neither payload nor tail. Feeds share a payload, but each feed
+	// stores this metadata separately, so churnPacer.charge counts it per feed.
+	recordBytes uint64
+	refusal     *pb.Refusal // If set, a subscription has reached its limit, and the feed refuses publishes with this refusal.
 	// While disk space is low, Ingest.diskShare limits the user who stores the most. shareUsed is the size in bytes of that
 	// user's largest backlog in the feed, among the backlogs that have no disk limit of their own.
 	shareUsed uint64
 	hasShare  bool // Ingest.diskShare applies to some backlog of the feed
 	near      limiter.Near
-	// Each publish is checked against these quotas. They come from near.Reject, the subscriptions with overflow reject that may
-	// reach a limit in this batch.
+	// Each publish is checked against quotas. There is one quota, here or in slackQuotas, for each element of near.Reject: the
+	// subscriptions with overflow reject that may reach a limit in this batch.
 	quotas []quota
 	// The other quotas from near.Reject. They need no check, because some element of quotas would refuse first (splitQuotas).
 	slackQuotas []quota
@@ -42,12 +44,14 @@ type batchFeed struct {
 	firstOffer  int  // the index in Ingest.proposedPublishes of the first offered publish or part
 	keys        batchKeys
 	ageLimit    *shard.AgeLimit // nil until first needed; see Ingest.ageLimitFor
-	// The subscription that had room for the last message that a broker rule or forwarding rule brought in from an external
-	// broker or another cluster. The next such message tries this subscription first.
+	// A message that a broker rule or forwarding rule brings in needs a subscription with room for it (Ingest.hasRoom). withRoom
+	// is the subscription that had room for the previous such message. The next message tries withRoom first, which usually saves
+	// searching the feed's subscriptions.
 	withRoom *shard.Cursor
 
 	byName map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map
-	// ruleQuotas tracks the room in each last-value subscription for broker rules and forwarding rules. hasRoom fills it lazily.
+	// ruleQuotas holds quotas, by subscription ID, for the messages of broker rules and forwarding rules. Ingest.hasRoom adds one
+	// when a last-value subscription looks full, to check whether the message fits once replaced messages are subtracted.
 	ruleQuotas map[uint64]*quota
 
 	// The remaining fields are used only in an address's unfiltered feed, which has no selector or pattern.
@@ -71,7 +75,7 @@ func (t *batchFeed) asSlice() []*batchFeed {
 // hasSubscription reports whether t's address has any subscription, with or without a selector or a pattern.
 func (t *batchFeed) hasSubscription() bool { return t.ID != 0 || len(t.selected) > 0 }
 
-// find returns the address's feed with the given ID, which must exist.
+// find returns the feed with the given ID, which must be t itself or one of t.selected. t is an address's unfiltered feed.
 func (t *batchFeed) find(id uint64) *batchFeed {
 	for _, s := range t.selected {
 		if s.ID == id {
@@ -147,7 +151,8 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 			t.quotas = append(t.quotas, q)
 		}
 	}
-	if !t.hasTargeted { // splitQuotas assumes that all backlogs grow alike, which is false if a publish is for only some subscriptions.
+	// A targeted publish grows only some of the backlogs, so with such a publish every quota must be checked.
+	if !t.hasTargeted {
 		t.quotas, t.slackQuotas = splitQuotas(t.quotas)
 	}
 	t.quotas = append(t.quotas, withLastValue...)

@@ -60,7 +60,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
 			switch cur, ok := in.cfg.Machine.Cursor(sub); {
 			case !ok || cur.IsHistory() || model.IsReaderName(cur.Name):
-				// Neither a history nor its reader is a reason to take the message.
+				// A history and its readers lose their messages automatically, so they do not count as recipients.
 			case cur.Status.Removed:
 				removed = cur.Name
 			case in.hasRoom(b, t, &cur, p):
@@ -94,7 +94,8 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	return &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonUnwanted), Subscription: removed}
 }
 
-// hasDurableOrHistory reports whether the address of t has a history or a durable subscription, with any selector.
+// hasDurableOrHistory reports whether an address has a history or a durable subscription, even one whose selector does not match
+// the message. t is the address's unfiltered feed.
 func (in *Ingest) hasDurableOrHistory(t *batchFeed) bool {
 	hasDurable := func(t *batchFeed) bool {
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
@@ -107,8 +108,9 @@ func (in *Ingest) hasDurableOrHistory(t *batchFeed) bool {
 	return slices.ContainsFunc(t.asSlice(), hasDurable) || slices.ContainsFunc(t.selected, hasDurable)
 }
 
-// isUnmatched reports whether no durable subscription decides the outcome of an admitted publish, so that the router must leave
-// the outcome to the non-durable receivers.
+// isUnmatched reports whether the router must leave the outcome of an admitted publish to the non-durable receivers. Normally
+// that is so if the message was not stored. A message from a broker can be stored only for a history and still be unmatched, or
+// be discarded and still count as taken (DiscardUnmatched), so admitFromBroker decides for such a message.
 func (p *publish) isUnmatched(stored bool) bool {
 	if p.isFromBroker() {
 		return p.receiversDecide
@@ -130,7 +132,9 @@ func (in *Ingest) hasRoom(b *batch.Batch, t *batchFeed, cur *shard.Cursor, p *pu
 	if fits || cur.Limits.LastValue != model.On {
 		return fits
 	}
-	// With last-value, p and the batch's earlier messages may replace older messages, and then need no room.
+	// By the plain count, p does not fit. But with last-value, p and the batch's earlier messages may replace older messages, and
+	// then need no extra room. Count again with these replacements. The quota q keeps that count for the rest of the batch, so
+	// the loop adds only the messages that were admitted since the previous call.
 	if t.ruleQuotas == nil {
 		t.ruleQuotas = map[uint64]*quota{}
 	}

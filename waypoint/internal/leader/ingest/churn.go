@@ -22,7 +22,8 @@ import (
 // MiB/s, and 512 MiB between the thresholds.
 const (
 	// The rate has a minimum because a router sends all its publishes to a shard in one ordered stream, so a waiting publish also
-	// holds up the router's other publishers. At minChurnRate, a full stream (16 MiB by default) delays them by a second.
+	// holds up the router's other publishers. If the stream is full (16 MiB by default), working through it at minChurnRate
+	// delays those publishers by a second.
 	minChurnRate = 16 << 20
 	maxChurnRate = 256 << 20
 )
@@ -54,8 +55,9 @@ func (c *churnPacer) charge(b *batch.Batch, feeds []*batchFeed) {
 	if bytes == 0 {
 		return
 	}
-	// bytes counts a payload once per feed, although the feeds share one copy. So charge at most the command's size plus records,
-	// the bytes other than payload, which each feed stores separately.
+	// bytes is too high if a message goes to several feeds, because the feeds share one copy of the payload. b.Size counts each
+	// payload once, and records adds the metadata that each feed stores separately. But b.Size also includes the publishes to
+	// feeds that are not paced. Both figures can be too high, so charge the smaller one.
 	c.used += min(bytes, uint64(b.Size)+records)
 	rate := min(max(c.volume()/16, minChurnRate), maxChurnRate)
 	c.exhausted = c.used >= rate/uint64(time.Second/loop.TickInterval)

@@ -25,7 +25,7 @@ type Config struct {
 	Shards     rpc.Caller
 	Machine    *shard.Machine
 	Raft       clustertime.Clock
-	Epoch      *loop.Epoch     // all methods are called on the epoch's goroutine
+	Epoch      *loop.Epoch     // Ingest and Transactions run on this epoch's goroutine (the loop)
 	Reader     *message.Reader // reads the stored publishes of a prepared transaction
 	Log        *slog.Logger
 	Metrics    *metrics.Metrics
@@ -36,7 +36,7 @@ type Config struct {
 	UploadSpace   func() *disk.UploadSpace
 	ShortOfLog    func() bool
 	Volume        func() uint64
-	IsStuck       func(sub uint64) bool // reports whether the subscription has failed to move its dead letters
+	IsStuck       func(sub uint64) bool // reports whether the subscription has dead letters whose move has failed
 	HasSubscriber func(sub uint64) bool
 
 	CommandBytes      int
@@ -48,7 +48,8 @@ type Config struct {
 // Dispatch is the side of the leader that sends the stored messages to subscribers.
 type Dispatch interface {
 	// Appending tells the dispatcher that b stores new messages in a feed (a log of stored messages), up to the sequence number
-	// last. The implementation may add operations to b.
+	// last. The implementation may add operations to b, such as raising the high-water marks of the feed's subscriptions. The
+	// result receives the messages once b is applied.
 	Appending(b *batch.Batch, feed, last uint64) Feed
 	// Grew tells the dispatcher that the batch is applied, and that Feed.Append has been called for all of the feed's new
 	// messages.
@@ -63,8 +64,9 @@ type Feed interface {
 	Append(m message.Message)
 }
 
-// Deliveries checks that a transaction settles only messages that are currently delivered over one router's session. It checks
-// the outcomes of one part, which is the transaction's publishes and outcomes in this shard.
+// Deliveries checks the outcomes in one part of a transaction (a part is the transaction's publishes and outcomes in this shard).
+// A Deliveries belongs to the session of the router that sent the part. The part may settle only messages that are currently
+// delivered over that session.
 type Deliveries interface {
 	// Ready reports whether Check can be called. The result is false while a link that one of the outcomes refers to may still be
 	// attaching.
@@ -76,7 +78,7 @@ type Deliveries interface {
 
 // Locks locks the messages that a transaction may settle. A locked message is not dispatched, dropped or moved.
 type Locks interface {
-	// Lock locks the messages of a part that is prepared or in the batch.
+	// Lock locks the messages in list, which are the settlements of a part that is prepared or has been added to the batch.
 	Lock(list []*shard.Settlement)
 	// Commit records that the batch applies the settlements.
 	Commit(b *batch.Batch, list []*shard.Settlement)

@@ -114,8 +114,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
-	// Messages from external brokers and other clusters have further checks. The checks run even if no subscription takes the
-	// message, because such a message may have to stay at its broker.
+	// Messages from external brokers and other clusters can wait at their source, so further checks decide whether they should.
+	// The checks run even if no subscription takes the message, because such a message may have to stay at its broker.
 	switch {
 	case refusal != nil || op.Decision == shard.DecisionDuplicate:
 	case p.isFromBroker():
@@ -180,7 +180,8 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 		if t.Messages == nil {
 			t.Messages = make([]message.Message, 0, t.offered.Messages)
 		}
-		// The time of storage is not known yet. MaxInt64 keeps any max-age from applying to the message.
+		// The message's time comes from the Raft entry, which does not exist yet. Until then, MaxInt64 keeps the message from
+		// looking older than any max-age.
 		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after, ValueKey: op.ValueKey, Priority: op.Priority}
 		t.Messages = append(t.Messages, m)
 		target := in.recipients(p, t, targetSub)
@@ -196,8 +197,8 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 	}
 }
 
-// exceedsShare reports whether storing a publish would exceed s, the bound on the user who stores the most while disk space is
-// low. s may be nil.
+// exceedsShare reports whether storing p would take a backlog above s.BacklogBytes. While disk space is low, s limits the user
+// who stores the most, and applies only to the publishes that are charged to that user. s may be nil.
 func (p *publish) exceedsShare(s *disk.Share) bool {
 	if s == nil || p.payer != s.User {
 		return false
@@ -208,7 +209,8 @@ func (p *publish) exceedsShare(s *disk.Share) bool {
 }
 
 // checkSize returns a refusal if p alone exceeds the max-bytes of a recipient whose overflow mode is reject, and otherwise nil.
-// Unlike the refusals of checkLimits, this refusal is final, and does not make the feed refuse other messages.
+// Such a message would not fit even into an empty backlog. So unlike a refusal from checkLimits, this refusal is final, and does
+// not mark the subscription as full, which would make the feed refuse other messages too.
 func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
 		size := p.sizeIn(t).Bytes
@@ -230,8 +232,9 @@ func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *p
 // subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
-		// t.refusal means that some subscription of the feed is full. A message that is meant for only some subscriptions may not
-		// go to the full one, so only the recipients' quotas can refuse such a message.
+		// t.refusal is set while some subscription of the feed is full, and refuses any message that is meant for all
+		// subscriptions. A message with a target, or a dead letter in a pattern's feed, might not go to the full subscription.
+		// For such a message, ignore t.refusal and check only the quotas of the actual recipients.
 		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
 		if t.refusal != nil && isForAll {
 			return t.refusal
@@ -259,7 +262,7 @@ func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) 
 	return nil
 }
 
-// checkFit returns a refusal if a message would take backlog above cur's limits, and otherwise nil.
+// checkFit returns a refusal if adding size to backlog would exceed cur's max-messages or max-bytes, and otherwise nil.
 func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
 	switch over := shard.Excess(cur.SizeLimits(), backlog.Add(size)); {
 	case over.Messages > 0:

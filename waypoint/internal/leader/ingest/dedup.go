@@ -37,8 +37,8 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 	producer.highest = max(producer.highest, shard.Ordinal(key.ID))
 }
 
-// checkDuplicate reports whether the publish is a duplicate. It also sets op.Key, and records in op the feeds in which the key
-// must start a new page.
+// checkDuplicate reports whether the publish is a duplicate. It also sets op.Key. For each feed in which the key must start a new
+// page, it sets Page: in op.Key for the unfiltered feed, and in the element of op.FilteredFeeds for any other feed.
 func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
 	op.Key = &shard.DedupKey{Producer: p.feed.scopeProducer(key.Producer), ID: key.ID}
@@ -74,7 +74,9 @@ func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	return t.scoped
 }
 
-// findKey looks up a key in one feed. If the key is new and must start a page, newPage equals window. Otherwise newPage is zero.
+// findKey reports whether the feed t has the key, either from an earlier publish in b or in the state machine. window is the
+// publish's deduplication window. If the key is new and must start a page, newPage is that window, which the page will have.
+// Otherwise newPage is zero.
 func (in *Ingest) findKey(
 	b *batch.Batch, t *batchFeed, key *shard.DedupKey, window shard.DedupWindow,
 ) (newPage shard.DedupWindow, found bool) {
@@ -85,7 +87,8 @@ func (in *Ingest) findKey(
 		}
 	}
 	found, page := in.cfg.Machine.Dedup.Find(t.ID, key, window, in.cfg.Raft.Now(), b.Cmd.DeleteDedupPage)
-	// A new key starts a page unless it can join a stored page, or the page of the producer's earlier key in this batch.
+	// A new key needs no new page if the producer's last stored page can take the key (page is not 0), or if the batch already
+	// has a key of this producer (producer is not nil), whose page the new key joins.
 	if !found && page == 0 && producer == nil {
 		newPage = window
 	}

@@ -56,18 +56,20 @@ type Ingest struct {
 	open         map[*Stream]struct{}     // the streams whose session is open
 	disconnected map[uint64]time.Time     // By stream ID, when the stream's most recent session ended, if that was in this epoch.
 	selectors    map[uint64]*feedSelector // by feed
-	reported     int64                    // The bytes of queued publishes that this leader has added to Config.Memory, the node's total.
+	reported     int64                    // this leader's queued bytes, as last reported to Config.Memory
 
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
-	// foundFullAt records when a forwarding rule first found each subscription full. The subscription's next acknowledgment makes
-	// the entry obsolete; see isConsumerProgressing.
+	// A forwarded message may wait for room in a full subscription, as long as the consumer can be expected to make room.
+	// foundFullAt holds, by subscription ID, the start of that timeout: the Raft group's time at which a forwarding rule first
+	// found the subscription full after its latest acknowledgment. See isConsumerProgressing.
 	foundFullAt map[uint64]int64
 	overflows   overflowWatch
 	lastStored  time.Time // when a batch with publishes or parts was last applied
 
-	proposedOpens     []*Stream // parallel to the command's OpenStream
-	proposedPublishes []publish // In the order of Command.Publish, where a transaction's part is followed by the part's publishes.
+	proposedOpens []*Stream // parallel to the command's OpenStream
+	// proposedPublishes is in the order of Command.Publish, where a transaction's part is followed by the part's publishes.
+	proposedPublishes []publish
 	proposedFeeds     []*batchFeed
 	proposedUploads   []*upload
 	endedUploads      map[shard.UploadID]struct{} // uploads that the batch aborts or publishes
@@ -75,7 +77,8 @@ type Ingest struct {
 	keys              int                         // deduplication keys that the batch may write
 	// The limit on the disk space of the user who stores the most, as read for this batch. It is nil unless disk space is low.
 	diskShare *disk.Share
-	// This batch takes the prepared parts of committed transactions before the sessions' publishes.
+	// decidedFirst is true if this batch takes the prepared parts of committed transactions before the sessions' publishes. The
+	// order alternates from batch to batch, so that neither kind of work can starve the other.
 	decidedFirst bool
 }
 
@@ -89,9 +92,10 @@ type Stream struct {
 	queue   [][]rpc.PublishItem // the items of each received PublishBatch; no slice is empty
 	sending bool                // the stream is in Ingest.senders
 	uploads map[uint64]*upload  // the uploads with queued parts, by number
-	// The stream number up to which the router has acknowledged refusals, or 0 if no acknowledgment waits for a batch.
+	// ackedThrough is the stream number up to which the router has confirmed that it received the refusals (Ingest.AckRefusals).
+	// It is reset to 0 when the confirmation is added to a batch.
 	ackedThrough uint64
-	fragments    []byte // the start of the next item's payload
+	fragments    []byte // the start of a large transaction part, whose remainder arrives as the next item
 	// part caches the decoded transaction part at the front of the queue, while the part waits for consumer links to attach.
 	part  *batchPart
 	turns work.Turns
@@ -315,8 +319,8 @@ func (in *Ingest) welcome(s *Stream, stream shard.PublishStream) {
 	in.backpressure.SendRefusing(s.Send)
 }
 
-// ackRepeated acknowledges resent publishes again, starting at the given stream number. It reads the original results from the
-// state machine.
+// ackRepeated answers a router that has resent publishes which the shard had already committed. from is the stream number of the
+// first such publish. The acknowledgment repeats the original refusals, which ackRepeated reads from the state machine.
 func (in *Ingest) ackRepeated(s *Stream, from uint64) {
 	stream, ok := in.cfg.Machine.Stream(s.id)
 	if !ok || s.Closed {
@@ -346,9 +350,9 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 		if inUse[stream.ID] {
 			continue
 		}
-		// The state machine does not record sessions. If the stream has had no session in this epoch, assume that the last
-		// session ended when the epoch started. The time since then is measured with the local clock, because the Raft group's
-		// clock can jump.
+		// The timeout runs from the end of the stream's last session, which the state machine does not record. So if the stream
+		// has had no session in this epoch, assume that the last session ended when the epoch started. The time since then is
+		// measured with the local clock, because the Raft group's clock can jump.
 		since, ok := in.disconnected[stream.ID]
 		if !ok {
 			since = in.cfg.Epoch.Started()

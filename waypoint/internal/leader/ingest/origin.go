@@ -38,10 +38,13 @@ const (
 
 // batchSources holds what a batch adds to the SourceTable.
 type batchSources struct {
-	// For each forwarded message that the batch accepts: true if the message is stored, and false if no subscription takes it.
+	// isStored has a key for each forwarded message that the batch accepts. The value is true if the message is stored, and false
+	// if no subscription takes the message. In both cases, the source's next message is then in order (checkOrigin).
 	isStored map[forwardedID]bool
 	growth   shard.SourceGrowth
-	drops    map[model.Digest]*model.Origin // by source, the last origin whose drops offerOrigin has counted
+	// drops has, for each source, the last origin in the batch for whose drops offerOrigin has added work. Later messages with
+	// the same drops and patterns do not add that work again.
+	drops map[model.Digest]*model.Origin
 }
 
 type forwardedID struct {
@@ -77,7 +80,8 @@ func (in *Ingest) offerOrigin(p *publish) {
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasGapUpdate = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
 	}
-	// A notice is charged even without new drops, because it may show that the source has been replaced (Origin.Backlog).
+	// The rest adds the work of updating the subscriptions' gaps. A notice counts even without new drops, because the notice may
+	// show that the source has been replaced (Origin.Backlog).
 	if !hasGapUpdate && !o.IsNotice() {
 		return
 	}
@@ -114,8 +118,9 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 // admitForwarded returns a refusal if the forwarding rule should wait instead of overflowing a backlog. The rule waits if no
 // durable subscription has room for the message, and at least one full subscription is expected to make room.
 //
-// The refusal is an ordinary one. A rule for an external broker gets a deferral instead, which keeps the message in the router's
-// publish stream for a retry. Here, the deferred messages of many forwarding clusters could fill that stream.
+// The refusal goes back to the forwarding rule, which resends the message later. A rule for an external broker gets a deferral
+// instead, which keeps the message in the router's publish stream for a retry. A deferral does not suit forwarding rules, because
+// the deferred messages of many clusters could fill that stream.
 func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 	var fullRefusal *pb.Refusal
 	for _, t := range p.into {
@@ -141,7 +146,8 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 	return fullRefusal
 }
 
-// isConsumerProgressing reports whether the consumer of a full subscription can be expected to make room.
+// isConsumerProgressing reports whether the consumer of a full subscription can be expected to make room. That is assumed for
+// consumerProgressTimeout after the last acknowledgment, or longer while a consumer is attached (see below).
 func (in *Ingest) isConsumerProgressing(cur *shard.Cursor) bool {
 	now := in.cfg.Raft.Now()
 	since := cur.AckedAt

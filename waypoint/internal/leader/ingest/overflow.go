@@ -14,7 +14,8 @@ const (
 	// While a forwarding rule waits, only its retries end samples, so the value must exceed a rule's longest backoff.
 	maxOverflowSampleTime = 5 * time.Second
 	// overflowSamples is how many consecutive samples must show an overflow before forwarding rules stop waiting for room. With
-	// only one sample, a brief burst of local publishes could let a site forward its whole backlog into a full subscription.
+	// only one sample, a brief burst of local publishes could let another cluster forward its whole backlog into a full
+	// subscription.
 	overflowSamples = 2
 )
 
@@ -38,7 +39,7 @@ type overflowWatch struct {
 
 type overflowSample struct {
 	began       int64 // in milliseconds, on the Raft group's clock
-	excess      int64 // the drops minus the forwarded messages, when the sample began
+	excess      int64 // total drops minus total forwarded messages when the sample began; an increase means an overflow
 	overflowing int   // how many consecutive earlier samples have overflowed
 }
 

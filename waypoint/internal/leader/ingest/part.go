@@ -39,8 +39,9 @@ type batchPart struct {
 	refusal  *pb.Refusal   // set if an upload is missing, or the publishes exceed work.MaxTransaction
 	// The numbers of the uploads that hold the tails (the separately stored remainders) of large messages in items.
 	uploads []uint64
-	// publishes holds the items after they are matched to feeds. In the command, their operations follow the part's own
-	// operation. The slice is nil once the batch is known not to store the messages.
+	// publishes holds the items after they are matched to feeds. In Command.Publish, the part has one operation, which is
+	// followed by one operation for each of these publishes. The slice is set to nil if the part is refused or only prepared,
+	// because the batch then stores none of the messages.
 	publishes []publish
 }
 
@@ -75,7 +76,8 @@ func (in *Ingest) partIsReady(s *Stream, item *rpc.PublishItem) bool {
 	return s.deliveries.Ready(s.part.request.Outcomes)
 }
 
-// takePart adds a part to the batch, and matches the part's publishes to feeds. s is nil for a prepared part.
+// takePart adds a part to the batch, and matches the part's publishes to feeds. s is nil if the batch commits a part that was
+// prepared earlier.
 //
 // Work is measured in estimated processor time, and a part is wide if its work reaches work.LongCommand. A publisher may have
 // only one wide part in progress on a node, and holds a slot in work.WideSlots meanwhile. takePart returns false, and adds
@@ -90,16 +92,17 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 		in.work += work.Times(len(part.request.Outcomes), work.Record)
 		if !in.completeUploads(s, part) {
 			part.refusal = shard.LateRefusal()
-			part.items = nil // Discard the items, because their claimed sizes are unverified, and must not count toward any total.
+			// Discard the items, because their claimed sizes are unverified, and must not count toward any total.
+			part.items = nil
 		}
 	}
 	switch fit := in.matchPart(s, part, feeds, in.work+work.MaxTransaction); {
 	case fit == len(part.items):
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
-		// The part exceeds work.MaxTransaction, but must be matched in full. A subscription has changed its address or selector
-		// since the prepare. matchAsPrepared uses the feeds from the time of the prepare, and could miss that subscription, which
-		// would lose accepted messages (G1).
+		// The part exceeds work.MaxTransaction, but a subscription has changed its address or selector since the prepare. The
+		// cheaper matchAsPrepared uses the feeds from the time of the prepare, and could miss that subscription, which would lose
+		// accepted messages (G1). So match the part again, without a limit on the work.
 		in.matchPart(s, part, feeds, math.MaxInt64)
 	case part.prepared != nil:
 		// Feeds that were created since the prepare have taken the part over work.MaxTransaction. The transaction has committed
@@ -247,8 +250,8 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 		// A part that would not fit even into an empty backlog gets a final refusal, so that the client does not retry.
 		oversized := before.oversized(part.publishes)
 		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
-		// Use oversized only if a limit did refuse the part. oversized also counts duplicates, which are not stored, so the part
-		// may fit after all.
+		// Report the part as oversized only if a limit really refused it. The size check above also counts duplicates, which are
+		// not stored, so a part that looks oversized may have been admitted.
 		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit {
 			refusal = oversized
 		}
@@ -266,8 +269,9 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 		}
 	}
 
-	// The part is refused or only prepared, so the command stores none of the publishes, and the feeds are rolled back. A
-	// prepared part keeps its room: its publishes still count toward the limits for the rest of this batch.
+	// The part is refused or only prepared, so the command stores none of the publishes, and the feeds are rolled back. The
+	// quotas are rolled back only after a refusal, because a prepared part's publishes must count toward the subscriptions'
+	// limits for the rest of this batch.
 	*lastSeq = before.restore(refusal != nil)
 	if refusal != nil {
 		op.Decision = shard.DecisionRefuse
@@ -276,7 +280,8 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 	} else {
 		*lastSeq++ // A prepare uses up one sequence number.
 		if len(part.items) > 0 {
-			op.Payload = part.request.Publishes // Store the encoded publishes with the prepare, so that the commit can read them back.
+			// Store the encoded publishes with the prepare, so that the commit can read them back.
+			op.Payload = part.request.Publishes
 		}
 	}
 	clear(b.Cmd.Publish[at:])
@@ -405,8 +410,8 @@ func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 	return list
 }
 
-// restore rolls the feeds back, and returns the saved last seq. Rolling back the quotas is optional, because the messages of a
-// prepared part must still count toward the subscriptions' limits.
+// restore rolls the feeds back, and returns the saved last seq. The feeds' quotas are rolled back too if the parameter quotas is
+// true. It is false for a prepared part, whose messages must still count toward the subscriptions' limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
 		t.FeedAppend = saved.FeedAppend
@@ -441,7 +446,9 @@ func (in *Ingest) partApplied(
 		in.transactions.remove(part.prepared, true)
 	case x.Step == pb.ShardTransaction_PREPARE:
 		prepared, ok := in.cfg.Machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
-		if !ok { // The same command has also aborted the part. Track a stand-in, so that Transactions.Applied releases the part's locks.
+		// If the state machine does not have the part, the command that prepared the part has also aborted it. Add a stand-in
+		// record anyway, so that Transactions.Applied releases the part's locks.
+		if !ok {
 			prepared.ShardPreparedRecord = &pb.ShardPreparedRecord{Transaction: x}
 		}
 		in.transactions.add(prepared)

@@ -23,14 +23,15 @@ type publish struct {
 	feed   *batchFeed   // the address's unfiltered feed
 	into   []*batchFeed // the feeds that store the message
 	payer  string       // the user that is charged for the publish
-	// The publish is refused for now, so that other publishers get a turn. The router resends it. publish.feed is nil.
+	// deferred means that the publish is refused for now, so that other publishers get a turn. The router resends the publish
+	// later. A deferred publish is not matched to any feed, so publish.feed is nil.
 	deferred bool
 	complete bool // false if the publish refers to an upload that is not completely stored
 	denied   bool // the router is not authorized to publish the message
-	decided  bool // the transaction has committed, so the publish cannot be refused
+	decided  bool // the publish belongs to a transaction that has already committed, so it cannot be refused
 
-	// The message was forwarded from an external broker, and only a non-durable receiver wants it. That receiver decides the
-	// outcome.
+	// receiversDecide is set if the message comes from an external broker, no durable subscription takes it, and the router has a
+	// non-durable receiver for it. The publish is then acknowledged as unmatched, so that this receiver decides the outcome.
 	receiversDecide bool
 }
 
@@ -100,8 +101,9 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	in.takeFromSessions(b, feeds)
 	in.takeDecidedParts(b, feeds)
 	if len(in.proposedPublishes) == 0 {
-		// Nothing was taken, but waitsForChurn may have looked up feeds for items that must wait. Applied normally resets that
-		// state, but there may be no command, and so no call to Applied.
+		// Nothing was taken, but waitsForChurn may have added feeds to in.proposedFeeds while checking an item that must wait.
+		// Applied normally resets in.proposedFeeds and in.work. Reset them here, because without publishes there may be no
+		// command, and so no call to Applied.
 		in.proposedFeeds = queue.Emptied(in.proposedFeeds)
 		in.work = 0
 		return
@@ -199,8 +201,8 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 		}
 		stream.part = nil
 		stream.turns.Charge(item, in.work-workBefore)
-		// This item alone makes the command slow. The publisher therefore gets a cooldown: its next items are deferred for a
-		// while, so that other users get a turn (work.Cooldowns).
+		// If this item alone is enough work to make the command slow, its publisher gets a cooldown: the publisher's next items
+		// are deferred for a while, so that other users get a turn (work.Cooldowns).
 		if in.work-workBefore >= work.LongCommand && !deferred {
 			in.cooldowns.Add(item.Publisher())
 		}

@@ -19,11 +19,14 @@ import (
 type quota struct {
 	cur     *shard.Cursor
 	backlog shard.Totals
-	reached bool // the quota has refused a publish, or the backlog is exactly at a limit
+	reached bool // The quota has refused a publish, or has no room left in messages or bytes; see reportQuotas.
 
-	counted int // For hasRoom: how many of the batch's messages quota.backlog already includes.
+	// counted is used only by hasRoom, whose quotas are not updated as publishes are admitted. Instead, hasRoom adds the batch's
+	// newer messages to backlog when it needs the quota. counted is the number of batchFeed.Messages added so far.
+	counted int
 
-	updates *lastvalue.Forecast // Predicts which older messages a publish replaces. It is nil unless the subscription has last-value.
+	// updates predicts which older messages a publish replaces. It is nil unless the subscription has last-value.
+	updates *lastvalue.Forecast
 }
 
 // mayReplace reports whether a publish may use the room of the older message that it replaces. In a last-value subscription, a
@@ -57,7 +60,8 @@ func (q *quota) admitted() shard.Totals {
 	}
 }
 
-// admit counts an admitted publish with the given key and size.
+// admit adds an admitted publish to q.backlog. If the publish replaces an older message with the same last-value key, and may use
+// that message's room (mayReplace), admit also subtracts the older message.
 func (q *quota) admit(p *publish, key model.Digest, size shard.Totals) {
 	if q.mayReplace(p) {
 		q.backlog = q.backlog.Sub(q.updates.Add(key, size))
@@ -98,8 +102,8 @@ func splitQuotas(all []quota) (tight, slack []quota) {
 	return tight, slices.DeleteFunc(all, func(q quota) bool { return slices.Contains(tight, q) })
 }
 
-// reportQuotas tells pressure.Backpressure which subscriptions of t have reached their limit, so that the feed refuses later
-// publishes.
+// reportQuotas tells pressure.Backpressure which subscriptions of the feed t have reached their limit in this batch.
+// Backpressure.LimitReached then decides whether the feed refuses later publishes.
 func (in *Ingest) reportQuotas(t *batchFeed) {
 	for i := range t.slackQuotas {
 		// Ingest.project counts admitted messages only in the tight quotas, so bring the slack quotas up to date.

@@ -29,7 +29,8 @@ func (p *publish) isDeadLetterCopy(t *batchFeed) bool {
 	return p.item.DeadLetterOf != 0 && t.view.Address != p.item.Address
 }
 
-// tooSmallFor returns the subscriptions of t that drop p because p would not fit even into an empty backlog, with the causes.
+// tooSmallFor returns the subscriptions of the feed t that must drop p, because p would not fit even into their empty backlog.
+// The result maps each subscription's ID to the cause of the drop.
 func (in *Ingest) tooSmallFor(p *publish, t *batchFeed) map[uint64]model.Cause {
 	size := p.sizeIn(t).Bytes
 	if t.largestMessage == 0 || size <= t.largestMessage {
@@ -38,7 +39,9 @@ func (in *Ingest) tooSmallFor(p *publish, t *batchFeed) map[uint64]model.Cause {
 	return in.cfg.Machine.TooSmallFor(t.ID, size)
 }
 
-// recipients returns which subscriptions of t get p, assuming that p is t's next message. The result's field At is not set.
+// recipients returns which subscriptions of the feed t get p, assuming that p is t's next message. targetSub is the only
+// subscription that p is meant for, or 0 if p has no single addressee. recipients applies the two rules above, and also leaves
+// out the subscriptions for which p is an echo or is too large. The result's field At is not set.
 func (in *Ingest) recipients(p *publish, t *batchFeed, targetSub uint64) limiter.TargetedMessage {
 	target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t), NoRoom: in.tooSmallFor(p, t)}
 	if !p.isDeadLetterCopy(t) {

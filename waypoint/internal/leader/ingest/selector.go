@@ -33,7 +33,8 @@ func (in *Ingest) match(p *publish) {
 		in.work += p.storeWork()
 	}
 	// In each subscription with the setting last-value, the publish may replace (drop) an older message with the same key. Count
-	// these drops as work, except for one per feed, which the bound on the batch's size already limits.
+	// these drops as work. The first drop in each feed is not counted, because the bound on the batch's size already limits the
+	// cost of one drop per stored message.
 	drops := 0
 	for _, t := range p.into {
 		drops += max(in.cfg.LastValues.Subscribers(t.ID)-1, 0)
@@ -41,7 +42,8 @@ func (in *Ingest) match(p *publish) {
 	if drops > 0 && in.parseValueKey(p) != (model.Digest{}) {
 		in.work += work.Times(drops, work.Record)
 	}
-	// A message that is too large for some subscriptions costs a drop in each of these, and a check in all other subscriptions.
+	// If the message is too large for some subscriptions of a feed, each of these subscriptions records a drop. The message then
+	// goes to only some of the feed's subscriptions, so also count the work of checking each one as a recipient.
 	for _, t := range p.into {
 		if tooSmall := len(in.tooSmallFor(p, t)); tooSmall > 0 {
 			in.work += work.Times(tooSmall, work.Record) + work.Times(t.cursors, work.Recipient)
@@ -52,8 +54,8 @@ func (in *Ingest) match(p *publish) {
 // offer adds a matched publish to batchFeed.offered of each of its feeds. That total is how much the feed grows if every publish
 // of the batch is admitted.
 //
-// Call offer before appending the publish, or the transaction part that contains it, to proposedPublishes, because offer records
-// len(proposedPublishes) as the index of the publish.
+// Call offer before appending the publish, or the transaction part that contains it, to in.proposedPublishes. For a feed's first
+// publish, offer sets batchFeed.firstOffer to len(in.proposedPublishes), which must be the index that the publish will get.
 func (in *Ingest) offer(p *publish) {
 	for _, t := range p.into {
 		if t.offered.Messages == 0 {
@@ -68,7 +70,9 @@ func (in *Ingest) offer(p *publish) {
 		}
 		if p.isDeadLetterCopy(t) {
 			t.hasTargeted = true
-			in.work += work.Times(t.cursors, work.Record) // each subscription may have to drop the message
+			// The message is a dead letter, and t is the feed of a pattern that matches the dead-letter address. Any subscription
+			// of t may have to drop its copy; see Ingest.recipients.
+			in.work += work.Times(t.cursors, work.Record)
 		}
 	}
 	if p.item.Key != nil {
@@ -155,7 +159,8 @@ func (p *publish) storeWork() time.Duration {
 	}
 	total := work.Times(max(len(p.into)-1, 0), each)
 	for _, t := range p.into {
-		// The state machine compares the address with each feed's address list again. This work counts for the first feed too.
+		// If a feed's view is a list of addresses, the state machine searches that list for the message's address when it stores
+		// the message. Unlike the work above, this search is counted for the first feed too.
 		total += work.List(t.view.Address)
 	}
 	return total

@@ -31,7 +31,7 @@ const (
 	MaxPreparedBytes = 32 << 20
 	MaxDecisions     = 16 << 10
 	// PreparedOverhead is the memory in bytes that is charged for a prepared part, and again for each of the part's settlements
-	// (outcomes) and reservations (room for the part's messages, held in a feed, which is a message log).
+	// and reservations.
 	PreparedOverhead = 256
 )
 
@@ -59,8 +59,10 @@ type Transactions struct {
 	unfinishedDecisions []*pb.ShardDecisionRecord // Decisions whose participants the next Tick must tell to commit.
 	// Parts whose transaction has committed and whose publishes have been read from disk. Ingest adds these parts to a batch.
 	committing queue.Ring[*preparedPart]
-	ends       []transactionEnd // for the next batch
+	// ends holds the operations that CollectEnds will add to the next batch.
+	ends []transactionEnd
 
+	// proposedEnds holds the operations that CollectEnds has added to the current batch. Applied answers their requests.
 	proposedEnds []transactionEnd
 	proposedIDs  map[shard.TransactionID]bool // the transactions that the batch prepares or decides
 	// What reserve has temporarily added to PreparedBytes for the batch's prepares. Applied subtracts these amounts.
@@ -82,7 +84,8 @@ type preparedPart struct {
 	id        shard.TransactionID
 	since     time.Time // when this leader learned of the part
 	resolving bool      // a ResolveTransactionRequest is in flight
-	// The transaction has committed, and the part is being read from disk, or is in Transactions.committing or in a batch.
+	// decided means that this leader has learned that the transaction has committed, and has started to commit the part. The part
+	// is being read from disk, or is in Transactions.committing or in a batch.
 	decided   bool
 	publishes []rpc.PublishItem
 	waiters   []replyFunc // pending requests to commit the part
@@ -135,7 +138,8 @@ func (t *Transactions) add(stored shard.PreparedPart) {
 	t.setReservations(p, p.Transaction.Reservations)
 }
 
-// setReservations replaces the amounts that a part counts toward the limits of its feeds.
+// setReservations updates t.reserved, which counts toward the feeds' limits: it subtracts the current reservations of p, and adds
+// the given reservations instead.
 func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.ShardReservation) {
 	for _, r := range p.reservations {
 		t.reserved[r.Feed] = t.reserved[r.Feed].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
@@ -153,7 +157,8 @@ func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.Shard
 // the subscription to another feed copies the reservations to that feed.
 func (t *Transactions) Rebound() {
 	for id, p := range t.prepared {
-		// The lookup fails if the command of the rebind has also aborted the part. Applied removes such a part.
+		// The state machine no longer has the part if one command has both rebound the subscription and aborted the part.
+		// Transactions.Applied then releases the part's reservations.
 		if stored, ok := t.cfg.Machine.Transactions.Prepared(id); ok {
 			t.setReservations(p, stored.Transaction.Reservations)
 		}
@@ -177,7 +182,7 @@ func (p *preparedPart) answer(err error) {
 	p.waiters = nil
 }
 
-// Reserved returns the messages that prepared parts will store in a feed.
+// Reserved returns the number and size of the messages that the prepared parts will store in a feed if they commit.
 func (t *Transactions) Reserved(feed uint64) shard.Totals { return t.reserved[feed] }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
@@ -268,7 +273,8 @@ func (t *Transactions) nextCommit() *preparedPart {
 	return nil
 }
 
-// endTurn moves a user's parts to the back of t.committing, behind the parts of all other users.
+// endTurn moves a user's parts to the back of t.committing. Ingest calls endTurn when one of the user's parts has filled the
+// batch, so that other users' parts go first in the next batch.
 func (t *Transactions) endTurn(user string) {
 	var own []*preparedPart
 	for range t.committing.Len() {
@@ -301,7 +307,8 @@ func (t *Transactions) CollectEnds(b *batch.Batch) {
 	t.proposedEnds, t.ends = t.ends, t.proposedEnds
 }
 
-// Applied releases the aborted parts and answers the requests of CollectEnds.
+// Applied is called once the batch has been applied. It releases the parts that the batch has aborted, and answers the requests
+// that were waiting for the batch's aborts and fences.
 func (t *Transactions) Applied() {
 	for _, e := range t.proposedEnds {
 		switch id := shard.TransactionIDFromProto(e.op.Id); e.op.Action {
@@ -323,8 +330,9 @@ func (t *Transactions) Applied() {
 	t.proposedCharges = queue.Emptied(t.proposedCharges)
 }
 
-// Tick tells the participants of new decisions to commit, and asks the deciders about overdue parts. Both can wait for a tick,
-// because they are only a fallback: a router normally finishes its own transactions.
+// Tick does the periodic work of both roles. As a decider, the leader tells the participants of each unfinished decision to
+// commit. As a participant, the leader asks the decider about each part that has been prepared for too long. Neither is urgent,
+// because a router normally finishes its own transactions.
 func (t *Transactions) Tick() {
 	if t.cfg.Shards == nil {
 		return

@@ -68,8 +68,9 @@ func (in *Ingest) QueuePart(s *Stream, part *rpc.UploadPart) {
 }
 
 // RetainUploads ends the session's uploads that are not in numbers, which must be sorted. Queued parts are discarded immediately.
-// The stored parts are looked up and deleted only by the next batch, because a command in flight may still store more parts. That
-// deletion cannot affect parts in the same batch, because a command applies aborts before parts.
+// The stored parts are looked up and deleted only by the next batch (collectAborts), because the command in flight may still
+// store more parts. If that next batch also adds parts, they are not deleted, because the state machine applies a command's
+// aborts before its parts.
 func (in *Ingest) RetainUploads(s *Stream, numbers []uint64) {
 	if !slices.IsSorted(numbers) {
 		s.Reset("the list of uploads is not sorted")
@@ -83,7 +84,7 @@ func (in *Ingest) RetainUploads(s *Stream, numbers []uint64) {
 	in.liveUploads = append(in.liveUploads, liveUploads{s, numbers})
 }
 
-// HasAborts reports whether refused uploads wait for a batch to free their disk space.
+// HasAborts reports whether an upload has been refused midway, so that a batch is needed to delete the upload's stored parts.
 func (in *Ingest) HasAborts() bool { return len(in.aborts) > 0 }
 
 func (in *Ingest) collectAborts(b *batch.Batch) {
@@ -152,8 +153,9 @@ func (in *Ingest) CollectParts(b *batch.Batch) {
 	}
 }
 
-// collectPart adds an upload's next part to the batch, and reports whether the part was added. It skips a repeated part, ends the
-// upload on a refusal, and resets the session on a gap.
+// collectPart adds an upload's next part to the batch, and reports whether the part was added. A part that is already stored or
+// in the batch is skipped. If the part is refused, the whole upload ends. If bytes are missing before the part's offset, the
+// session is reset.
 func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) bool {
 	s := u.stream
 	stored := in.cfg.Machine.UploadedBytes(s.id, u.number)
@@ -167,8 +169,9 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 		return false
 	}
 	if _, ended := in.endedUploads[u.key()]; ended {
-		// The batch ends this upload, because an earlier part was refused after the router had sent this part. The gap in the
-		// offsets is not the router's fault, so refuse the part instead of resetting the session.
+		// The batch already aborts or publishes this upload. For example, an earlier part was refused, and the router sent this
+		// part before it learned of the refusal. A gap in the offsets is then not the router's fault, so refuse the part instead
+		// of resetting the session.
 		s.Send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}})
 		u.discard()
 		return false
@@ -199,7 +202,8 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 }
 
 // admitPart returns the refusal for a part, or nil. An upload's first part is checked like a publish. A later part is refused
-// only if the disk is full, because an upload that may never complete must not use the remaining space.
+// only if the node refuses publishes for lack of disk space, because the remaining space must not go to an upload that may never
+// complete.
 func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, first bool) *pb.Refusal {
 	switch refusal := in.backpressure.NodeRefusal(); {
 	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):
@@ -207,14 +211,15 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 	case !first:
 		return nil
 	case part.Offset != 0:
-		// Nothing is stored for the upload, although this is not its start. So the earlier parts were refused or aborted.
+		// The leader has no earlier part of this upload, but the part does not start at offset 0. So the earlier parts were
+		// refused or aborted.
 		return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 	case !s.MayPublish(part.Address, nil):
 		return unauthorizedRefusal()
 	}
-	// Check the limits of the subscriptions to exactly this address without a selector, which share the unfiltered feed (message
-	// log). The final size is unknown, so only this part has to fit. Subscriptions with a selector or pattern are checked when
-	// the head is published, after the last part.
+	// Check the part as if it were a whole message for the address's unfiltered feed, whose subscriptions have no selector or
+	// pattern. The message's final size is unknown, so only this part has to fit their limits. Subscriptions with a selector or
+	// pattern are checked when the head is published, after the last part.
 	stored, _ := in.cfg.Machine.FindFeed(shard.Unfiltered(part.Address))
 	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
 	t := &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}

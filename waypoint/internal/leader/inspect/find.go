@@ -58,7 +58,8 @@ func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 	return response, nil
 }
 
-// visibleSubs returns the sorted IDs of the subscriptions that the response may name.
+// visibleSubs returns the sorted IDs of the subscriptions of feeds that the response may name. Histories and removed
+// subscriptions are left out. If req.Owner is set, only that owner's subscriptions and the queue at req.Address remain.
 func (r *Reader) visibleSubs(feeds []shard.Feed, req *pb.FindRequest) (subs []uint64) {
 	for _, t := range feeds {
 		for _, sub := range r.machine.Subscribers(t.ID) {
@@ -74,8 +75,9 @@ func (r *Reader) visibleSubs(feeds []shard.Feed, req *pb.FindRequest) (subs []ui
 	return subs
 }
 
-// findMessage returns the requested message, or nil, and records the search's progress in page. For a deleted message, only Seq
-// is set.
+// findMessage returns the message at req.Seq or, if req has a selector, the first match from req.Seq on. The result is nil if
+// this page has no match. If the page ends before the feeds do, page.Next is the seq at which the search continues. If a search
+// by seq finds no record, for example because the message has been deleted, only the result's Seq is set.
 func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.FindResponse) (found *shard.Message, err error) {
 	search, err := message.NewSearch(r.machine, req.Selector)
 	if err != nil {
@@ -196,8 +198,9 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 	isDropped := ok && extent.From <= m.Seq
 	// To shrink the drop log, entries are folded into sums, which no longer say which messages were dropped.
 	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
-	// If the feed ever had this message, the message cannot have been deleted yet. Its absence then proves that it was never
-	// there.
+	// isKnownUntrimmed means that the feed cannot have deleted a message at this seq: the subscription has not settled the seq,
+	// or the seq is above all deleted ranges, or the drop log keeps the message recoverable. If the feed lacks the message
+	// nevertheless, the feed never had it.
 	isKnownUntrimmed := !isSettled || m.Seq > feed.LastHole || drops.IsRecoverable(m.Seq)
 
 	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur, m, nil)}

@@ -22,9 +22,9 @@ type Admission struct {
 	RoomNeeded shard.Totals // the size of the rejected publish, or zero
 }
 
-// LimitStalls reports whether a subscription's limits have left it suspended, rejecting, dropping or full. It returns one stall
-// (a reason, shown to operators, why messages do not flow), or nil if the backlog is within the limits. Every report on a
-// subscription takes that state from LimitStalls, and shows it before any other stall.
+// LimitStalls reports whether a subscription is suspended, rejecting publishes, dropping messages or full because of its limits.
+// It returns one stall (a reason, shown to operators, why messages do not flow), or nil if none of these applies. Every report on
+// a subscription uses LimitStalls for these four states, and shows the result before any other stall.
 //
 // counted is the part of the backlog that counts toward the size limits; see limiter.Limiter.Counted.
 func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, admission Admission) []*pb.Stall {
@@ -58,8 +58,9 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	return nil
 }
 
-// rejectingStall names the limit that the rejected publish would have exceeded. It adds the publish's size to the backlog first,
-// because the backlog alone may be nearer to a different limit.
+// rejectingStall returns the stall of a subscription that is rejecting publishes, with the limit that the rejected publish would
+// have exceeded. needed is the size of that publish, and is added to the backlog (counted) first. For example, a backlog may be
+// nearest to max-messages, although a large publish was rejected because of max-bytes.
 func rejectingStall(cur *shard.Cursor, counted, needed shard.Totals) *pb.Stall {
 	limit, _, bound := cur.NearestSizeLimit(counted.Add(needed))
 	used := counted.Bytes
@@ -69,15 +70,17 @@ func rejectingStall(cur *shard.Cursor, counted, needed shard.Totals) *pb.Stall {
 	return &pb.Stall{Reason: rpc.StallRefusing, Detail: limit.String(), Count: used, Limit: bound}
 }
 
-// IsRejecting reports whether a subscription is refusing publishes already, or has no room even for an empty message.
+// IsRejecting reports whether a subscription has the overflow mode reject, and either is refusing publishes already (isRefusing,
+// from Admission.IsRefusing) or has no room even for an empty message.
 func IsRejecting(cur *shard.Cursor, isRefusing bool) bool {
 	emptyMessage := shard.Totals{Messages: 1, Bytes: shard.Overhead}
 	nothingFits := shard.Excess(cur.SizeLimits(), cur.Backlog.Add(emptyMessage)) != shard.Totals{}
 	return cur.Limits.Overflow == model.OverflowReject && (isRefusing || nothingFits)
 }
 
-// limitName names the limit behind a drop. CauseInFlight and CauseSuspended name no limit, so for these it uses the size limit
-// that the backlog is nearest to, if there is one.
+// limitName returns the name of the limit that has caused a drop. CauseInFlight and CauseSuspended do not say which limit that
+// was. For these causes, limitName returns the name of nearest, the size limit that the backlog is closest to, unless nearest is
+// 0.
 func limitName(cause, nearest model.Cause) string {
 	if cause == model.CauseInFlight || cause == model.CauseSuspended {
 		return cmp.Or(nearest, cause).String()

@@ -44,7 +44,8 @@ func (x *Rates) Add(sub uint64, now time.Time) {
 	}
 }
 
-// Restart discards the samples of a subscription whose counters a seek has restarted.
+// Restart replaces a subscription's samples with its current counters. It is called after a seek, which restarts the counters and
+// so makes the earlier samples useless.
 func (x *Rates) Restart(cur *shard.Cursor, now time.Time) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -58,7 +59,8 @@ func (x *Rates) Remove(sub uint64) {
 	delete(x.samples, sub)
 }
 
-// Sample takes a sample of each subscription that has changed since the last call.
+// Sample takes a sample of each subscription in changed, which must list the IDs of the subscriptions that have changed since the
+// last call.
 func (x *Rates) Sample(m *shard.Machine, changed []uint64, now time.Time) {
 	m.EachThroughput(changed, func(sub uint64, throughput shard.Throughput) {
 		x.mu.Lock()
@@ -119,8 +121,9 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
 	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
 	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
-		// The consumer keeps up: the backlog is small enough to be entirely in flight, and its size only fluctuates. So do not
-		// forecast reaching max-messages or max-bytes. Only a stuck message can still reach max-age.
+		// The consumer keeps up: messages are being consumed, the backlog is small enough to be entirely in flight, and its size
+		// only fluctuates. So do not forecast reaching max-messages or max-bytes. The backlog can still reach max-age if its
+		// oldest message is stuck.
 		if stuck && l > 0 {
 			return model.CauseMaxAge, max(l-oldest, 0)
 		}

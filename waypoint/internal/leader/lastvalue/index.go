@@ -12,30 +12,35 @@ const keyBytes = 128
 // entry is one message of a backlog.
 type entry struct {
 	shard.Range
-	priority   shard.Priority
-	isSpared   bool   // The message is superseded, but may still be sent, so that a slow consumer gets some value for the key (spare.go).
+	priority shard.Priority
+	// isSpared means that the message is superseded, but may still be sent, so that a slow consumer gets some value for the key
+	// (spare.go).
+	isSpared   bool
 	waitsSince uint32 // The value of index.turn (a count of sent messages) when the key began to wait for delivery.
 }
 
 // index maps each key in the backlog of one last-value subscription to the key's newest message. When a message is published, the
 // leader uses the index to find the older message with the same key, which is then superseded and should be dropped.
 type index struct {
+	// feed and seeks are the cursor's Feed and Seeks when the index was created. If either changes, Table.Update starts a new
+	// index.
 	sub, feed, seeks uint64
-	payer            string
-	isLoading        bool
+	payer            string // the user who is charged for the index's memory
+	isLoading        bool   // the existing backlog is still being read into the index (load.go)
 
 	// Both maps may contain messages that have since been settled.
 	newest  map[model.Digest]entry
 	flagged map[uint64]entry // By seq, the superseded messages that could not be dropped yet.
 
 	highestSent uint64 // the highest seq that the subscription has sent
-	turn        uint32 // counts the increases of highestSent, and may wrap around
+	turn        uint32 // counts sent messages, but only those that raise highestSent (Table.Sent); may wrap around
 
 	// charge and mayUpdate determine which messages the index has memory for (hasMemoryFor). They must not change while publishes
-	// are added to a batch. A Forecast predicts which message each publish will supersede, to check the backlog's limits, and
-	// index.put must later reach the same decision.
-	charge    budget.Charge
-	mayUpdate bool // A message whose key is already indexed may supersede the older message, even if there is no memory for new keys.
+	// are added to a batch. To check the backlog's limits, a Forecast predicts which message each publish will supersede.
+	// index.put runs later, and must get the same answer from hasMemoryFor as the Forecast did.
+	charge budget.Charge
+	// mayUpdate lets a message whose key is already indexed supersede the older message, even if there is no memory for new keys.
+	mayUpdate bool
 
 	unindexed int // messages not indexed for lack of memory, and not yet reported
 	hasWarned bool
@@ -65,8 +70,8 @@ func (x *index) hasMemoryFor(key model.Digest) bool {
 	return isKnown && x.mayUpdate
 }
 
-// put records m. If the index already has a message with the same key, the earlier of the two is superseded. put appends the
-// superseded message to the given slice, and returns the slice.
+// put records m as the newest message for key. If the index already has a message with that key, the one with the lower seq is
+// superseded, and put appends it to older. put returns older. If the index has no memory for m, put only counts m in x.unindexed.
 func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry) []entry {
 	if !x.hasMemoryFor(key) {
 		x.unindexed++
@@ -80,6 +85,8 @@ func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry)
 	}
 	other.isSpared = x.mustSpare(cur, other)
 	m.waitsSince = x.turn
+	// If the older message is unsent and not spared, the consumer will get no value for the key before m. The key's wait then
+	// continues, so m inherits the start of that wait.
 	if keepsWaiting := other.From > x.highestSent && !other.isSpared; keepsWaiting {
 		m.waitsSince = other.waitsSince
 	}
@@ -90,7 +97,8 @@ func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry)
 	return older
 }
 
-// prune removes the settled messages once they make up most of the index. The amortized time per message is constant.
+// prune removes the settled messages from x.newest, once the map has more than twice as many entries as the backlog has messages.
+// Waiting until then keeps the amortized time per message constant.
 func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	if uint64(len(x.newest)) <= 2*backlog {
 		return
@@ -111,8 +119,9 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 // next to every remaining message. So each key is charged for one range and one hole in advance, which lets updates of known keys
 // continue when there is no memory for new keys.
 //
-// Messages without a key are not charged in advance, so ranges can outnumber keys. The advance charge then no longer covers the
-// updates, and they stop whenever new keys do; see hasMemoryFor.
+// A backlog can also hold messages without a key, for which nothing is charged in advance, so ranges can outnumber keys. The
+// advance charge is then used up, and mayUpdate becomes false: when there is no memory for new keys, hasMemoryFor refuses updates
+// of known keys too.
 func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
 	keys := len(x.newest) + len(x.flagged)
 	expected := max(keys, ranges)

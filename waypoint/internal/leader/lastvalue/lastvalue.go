@@ -80,7 +80,8 @@ type Table struct {
 	withFlags map[*index]struct{} // the indexes that may have flagged messages
 	flagsDue  bool                // The next batch looks for flagged messages that have returned to the backlog.
 
-	// By feed, the newest position that the feed will have after the batch, if the predicted positions are right.
+	// proposedHeads holds, by feed ID, the head that ingest has predicted for the feed once the batch is applied. Table.Applied
+	// compares the prediction with the real head, and reloads the feed's indexes if the two differ.
 	proposedHeads map[uint64]shard.Position
 }
 
@@ -152,7 +153,8 @@ func (t *Table) IsSuperseded(sub, seq uint64) bool {
 }
 
 // Append makes the batch drop or flag the messages that a feed's new messages supersede. The new messages are not stored yet, and
-// have the positions that ingest has predicted. The callback reports whether a new message joins a subscription's backlog.
+// have the positions that ingest has predicted. The callback enters reports whether the new message with the given seq joins the
+// backlog of subscription sub. A message that does not join a backlog supersedes nothing there.
 func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
 	var keyed []*message.Message
 	for i := range messages {
@@ -179,7 +181,7 @@ func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, 
 }
 
 // supersede makes the batch drop the outdated messages that are free, and flag the other outdated messages. The drop is appended
-// to ops, which is a list in the batch's command.
+// to ops, which is b.Cmd.Evict if the batch's own publishes supersede the messages, and otherwise b.Cmd.Drop.
 func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]shard.Drop) {
 	if len(outdated) == 0 {
 		return
@@ -189,8 +191,9 @@ func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]sha
 	if len(drops) == 0 && len(flags) == 0 {
 		return
 	}
-	// Setting Evicts makes dispatch wait until the command is applied. Dispatch must not skip the outdated messages earlier: if
-	// the command were lost, they would stay in the backlog, and be delivered after later messages (G3).
+	// Setting Evicts pauses the subscription's dispatch until the command is applied. If dispatch instead skipped the outdated
+	// messages now, and the command were then lost, those messages would stay in the backlog, and be delivered after later
+	// messages (G3).
 	change := b.Change(x.sub)
 	change.Evicts = true
 	b.Size += batch.RangesBytes(len(drops) + len(flags))
@@ -302,8 +305,9 @@ func (t *Table) Applied(b *batch.Batch) {
 		for _, x := range slices.Collect(maps.Values(t.byFeed[id])) {
 			t.account(x)
 			if feed.Head != head {
-				// The feed does not end where predicted, so the state machine has refused a publish. The index holds predicted
-				// positions that belong to other messages, and must be reloaded.
+				// The feed does not end where ingest predicted, so the state machine has refused one of the batch's publishes.
+				// Table.Append has already put the predicted positions into the index, and those positions may now belong to
+				// other messages. So reload the index.
 				t.remove(x)
 				t.Update(x.sub)
 			}

@@ -49,7 +49,8 @@ func (t *Table) IsLoading(sub uint64) bool {
 	return x != nil && x.isLoading
 }
 
-// collectPages loads the pages that have been read, and starts the next read.
+// collectPages puts the records of a finished read into their indexes, and starts the next read. It discards a page whose index
+// has been removed or replaced in the meantime.
 func (t *Table) collectPages(b *batch.Batch) {
 	l := &t.loader
 	if l.isRead {
@@ -104,7 +105,7 @@ func (t *Table) load(b *batch.Batch, p *page) {
 	for _, r := range p.records {
 		switch {
 		case t.isGone(b, x, r.at.From):
-			// The message was settled after the read.
+			// Since the read, the message has been acknowledged or dropped, or this batch already drops it.
 		case t.cfg.Machine.IsSuperseded(x.sub, r.at.From):
 			older = append(older, r.at)
 		default:
@@ -118,8 +119,9 @@ func (t *Table) load(b *batch.Batch, p *page) {
 		t.cfg.Log.Error("cannot read the keys of a backlog with last-value", "subscription", x.sub, "error", p.err)
 		t.loader.hasFailed = true
 	}
-	// Queue the page again if records remain. Also queue it once more if this batch drops or flags messages, so that loading ends
-	// only after the batch is applied, and limits and alarms see the backlog without the dropped messages.
+	// Queue the page again if records remain. Also queue it once more if this page had superseded messages (older), which this
+	// batch may drop or flag. Loading then ends only after the batch is applied, so that limits and alarms see the backlog
+	// without the dropped messages.
 	if p.from <= p.through || len(older) > 0 {
 		t.loader.waiting.Push(p)
 		return

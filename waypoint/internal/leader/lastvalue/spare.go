@@ -13,7 +13,8 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 //
 // The update cannot simply take the older message's place, because that would break the order of messages (G3).
 
-// Sent records that a subscription has sent a message.
+// Sent records that a subscription has sent a message, so that mustSpare can tell how many messages were sent while a key waited.
+// A message counts only if its seq is the highest sent so far, so redeliveries do not count.
 func (t *Table) Sent(sub, seq uint64) {
 	if x := t.bySub[sub]; x != nil && seq > x.highestSent {
 		x.highestSent = seq
@@ -21,9 +22,11 @@ func (t *Table) Sent(sub, seq uint64) {
 	}
 }
 
-// mustSpare reports whether an update spares m, the newest message of its key.
+// mustSpare reports whether m must be spared now that an update for its key has arrived. m was the key's newest message until
+// then.
 func (x *index) mustSpare(cur *shard.Cursor, m entry) bool {
-	// If the key had kept its original place in the backlog, the key would have been sent by now.
+	// The key has missed its turn if m is still unsent, although a whole backlog's worth of messages has been sent since the key
+	// began to wait. Without any holder (a link that may have deliveries in flight), there is no consumer to spare m for.
 	hasMissedTurn := m.From > x.highestSent && uint64(x.turn-m.waitsSince) >= cur.Backlog.Messages
 	if !hasMissedTurn || len(cur.Holders) == 0 {
 		return false

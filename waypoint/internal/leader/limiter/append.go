@@ -76,9 +76,9 @@ func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint
 	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
 }
 
-// peaks returns, for each appended message, the largest size that a last-value backlog reaches up to that message. The backlog's
-// bytes fall when a small message replaces a larger message, but the peaks never fall, which the binary search in suspendIfFull
-// requires.
+// peaks returns, for each appended message, the size of a last-value backlog once that message is stored, with Bytes raised to
+// the highest value so far. backlog is the size before the first appended message. The real bytes fall when a small message
+// replaces a larger message, but the binary search in suspendIfFull requires sizes that never fall.
 func (a *FeedAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue.Forecast) []shard.Totals {
 	peaks := make([]shard.Totals, len(a.Messages))
 	var peak shard.Totals
@@ -100,7 +100,9 @@ func (a *FeedAppend) isFor(sub, seq uint64) bool {
 	return !isTargeted || a.Targeted[i].IsFor(sub)
 }
 
-// backlogEnds returns a function that gives the seq at which a subscription's backlog will end after the batch.
+// backlogEnds returns a function that gives the last seq that can be in a subscription's backlog after the batch. That is the
+// last appended message, unless the subscription is suspended. If this batch suspends the subscription, the backlog ends at the
+// point of suspension. If the subscription stays suspended from before, the result is the feed's head before the batch.
 func (r *Limiter) backlogEnds(b *batch.Batch, a *FeedAppend) func(sub uint64) uint64 {
 	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
 	for _, op := range b.Cmd.SuspendCursor {
@@ -117,7 +119,9 @@ func (r *Limiter) backlogEnds(b *batch.Batch, a *FeedAppend) func(sub uint64) ui
 	}
 }
 
-// supersede applies last-value. A new message replaces an older message only in the backlogs that the new message enters.
+// supersede drops, in last-value subscriptions, the older messages that have the same key as an appended message. A subscription
+// keeps the older message if it does not get the new one, because of a suspension or because the new message is targeted at other
+// subscriptions.
 func (r *Limiter) supersede(b *batch.Batch, a *FeedAppend) {
 	endOf := r.backlogEnds(b, a)
 	r.cfg.LastValues.Append(b, a.ID, a.Messages, func(sub, seq uint64) bool { return seq <= endOf(sub) && a.isFor(sub, seq) })
@@ -140,7 +144,7 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *FeedAppend) {
 			cause := model.CauseElsewhere
 			if m.isAddressedTo(sub) {
 				if !entersBacklog {
-					continue // The message is meant for sub, so the suspension already counts it as dropped.
+					continue // sub is an addressee without room, but is also suspended, which already counts the drop.
 				}
 				cause = m.NoRoom[sub]
 			}

@@ -29,7 +29,7 @@ type eviction struct {
 	change *batch.Change
 	finder message.Finder
 
-	locked  map[uint64]shard.Range // locked by transactions, by seq; neither free nor in flight
+	locked  map[uint64]shard.Range // the messages that transactions have locked, by seq; never dropped
 	inDoubt uint64                 // free messages up to this seq are in doubt; 0 if none are
 	checked int                    // how many records dropInDoubt has read
 	free    freeRanges
@@ -180,8 +180,9 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	for !dropped.Covers(need) && e.free.front() != nil {
 		x := *e.free.front()
 		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
-			// A prefix of x may be enough. Compute the feed's running total at which enough has been dropped. The first message
-			// that reaches this total is the last to drop.
+			// Dropping all of x would reach need, so a prefix of x may be enough. end is the feed's running total at which need
+			// is reached: the total before x, plus need, minus what is already dropped. The first message that reaches end is the
+			// last to drop.
 			end := shortfall(x.Before.Add(need), dropped)
 			m, ok := e.finder.First(x, message.Target{Messages: end.Messages, Bytes: end.Bytes})
 			if !ok {
@@ -196,7 +197,7 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	if dropped.Covers(need) || cause == model.CauseMaxMessages {
 		return dropped
 	}
-	// No free message is left. Continue with the messages in flight, which a limit on bytes also counts (G6).
+	// No free message is left. Unlike max-messages, a limit on bytes also counts the messages in flight, so drop those next (G6).
 	return e.dropInFlight(e.droppableOutRanges(isSent), dropped, need)
 }
 
@@ -219,7 +220,8 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 		last := &free[len(free)-1]
 		x := *last
 		if missing := shortfall(need, dropped); x.Totals().Covers(missing) {
-			// Only a suffix of x has to be dropped. Find the first message of that suffix.
+			// Only a suffix of x has to be dropped. The suffix starts at the first message whose running total exceeds the total
+			// at the end of x minus the missing amount.
 			t := message.Target{Messages: x.After.Messages - missing.Messages + 1}
 			if need.Messages == 0 {
 				t = message.Target{Bytes: x.After.Bytes - missing.Bytes + 1}
@@ -240,7 +242,7 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 		}
 		dropped = dropped.Add(x.Totals())
 		if x.From <= e.inDoubt {
-			// A router that has not reattached may hold some of x.
+			// x starts with messages in doubt, which an earlier leader may have delivered to a router that has not reattached.
 			e.dropInDoubt(cause, x)
 		} else {
 			e.drop(cause, x)
@@ -249,14 +251,14 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 	if dropped.Covers(need) || cause == model.CauseMaxMessages {
 		return dropped
 	}
-	// No free message is left. Continue with the messages in flight, which a limit on bytes also counts (G6).
+	// No free message is left. Unlike max-messages, a limit on bytes also counts the messages in flight, so drop those next (G6).
 	inFlight := e.droppableOutRanges(isSent)
 	slices.Reverse(inFlight)
 	return e.dropInFlight(inFlight, dropped, need)
 }
 
-// takeUpTo passes ranges of free messages to the callback, oldest first, and stops before the first message that reaches t. The
-// callback must either remove the range from e.free and return true, or return false to stop.
+// takeUpTo passes ranges of free messages to take, oldest first, and stops before the first message that meets the condition t.
+// take must either remove the range from e.free and return true, or return false to stop.
 func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	first := e.free.front()
 	if first == nil {
@@ -296,8 +298,8 @@ func (e *eviction) dropOlder(cutoff int64) {
 		e.dropFront(model.CauseMaxAge, x)
 		return true
 	})
-	// Also drop the messages in flight that are too old. A message's own TTL would spare them, but max-age limits the whole
-	// backlog.
+	// Also drop the messages in flight that are too old. The expiry of a message's own TTL does not drop a message in flight, but
+	// max-age applies to the whole backlog.
 	for _, x := range e.droppableOutRanges(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
 		e.drop(model.CauseInFlight, x)
 	}

@@ -42,9 +42,9 @@ func (v *View) exempt(l model.Limits) uint64 {
 	return uint64(v.Core.Unacked()) + v.Core.UsableCredit(shard.MaxInFlight(l))
 }
 
-// grantExemption returns how many messages of a backlog will be exempt after the batch. If there are any, it schedules another
-// check of the backlog, because the backlog can come to exceed max-messages without a publish: a consumer can give deliveries
-// back or withdraw its credit.
+// grantExemption returns how many messages of a backlog will be exempt after the batch. If there are any, it adds the
+// subscription to r.exempted, so that the backlog is checked again after the next tick. That check is needed because the backlog
+// can come to exceed max-messages without a publish: a consumer can give deliveries back or withdraw its credit.
 func (r *Limiter) grantExemption(b *batch.Batch, cur *shard.Cursor) uint64 {
 	view := r.cfg.Cursors.View(cur)
 	exempt := view.exempt(cur.Limits)
@@ -72,7 +72,8 @@ func (r *Limiter) expectsReports(inDoubt uint64) bool {
 	return inDoubt != 0 && r.cfg.Now().Sub(r.cfg.Started) <= ReattachGrace
 }
 
-// withoutExempt subtracts the exempt messages from a backlog, but not their bytes: max-bytes counts everything.
+// withoutExempt subtracts the exempt messages from a backlog's message count. It leaves the bytes unchanged, because max-bytes
+// also counts exempt messages.
 func withoutExempt(backlog shard.Totals, exempt uint64) shard.Totals {
 	backlog.Messages -= min(backlog.Messages, exempt)
 	return backlog

@@ -89,7 +89,8 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 		return 0
 	}
 	e := r.newEviction(b, &cur, head, nil)
-	// If a router may yet report the first free message as in flight, drop nothing and check again in a second.
+	// After a leader change, a message that looks free may be in flight at a router that has not reattached yet, and a TTL must
+	// not drop a message in flight. While that may be true of the first free message, drop nothing, and check again in a second.
 	next := now + time.Second.Milliseconds()
 	if !r.awaitsRouters(e) {
 		next = r.dropExpired(e, &cur, now)
@@ -101,14 +102,15 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 	return next
 }
 
-// ageCutoff returns the latest storage time of a message that exceeds the subscription's max-age at now.
+// ageCutoff returns the cutoff for the subscription's max-age at now: a message that was stored at or before the cutoff is too
+// old.
 func (r *Limiter) ageCutoff(cur *shard.Cursor, now int64) int64 {
 	return r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1))
 }
 
 // dropOverAge returns the drops for the messages that exceed a subscription's max-age at now. If the subscription dead-letters
-// expired messages, dropOverAge starts moving the messages instead, and leaves the messages in flight to their consumers, as a
-// TTL does.
+// expired messages, dropOverAge instead starts moving the free messages to the dead-letter address. Messages in flight then stay
+// with their consumers, as they do when a TTL expires.
 func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
 	e := r.newEviction(b, cur, head, nil)
 	cutoff := r.ageCutoff(cur, now)
@@ -181,8 +183,8 @@ func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			e.free.consume(x)
 		}
 		if prefix.Next != 0 {
-			// The search stopped at a message within x. Expiry proceeds only from the front, so the later ranges must wait for
-			// that message.
+			// ExpiredPrefix stopped at a message that has not expired, or ran out of its budget there. Messages expire only from
+			// the front of the backlog, so do not go on to the later ranges.
 			return prefix.Next
 		}
 	}

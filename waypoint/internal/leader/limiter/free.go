@@ -18,13 +18,14 @@ type freeRanges struct {
 	machine *shard.Machine
 	sub     uint64
 	core    *dispatch.Cursor // The subscription's dispatch state, or nil if this leader has not opened the subscription.
-	taken   []shard.Range    // the ranges that are locked or dropped by the batch, sorted
+	taken   []shard.Range    // the ranges that a transaction has locked or that the batch drops, sorted
 
 	list    []shard.Range  // computed and not yet consumed; no range is empty
 	at, end shard.Position // the part of the backlog that has yet to be examined
 
-	// nextOut is the next message that is out, as last returned by core.NextOut. It is cached because that call may have to walk
-	// over many waiting messages.
+	// nextOut caches the last result of core.NextOut, which finds the next message that is out, because that call may have to
+	// walk over many waiting messages. knowsNextOut is set after the first call. From then on, a nil nextOut means that no
+	// further message is out.
 	nextOut      *dispatch.Entry
 	knowsNextOut bool
 }
@@ -92,8 +93,8 @@ func (f *freeRanges) extendScanned() bool {
 	var merged []shard.Range
 	f.core.WaitingAfter(f.at.Seq, func(e *dispatch.Entry) bool {
 		if x, ok := batch.FirstEndingAfter(f.taken, e.Seq-1); ok && x.From <= e.Seq {
-			// Skip this locked or dropped message. If a range has been started, the next free message is not adjacent to it, and
-			// so ends the walk.
+			// This message is locked or dropped, so skip it. If merged already has a range, the next free message will not be
+			// adjacent to that range, and the check below then ends the walk.
 			return true
 		}
 		if len(merged) > 0 && (merged[0].After != e.Before || merged[0].Totals().Messages == maxMergedWaiting) {
@@ -110,7 +111,8 @@ func (f *freeRanges) extendScanned() bool {
 	return true
 }
 
-// nextObstacle returns the first range that is not free and ends after seq.
+// nextObstacle returns the first range that ends after seq and is not free: a range of f.taken, a range that the cursor has
+// settled, or a single message that is out.
 func (f *freeRanges) nextObstacle(seq uint64) (shard.Range, bool) {
 	candidates := make([]shard.Range, 0, 3)
 	if x, ok := batch.FirstEndingAfter(f.taken, seq); ok {

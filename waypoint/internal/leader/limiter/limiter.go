@@ -42,8 +42,8 @@ type Config struct {
 type Cursors interface {
 	// View returns the dispatch state of a backlog. The result is valid until dispatch runs again.
 	View(cur *shard.Cursor) View
-	// ExpiryChecked records that the limiter has checked the TTL of the oldest message that waits for a consumer. Dispatch must
-	// request another check after its next delivery, because a different message is then the oldest.
+	// ExpiryChecked tells dispatch that the limiter has checked the TTL of the oldest message that waits for a consumer. After
+	// its next delivery, dispatch must request another check, because a different message is then the oldest.
 	ExpiryChecked(sub uint64)
 	// BacklogChanged reports what an applied batch has removed from a backlog.
 	BacklogChanged(sub uint64, change *batch.Change)
@@ -58,8 +58,8 @@ type View struct {
 	Core   *dispatch.Cursor       // The subscription's dispatch state, or nil if this leader has not opened the subscription.
 	Recent *message.Recent        // The cached messages of the subscription's feed (the log of its address and selector), or nil.
 	Locked map[uint64]shard.Range // by seq, the messages that transactions have locked
-	// An earlier leader may have delivered the messages up to this seq to a router that has not reattached yet. InDoubt is 0 if
-	// there is no such router.
+	// InDoubt matters after a leader change, while a router has not yet reattached and reported its deliveries. The earlier
+	// leader may have delivered the messages up to this seq to that router. InDoubt is 0 if there is no such router.
 	InDoubt uint64
 }
 
@@ -106,7 +106,7 @@ type Limiter struct {
 	exempted    map[uint64]struct{}
 	exemptedDue bool // the next batch must check the subscriptions in Limiter.exempted
 
-	proposedResumes []shard.Cursor // the previous state of the cursors that the batch resumes
+	proposedResumes []shard.Cursor // copies of the cursors that the current batch resumes, taken while still suspended
 }
 
 // FeedAppend describes the messages that a batch appends to one feed.
@@ -144,7 +144,8 @@ func (m *TargetedMessage) isAddressedTo(sub uint64) bool {
 	return !slices.Contains(m.Except, sub)
 }
 
-// ForOthers returns the totals of the targeted messages up to seq that sub does not get.
+// ForOthers returns the totals of the messages in a.Targeted, up to and including seq, that the subscription sub does not get,
+// either because sub is not an addressee or because it has no room.
 func (a *FeedAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
 	for _, m := range a.Targeted {
 		if !m.IsFor(sub) && m.At.From <= seq {
@@ -230,8 +231,9 @@ func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	return near
 }
 
-// shrink returns the drops that bring a backlog down to its size limits. The backlog extends to end, and includes any messages
-// that the batch has appended.
+// shrink returns the drops that bring the backlog of cur down to its size limits. The parameter backlog is the current size, and
+// end is the position of the backlog's end. Both include the messages that the batch has appended, if any, which are listed in
+// appended.
 func (r *Limiter) shrink(
 	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
 ) (drops []shard.Drop) {
@@ -262,15 +264,16 @@ func (r *Limiter) shrink(
 	return drops
 }
 
-// CollectDrops adds to the batch the drops that are not caused by a publish, but by an ended exemption, a changed limit, max-age
-// or a TTL.
+// CollectDrops adds to the batch the drops that are not caused by a publish. Such drops are needed when messages stop being
+// exempt from max-messages, when a limit has changed, or when messages exceed max-age or their TTL.
 func (r *Limiter) CollectDrops(b *batch.Batch) {
 	r.recheckExempted(b)
 	r.recheckFeeds(b)
 	r.collectExpired(b)
 }
 
-// recheckExempted brings the backlogs with an exemption down to their limits, once per tick.
+// recheckExempted checks the subscriptions in r.exempted once per tick. Their backlogs were allowed to exceed max-messages
+// because some messages were in flight or covered by credit. If fewer messages are exempt now, recheckExempted drops the excess.
 func (r *Limiter) recheckExempted(b *batch.Batch) {
 	if !r.exemptedDue {
 		return
@@ -320,8 +323,9 @@ func (r *Limiter) recheckFeeds(b *batch.Batch) {
 
 // recheckFeed brings the backlogs of a feed down to their limits, including those of the given suspended subscriptions.
 //
-// If a subscription with overflow reject is at its limit, the feed starts refusing publishes instead. A new leader normally
-// restores such a refusal from the subscription's alarm, but the previous leader may have failed before persisting the alarm.
+// A full subscription with overflow reject drops nothing. Instead, recheckFeed makes the feed refuse publishes. After a leader
+// change, that refusal is normally restored from the subscription's persisted alarm, but the previous leader may have failed
+// before persisting the alarm.
 func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 	feed, ok := r.cfg.Machine.Feed(id)
 	if !ok {
@@ -362,7 +366,8 @@ func (r *Limiter) canResume(cur *shard.Cursor) bool {
 		counted, _ := r.Counted(cur)
 		return !shard.AboveLowMark(cur.SizeLimits(), counted)
 	}
-	return cur.Limits.Overflow != model.OverflowSuspend // With the overflow mode suspend, only an operator resumes the subscription.
+	// With the overflow mode suspend, only an operator resumes the subscription.
+	return cur.Limits.Overflow != model.OverflowSuspend
 }
 
 // CollectResumes adds the scheduled resumptions to the batch.
@@ -447,12 +452,14 @@ func (r *Limiter) suspendApplied(sub uint64) {
 		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}
-	r.MaybeResume(sub) // A large message can suspend a backlog that is below the low mark. Such a backlog can resume at once.
+	// A large message that does not fit can suspend a backlog that is still below the low mark. With drop-newest, such a backlog
+	// can resume at once.
+	r.MaybeResume(sub)
 }
 
-// DropRequested returns the drops for an operator's skip or purge, and whether the request names a single message that is missing
-// from the backlog. The drops may include messages in flight. If a consumer later settles such a message, the leader confirms the
-// outcome to the router, but otherwise ignores it.
+// DropRequested returns the drops for an operator's skip or purge. missing is true if the request names a single message
+// (req.Seq) that is not in the backlog, is locked, or is about to be settled. The drops may include messages in flight. If a
+// consumer later settles such a message, the leader confirms the outcome to the router, but otherwise ignores it.
 func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	feed, ok := r.cfg.Machine.Feed(cur.Feed)
 	if !ok {

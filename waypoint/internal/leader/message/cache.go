@@ -12,7 +12,8 @@ type Cache struct {
 	order queue.Ring[*Recent] // for each cached message, oldest first, the Recent that holds it
 }
 
-// Recent is one feed's part of the Cache. Every message of the feed with a seq above base is in list.
+// Recent is one feed's part of the Cache. Every message of the feed with a seq above base is in list. After Invalidate, list can
+// also hold messages at or below base, which lookups ignore.
 type Recent struct {
 	base uint64
 	list queue.Ring[Message]
@@ -42,7 +43,8 @@ func (c *Cache) Push(r *Recent, m Message) {
 	}
 }
 
-// Invalidate makes lookups treat the messages up to seq as not cached. Their memory is freed only when Cache.Push evicts them.
+// Invalidate makes lookups treat the messages up to seq as not cached. The leader calls it when a replay has prepended messages
+// to the feed, because the cached messages in that range may be stale. Their memory is freed only when Cache.Push evicts them.
 func (r *Recent) Invalidate(seq uint64) { r.base = max(r.base, seq) }
 
 // Covers reports whether all messages above seq are cached.
@@ -64,8 +66,8 @@ func (r *Recent) At(seq uint64) *Message {
 	return nil
 }
 
-// firstWhere returns the first cached message above seq that satisfies f, or nil. Once f is true, it must be true for all later
-// messages.
+// firstWhere returns the first cached message above seq that satisfies f, or nil. The search is binary, so if f is true for a
+// message, f must be true for all later messages.
 func (r *Recent) firstWhere(seq uint64, f func(*Message) bool) *Message {
 	i := r.list.Search(func(m *Message) bool { return m.Seq > max(seq, r.base) && f(m) })
 	if i == r.list.Len() {
@@ -74,7 +76,7 @@ func (r *Recent) firstWhere(seq uint64, f func(*Message) bool) *Message {
 	return r.list.At(i)
 }
 
-// Arena copies payloads into a few large allocations.
+// Arena copies the payloads that are about to be cached into a few large allocations, instead of one allocation per payload.
 type Arena struct {
 	chunk []byte
 	size  int // bytes copied so far, plus Overhead for each message

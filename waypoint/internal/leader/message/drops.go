@@ -22,8 +22,9 @@ type Drops struct {
 	cur      *shard.Cursor
 	filter   *pb.DropFilter
 	timeline *clustertime.Timeline
-	// The timeline for checking TTLs. After the cluster was down, the downtime counts toward the age of messages only once it is
-	// confirmed (package clustertime). This timeline counts the downtime at once, as the TTL check for a delivery does.
+	// presumed is the timeline for checking TTLs. After the cluster was down, Drops.timeline adds the downtime to the age of
+	// messages only once the downtime is confirmed (package clustertime). presumed adds the downtime at once, as the TTL check
+	// for a delivery does.
 	presumed *clustertime.Timeline
 	now      int64
 }
@@ -57,7 +58,8 @@ func (d *Drops) IsRetained(extent *shard.DropExtent) bool {
 	return extent.State == shard.DropRecoverable && l.KeepsDropped() && d.timeline.Age(extent.Last, d.now) < l.KeepDropped().Milliseconds()
 }
 
-// IsReadable reports whether a message of a retained extent is within its TTL and the subscription's max-age.
+// IsReadable reports whether m is still within its TTL and the subscription's max-age. The caller must check separately that m's
+// extent is retained (IsRetained).
 func (d *Drops) IsReadable(m *shard.Message) bool {
 	deadline := m.Expiry.Deadline(m.Time, d.presumed)
 	hasExpired := deadline != 0 && deadline <= d.now

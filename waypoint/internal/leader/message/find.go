@@ -73,8 +73,8 @@ func (f *Finder) First(x shard.Range, t Target) (Message, bool) {
 	return Message{}, false
 }
 
-// lastUncached returns where the disk part of a search ends: at the last seq that f.Recent does not cover, or at the end of the
-// range.
+// lastUncached returns the last seq that a search ending at the seq through must read from disk. The messages above f.Recent.base
+// are in the cache.
 func (f *Finder) lastUncached(through uint64) uint64 {
 	if f.Recent == nil {
 		return through
@@ -179,10 +179,13 @@ func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (f
 	return found, ok, next
 }
 
-// ExpiredPrefix describes the expired messages at the start of a range. It is zero if the whole range has expired.
+// ExpiredPrefix describes the expired messages at the start of a range, by saying where the search for them stopped. If the whole
+// range has expired, the search never stops early, and both fields are zero.
 type ExpiredPrefix struct {
 	Last Message // the last expired message; Last.Seq is 0 if there is none
-	Next int64   // when the message after Last should be checked again, or shard.Never
+	// Next is when to check the first message after the prefix again: at its deadline, at once if the search ran out of its
+	// budget, or never (shard.Never) if the message has no TTL.
+	Next int64
 }
 
 // MaxExpiryScan bounds the messages that one search for an ExpiredPrefix examines. If more messages have expired, a later search

@@ -21,9 +21,9 @@ type Message struct {
 	Payload     []byte // nil if the payload is not in memory
 	Priority    shard.Priority
 	Shared      bool         // other feeds store the message too
-	Address     string       // where it was published; empty unless the feed has a pattern
-	TailSize    uint64       // the size of a large message's remainder after Payload, on disk
-	Annotations *annotations // Set by a consumer of the subscription that the message was read for; may be nil.
+	Address     string       // the address published to; empty if the feed's view implies it (shard.View.AddressOf)
+	TailSize    uint64       // the bytes of a large message that follow Payload and stay on disk
+	Annotations *annotations // Added by a consumer's outcome, in the subscription that read the message; may be nil.
 	Copy        *shard.Copy  // Set only if an operator's redelivery made this message as a copy of a dropped message.
 }
 
@@ -36,8 +36,8 @@ func (m *Message) Range() shard.Range {
 }
 
 // Due returns the time on the Raft group's clock from which the message may be delivered, or 0 if the message was not delayed
-// when stored. The timeline relates that clock to the wall clock, so the result is valid only until the timeline changes, as at a
-// clock jump.
+// when stored. timeline relates that clock to the wall clock. When the timeline changes, for example because the wall clock has
+// jumped, the caller must call Due again.
 func (m *Message) Due(timeline *clustertime.Timeline) int64 { return m.Delay.Due(m.Time, timeline) }
 
 // DeliveredAge returns the message's age in milliseconds, which a router subtracts from the TTL in the payload so that the

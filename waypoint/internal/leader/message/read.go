@@ -208,8 +208,8 @@ func OpenTail(m *shard.Machine, feed, seq uint64) store.Tail {
 	return &storedTail{machine: m, feed: feed, seq: seq}
 }
 
-// Read fills b completely unless the message ends, because the caller takes a short read to mean that more data has yet to
-// arrive.
+// Read fills b completely unless the message ends. A short read would tell the caller to wait for more data, and storedTail never
+// calls the OnReadable callback.
 func (t *storedTail) Read(b []byte) (n int, err error) {
 	for n < len(b) {
 		if len(t.chunk) == 0 {

@@ -15,7 +15,8 @@ import (
 // An operator's search is answered in pages, one for each request. A page ends at the first of these bounds, so that the leader
 // wastes little work if the caller has disconnected.
 const (
-	maxSearchBytes = 16 << 20              // read from disk, with Overhead for each message
+	// maxSearchBytes bounds the bytes that a page reads. Each message counts as its payload's size plus Overhead.
+	maxSearchBytes = 16 << 20
 	maxSearchWork  = 50 * time.Millisecond // estimated processor time for evaluating the selector
 	// A caller retries if it gets no answer within 5 s. The page must end before that even on a slow disk, or each retry would
 	// start another search while the earlier searches are still running.
@@ -48,7 +49,8 @@ func NewSearch(m *shard.Machine, expression string) (s *Search, err error) {
 
 // Exhausted reports whether the page must end.
 func (s *Search) Exhausted() bool {
-	// Always read at least one record, because otherwise the caller would request the same page forever.
+	// The time limit applies only once a message has been read. Otherwise a slow start could end the page without any progress,
+	// and the caller would request the same page forever.
 	isLate := s.read > 0 && time.Since(s.began) >= maxSearchTime
 	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork || isLate
 }

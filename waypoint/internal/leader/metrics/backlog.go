@@ -131,8 +131,10 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			recoverable += u.DiskBytes
 		}
 		countWithoutSeries := func(sub uint64, hasAcked bool) bool {
-			// Copying a cursor is costly, so just count a caught-up subscription as idle, and return true to skip it. Two kinds
-			// still need the cursor: the first IdleSeries subscriptions, which always get series, and those with a diagnosis.
+			// CursorsExcept calls this function only for subscriptions that have acknowledged all their messages, and omits the
+			// costly copy of the cursor if the result is true. For most of them, it is enough to count the stall in blocked. The
+			// cursor is still needed for the first IdleSeries subscriptions, which always get series, and for those with a
+			// diagnosis, whose stalls the loop below counts.
 			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
 			}
@@ -216,8 +218,8 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if list, ok := b.diagnosed(cur.Sub); ok {
 		return list
 	}
-	// A subscription with messages in flight, or one that refuses publishes, would have been diagnosed. So assume that the whole
-	// backlog is waiting and that nothing is refused.
+	// The leader diagnoses a subscription that has messages in flight or refuses publishes, and this one has no diagnosis. So
+	// count the whole backlog toward the limits, and pass an empty inspect.Admission, which says that no publish is refused.
 	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, inspect.Admission{})
 	if b.metrics.hasLink(cur.Sub) {
 		return append(stalls, inspect.AttachedStalls(b.machine, cur, b.clock, 0)...)

@@ -128,8 +128,8 @@ func New(cfg Config) *Metrics {
 	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
 		switch cause {
 		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored,
-			// m.Dropped never counts these causes.
 			model.CauseUpstream, model.CauseFarUpstream, model.CauseSuperseded, model.CauseReplaced:
+			// m.Dropped never counts these causes, so they get no series.
 		default:
 			m.Dropped.WithLabelValues(cause.String())
 		}
@@ -219,7 +219,7 @@ func (m *Metrics) OmittedBacklogs() int {
 	return max(waiting-m.backlogs.selector.maxSeries, 0)
 }
 
-// Published counts a publish by the result of its operation.
+// Published counts the publish p in publishes_total. s is the status with which the state machine has applied p.
 func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 	switch {
 	case s == shard.StatusStored:

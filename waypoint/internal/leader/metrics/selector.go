@@ -13,13 +13,14 @@ import (
 )
 
 const (
-	// IdleSeries is how many of a shard's subscriptions have their own series even when idle. The oldest subscriptions are
-	// chosen.
+	// IdleSeries is how many of a shard's subscriptions have their own Prometheus series even when their backlogs are empty. The
+	// oldest subscriptions are chosen.
 	IdleSeries = 100
 	// defaultMaxSeries is the default of Config.MaxSeries.
 	defaultMaxSeries = 1000
-	// recentLimitDrop is how long an empty backlog keeps its series after a retention limit has dropped messages. It is longer
-	// than the window of the Prometheus alert on such drops, which needs the series.
+	// recentLimitDrop is how long a subscription can keep its series after a retention limit has dropped messages, even if its
+	// backlog is empty. The Prometheus alert on such drops reads the series, so this duration is longer than the alert's time
+	// window.
 	recentLimitDrop = time.Hour
 )
 
@@ -65,7 +66,7 @@ type backlog struct {
 }
 
 // choose returns the subscriptions that get series, and the number of non-empty backlogs that did not fit into maxSeries. The
-// input must be sorted by subscription ID, and have Cursor and pinnedBytes set.
+// slice all must be sorted by subscription ID, and each element must have its fields Cursor and pinnedBytes set.
 func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

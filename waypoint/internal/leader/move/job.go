@@ -63,9 +63,9 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	for i := range j.Moves {
 		m := &j.Moves[i]
 		msg, err := j.build(m, mover)
-		// The message can be missing from the feed (the log that the subscription reads) for two reasons. If the subscription has
-		// acknowledged or dropped the message (IsSettled), no move is needed. Otherwise an edit has switched the subscription to
-		// another feed. The move then fails, and its retry reads the new feed.
+		// build returns ErrNotFound if the message is missing from the feed (the log that the subscription reads), which has two
+		// causes. If the subscription has acknowledged or dropped the message (IsSettled), no move is needed. Otherwise an edit
+		// of the subscription has switched it to another feed. The move then fails, and its retry reads the new feed.
 		wasDropped := errors.Is(err, storage.ErrNotFound) && j.Machine.IsSettled(j.Cursor.Sub, m.Seq)
 		if m.Discarded || wasDropped {
 			continue
@@ -87,7 +87,8 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 }
 
 // build reads a stored message, and returns the message to publish. A dead letter gets an annotation that records its origin (the
-// address and subscription that it came from), and a requeue removes that annotation.
+// address and subscription that it came from), and a requeue removes that annotation. If a dead letter has no permitted
+// destination, build sets m.Discarded, and returns an empty Message.
 func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	stored, err := message.Read(j.Machine, j.Cursor.Feed, m.Seq)
 	if err != nil {
@@ -129,8 +130,8 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload, time.UnixMilli(j.Now))
 		switch {
 		case m.To == "":
-			// The message returns only to the subscription that dropped it, because the address's other subscriptions already got
-			// the original.
+			// The operator has named no destination, so the message returns to its origin. Only the subscription that dropped the
+			// message gets it, because the address's other subscriptions already got the original.
 			out.Address = origin.Address
 			out.TargetSub = origin.ID
 		case errors.Is(err, deadletter.ErrNotDeadLetter):
@@ -182,8 +183,9 @@ func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, 
 		// The subscriber's annotations cannot be applied, because one of their keys occurs twice in the payload. Omit them.
 		return deadletter.Wrap(nil, payload, nil, origin)
 	case len(head)+len(body) > maxAnnotatedBytes:
-		// The dead letter would be too large, so omit the subscriber's new annotations. Earlier annotations stay in the payload
-		// after a requeue, so they accumulate if a message is dead-lettered and requeued repeatedly.
+		// The dead letter would be too large, so omit the annotations that the subscriber has set this time. This can happen if a
+		// message is dead-lettered and requeued repeatedly, because each round leaves the subscriber's annotations in the
+		// payload.
 		return deadletter.Wrap(nil, payload, nil, origin)
 	}
 	return head, body, err

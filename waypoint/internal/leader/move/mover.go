@@ -31,8 +31,9 @@ type Mover interface {
 	DeadLetterAddress(address string, cause model.Cause) string
 	// IsDeadLetterAddress reports whether the policy sends dead letters to address. It must not block.
 	IsDeadLetterAddress(address string) bool
-	// CheckDeadLetter returns ErrDenied if the subscription must not move a message of the given address to this dead-letter
-	// address. Any other error means that the check cannot be made yet. CheckDeadLetter must not block.
+	// CheckDeadLetter checks whether the subscription cur may move a message that was published to address. The parameter to is
+	// the dead-letter address, as returned by DeadLetterAddress. The result is ErrDenied if the move is forbidden. Any other
+	// error means that the check cannot be made yet. CheckDeadLetter must not block.
 	CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error
 	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
 	// block until ctx is done.
@@ -66,5 +67,7 @@ type Message struct {
 	Key       model.DedupKey // deduplicates repeated moves of the same message
 	TargetSub uint64         // if not 0, only this subscription stores the message
 
-	DeadLetterOf uint64 // the subscription that a dead letter leaves; 0 for a requeued message
+	// DeadLetterOf is the subscription that has dead-lettered the message, and that must not get the message again. It is 0 for a
+	// requeued message.
+	DeadLetterOf uint64
 }

@@ -45,13 +45,13 @@ type RouterID struct {
 type Session struct {
 	RouterID
 	Welcomed   bool // SendWelcome has been called; callers must not set it
-	Reattached bool // the router has reattached all of its links; set by the caller
+	Reattached bool // the router has sent an attach for each of its links (pb.ReattachDone); set by the caller
 	Closed     bool // the session has ended; callers must not set it
 
 	conn       Conn
 	table      *Table
 	onClose    func()
-	restricted bool      // the router is limited by a grant
+	restricted bool      // the router is not a cluster member, so its permissions are checked
 	lastDenial time.Time // when the last denial was written to the audit log
 	unflushed  bool      // the session is in Table.unflushed
 }
@@ -185,8 +185,9 @@ const (
 	MaxOutcomeAckItems = 4096
 )
 
-// SendWelcome completes the handshake. A Welcome lists the router's earlier publishes that were refused. It can neither be split
-// nor leave out a refusal, so the refusals beyond maxWelcomeBytes are shortened by omitting the subscription's name.
+// SendWelcome completes the handshake. A Welcome lists the router's earlier publishes that were refused. A Welcome can neither be
+// split nor leave out a refusal. So once the refusals add up to more than maxWelcomeBytes, SendWelcome shortens the remaining
+// refusals by omitting the subscription's name.
 func (s *Session) SendWelcome(w *pb.Welcome) {
 	size := 0
 	for i := range w.Refused {

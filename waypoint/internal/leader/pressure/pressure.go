@@ -71,8 +71,9 @@ type rejection struct {
 	at     time.Time    // when the last publish was rejected
 }
 
-// rejectionPeriod is how long a rejection is still reported to operators if the backlog has room for a message of average size,
-// but not for the rejected publish. Without this bound, a single oversized message would be reported forever.
+// rejectionPeriod bounds how long a subscription is reported to operators as refusing (IsRefusing) when its backlog has room for
+// a message of average size, but still not for the rejected publish. Without this bound, a single oversized message would be
+// reported forever.
 const rejectionPeriod = time.Minute
 
 // refusingFeed is a feed that refuses publishes.
@@ -157,8 +158,8 @@ func (p *Backpressure) FeedRefusal(feed uint64) *pb.Refusal {
 	return t.refusal()
 }
 
-// LimitRefusal returns the refusal of a subscription that has reached a limit. The limit and the amount used must have the same
-// unit: messages or bytes.
+// LimitRefusal returns the refusal that publishers get because the subscription cur has reached a limit. The arguments limit and
+// used (the backlog's size) must have the same unit: messages or bytes.
 func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: rpc.OverLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
@@ -166,7 +167,8 @@ func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	}
 }
 
-// BytesRefusal is LimitRefusal for max-bytes or the disk limit, whichever is lower.
+// BytesRefusal is LimitRefusal for a limit in bytes. That limit is max-bytes, or the limit that low disk space imposes on the
+// subscription if that is lower. In the second case, the refusal gives the disk as its reason.
 func BytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
 	r := LimitRefusal(cur, cur.SizeLimits().MaxBytes, used)
 	if cur.BytesCause() == model.CauseDisk {
@@ -175,7 +177,8 @@ func BytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
 	return r
 }
 
-// ongoingRefusal returns the refusal of a subscription that has reached a limit, or nil if the subscription no longer refuses.
+// ongoingRefusal returns the refusal of a subscription that has reached a limit earlier. It returns nil if the backlog has fallen
+// to the low mark, the overflow mode is not reject, or the subscription no longer exists.
 func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	cur, ok := p.cfg.Machine.Cursor(sub)
 	switch l, backlog := cur.SizeLimits(), cur.Backlog; {
@@ -194,7 +197,8 @@ func (p *Backpressure) hasLastValue(sub uint64) bool {
 }
 
 // LimitReached makes a subscription's feed refuse publishes, if the overflow mode is reject and the backlog is above the low
-// mark.
+// mark. For a last-value subscription it only raises the alarm, because routers cannot refuse for such a subscription (see
+// Backpressure).
 func (p *Backpressure) LimitReached(sub uint64) {
 	id, _ := p.cfg.Machine.FeedOf(sub)
 	stored, ok := p.cfg.Machine.Feed(id)
@@ -285,8 +289,8 @@ func (p *Backpressure) Rebound(before, after *shard.Cursor) {
 		return
 	}
 	delete(t.refusals, before.Sub)
-	// End the feed's refusal if no other subscription causes it. That is always so if the subscription has kept its feed, because
-	// a rebind changes a feed's own address or selector only if the feed has no other subscriptions.
+	// End the feed's refusal if no other subscription causes it. If the subscription has kept its feed, there is no other
+	// subscription: a rebind edits a feed's address or selector in place only if the feed has a single subscription.
 	if len(t.refusals) == 0 || after.Feed == before.Feed {
 		p.stopRefusing(t)
 	}

@@ -61,7 +61,8 @@ type Finder struct {
 	pausedUntil time.Time
 }
 
-// level buffers every unsettled message of one priority with after < seq <= through. It may also hold settled messages.
+// level is the buffer of one priority. The seqs with after < seq <= through have been searched, and found holds, in order, every
+// unsettled, ungrouped message of the priority in that range. found may also hold settled messages.
 type level struct {
 	after, through uint64
 	found          []message.Message
@@ -81,7 +82,8 @@ func (l *level) skipTo(seq uint64) {
 	}
 }
 
-// Backlog is the part of a feed in which urgent messages may overtake others.
+// Backlog is the part of a feed in which urgent messages may overtake others. It begins after Scanned, the seq that the cursor's
+// scan has reached. Recent is the feed's cache of its newest records.
 type Backlog struct {
 	Scanned, End uint64 // the part has the messages with Scanned < seq <= End
 	Recent       *message.Recent
@@ -174,8 +176,9 @@ func (f *Finder) newSearch(p shard.Priority, b Backlog) Search {
 		l := &f.levels[i]
 		l.skipTo(b.Scanned)
 		s.parts[i].after = l.through
-		// Collect messages only for the levels that have been searched up to where this search starts. Any other level would miss
-		// the messages between its own end and that start.
+		// The search starts where the level of p ends. Another level also collects messages, but only if it has been searched at
+		// least up to that start. A level that ends earlier would miss the messages between its end and the start, so its room
+		// stays 0.
 		if l.through >= s.through {
 			s.parts[i].room = maxFound - len(l.found)
 		}
@@ -193,6 +196,8 @@ func (f *Finder) merge(s *Search) {
 			part.found = part.found[1:] // the cursor's scan has passed the message meanwhile
 		}
 		l.found = append(l.found, part.found...)
+		// A part with room left has every message of its priority that the search has read. A part that became full may have
+		// missed later messages, so its level is complete only up to the last message found.
 		if part.room > 0 {
 			l.through = max(l.through, s.through)
 		} else if n := len(part.found); n > 0 {
@@ -232,8 +237,8 @@ type Search struct {
 
 // part collects the messages that a Search finds for one level.
 type part struct {
-	after uint64
-	room  int
+	after uint64 // level.through when the search began; only later messages are collected
+	room  int    // how many more messages the level's buffer can take
 	found []message.Message
 }
 

@@ -31,8 +31,8 @@ type Backfill struct {
 	pacer    *Pacer
 	waiting  queue.Fair[string, *backfillRequest] // by user, so that one user cannot stall the others (G15)
 	current  *backfillRequest                     // in progress, or nil
-	chunk    *shard.Prepend                       // has been read, and waits for a batch
-	proposed bool
+	chunk    *shard.Prepend                       // the chunk of current, from the end of its read until Collect
+	proposed bool                                 // the chunk of current is in the batch, and Applied has not been called yet
 }
 
 // NewBackfill returns an idle backfill, whose reads share pacer with the replays.
@@ -145,8 +145,8 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 			return nil, err
 		}
 		if after > source.Floor {
-			// This source may have older messages that were not read. The chunk must be complete for its range, so it cannot go
-			// further back for any source.
+			// readSource stopped before the source's oldest retained message (source.Floor), and its result is complete only for
+			// seq > after. A chunk must have every message in its range, so start the range there for all sources.
 			chunk.After = after
 		}
 		for _, msg := range messages {
@@ -179,8 +179,9 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 	return chunk, nil
 }
 
-// readSource reads up to n messages of a source, newest first. They precede the start of the feed, and have seq > after. It
-// returns those that match the feed's address and selector, and the seq above which the result is complete.
+// readSource reads the newest n messages of a source that precede the start of feed and have seq > after, or fewer if there are
+// not that many. It returns those that match the feed's address and selector, newest first. The second result is the seq above
+// which no matching message is missing. That seq is after, or higher if n or message.ChunkBytes has cut the read short.
 func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
 	messages, err := m.MessagesBefore(source.Feed, after, feed.Trimmed.Seq, n)
 	if err != nil {

@@ -83,7 +83,8 @@ func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 // Use spends the turn when the replay starts a read. The replay's next read must wait for a new turn.
 func (t *Turn) Use() { t.due = false }
 
-// readForBackfill runs f outside the leader's loop goroutine. A paced read first waits for a turn.
+// readForBackfill runs f, a read of the Backfill, on the message.Reader and so outside the leader's loop goroutine. If paced is
+// true, the read first waits for a turn.
 func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 	if !paced {
 		p.reader.Do(message.NoUser, f)
@@ -108,7 +109,8 @@ func (p *Pacer) setTimer() {
 	time.AfterFunc(wait, func() { p.epoch.Post(p.giveTurn) })
 }
 
-// giveTurn lets one waiter read, or all waiters if the live traffic has ended.
+// giveTurn offers a turn to the waiters in order, until one takes it. If pacing has ended because no live messages arrive, every
+// waiter is offered a turn at once.
 func (p *Pacer) giveTurn() {
 	for !p.waiters.IsEmpty() {
 		offer := p.waiters.Pop()

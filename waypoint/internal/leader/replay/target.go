@@ -55,7 +55,7 @@ type Target struct {
 	cursor   *shard.Cursor
 	feed     *shard.Feed
 	history  shard.History
-	retained bool // A history retains the cursor's messages. The next two fields and Target.history are valid only if so.
+	retained bool // A history retains the cursor's messages. If not, history, whole and parts are not valid.
 	// How far back the history is complete: for all of the cursor's addresses together (whole), and for each address or pattern
 	// of the history that overlaps them (parts).
 	whole shard.Coverage
@@ -94,7 +94,7 @@ func (t *Target) earliest() uint64 {
 	// The cursor cannot move back past feed.Since, the last rebind (a change of address or selector), because the feed's earlier
 	// messages were stored for a different address or selector.
 	floor := max(t.history.Floor, t.feed.Since)
-	// The feed has a hole, and the cursor cannot move back past it, because a backfill only prepends to a feed.
+	// If the feed has a hole, the cursor cannot move back past the hole. A backfill only prepends to a feed, and cannot fill it.
 	if t.feed.Contiguous > t.feed.Trimmed.Seq {
 		floor = max(floor, t.feed.Contiguous)
 	}
@@ -198,12 +198,15 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 
 // coveredSince returns the elapsed time after which the history has every message for part.Address.
 func (t *Target) coveredSince(part shard.Coverage) int64 {
+	// The history's latest drop happened at part.Time, and removed a message that was at least part.Age old. Messages that were
+	// younger at that time were kept. If nothing was dropped, part.Time is when the history was created.
 	known := min(part.Time, t.clock.Timeline().Cutoff(part.Time, part.Age))
 	return t.completeSince(t.history.Sources[0].Feed, part.Floor, known)
 }
 
-// completeSince returns an elapsed time after which a feed has every message. The caller guarantees that the feed has every
-// message with seq > after, and every message stored later than known. The earlier of these two bounds wins.
+// completeSince returns an elapsed time after which a feed has every message. The caller guarantees two things: the feed has
+// every message whose seq is above the parameter after, and every message stored later than the elapsed time known. completeSince
+// converts the seq to a time, just before the first such message was stored, and returns the earlier of the two times.
 func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	if first, ok := t.first(feed, after, message.Target{}); ok {
 		return min(known, first.Time-1)
@@ -211,7 +214,8 @@ func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	return known
 }
 
-// first returns the feed's first message with seq > after that reaches the search target. A failed read sets t.readFailed.
+// first returns the feed's first message with seq > after that satisfies want, for example by being stored after a given time. A
+// failed read sets t.readFailed.
 func (t *Target) first(feed, after uint64, want message.Target) (message.Message, bool) {
 	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: feed, Applied: t.machine.LastSeq()}
 	m, ok := f.First(shard.Range{From: after + 1, Through: f.Applied}, want)
@@ -222,6 +226,8 @@ func (t *Target) first(feed, after uint64, want message.Target) (message.Message
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
 
 // isAdjustable reports whether the seek may proceed even though the history lacks some messages after the requested position.
+// The request must allow that, and the cursor must be able to reach the start of the history, which a rebind or a hole can
+// prevent.
 func (t *Target) isAdjustable() bool {
 	return t.mayAdjust && t.retained && t.earliest() <= t.history.Floor
 }
@@ -374,7 +380,7 @@ func (t *Target) checkAge(stored int64) error {
 		model.FormatDuration(oldest.Round(time.Second)), model.FormatDuration(limit))
 }
 
-// Result completes response from the cursor's state after the seek.
+// Result sets the Backlog and Skipped amounts of response from cur, the cursor's state after the seek has been applied.
 func Result(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
 	response.Backlog = amount(cur.Backlog)
 	response.Skipped = amount(cur.Causes[model.CauseSeek])

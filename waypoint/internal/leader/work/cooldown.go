@@ -24,8 +24,10 @@ import (
 // (40 ms). If the command then takes 300 ms, the cooldown is 600 ms, so the publisher gets 300 of every 900 ms. If a slow disk
 // stretches the command to 1.5 s, the cooldown is capped at 2 s.
 const (
-	LongCommand       = MaxBatch // a command is long if a single item has this much work
-	LongCommandVisits = 2500     // a publisher also makes a command long by touching this many nearly full backlogs
+	// A command is long if a single item has at least LongCommand of work. A command is also long if one publisher makes the
+	// leader check the limits of at least LongCommandVisits nearly full backlogs (see Ingest.chargeLimits).
+	LongCommand       = MaxBatch
+	LongCommandVisits = 2500
 
 	// cooldownFactor is the ratio of the cooldown to the command's duration. The value 2 limits a publisher to a third of a
 	// shard's time. Half of the time would be too much, because each node also holds replicas of the shards that two other nodes
@@ -53,10 +55,12 @@ func (r *Cooldowns) Remaining(item *rpc.PublishItem) time.Duration {
 	return max(r.until[item.Publisher()].Sub(r.started), 0)
 }
 
-// Add schedules a cooldown for a publisher. The cooldown starts when the batch has been applied.
+// Add records that a publisher makes the current batch a long command. Applied starts the cooldown, because its length depends on
+// how long the command takes.
 func (r *Cooldowns) Add(publisher rpc.Publisher) { r.proposed = append(r.proposed, publisher) }
 
-// Begin starts a cooldown of the given length for a publisher, measured from the start of the batch.
+// Begin starts a cooldown at once, without a long command. The cooldown has the given length, measured from the start of the
+// batch. The leader uses Begin to make a publisher retry a deferred transaction part after WideRetryDelay.
 func (r *Cooldowns) Begin(publisher rpc.Publisher, length time.Duration) {
 	if r.until == nil {
 		r.until = map[rpc.Publisher]time.Time{}

@@ -18,9 +18,9 @@ const WideRetryDelay = 200 * time.Millisecond
 // A node can lead several shards. Each publisher has one slot per node, and a shard's leader must hold that slot while its batch
 // (the command that it builds and commits) contains a wide transaction of the publisher.
 //
-// A wide transaction takes up to 50 MB on every replica. MaxTransaction applies per shard, so without WideSlots a user could
-// multiply that memory by the number of shards: 400 MB with 8 shards. The limit is per publisher, because a single limit for all
-// users would make users wait for each other.
+// A wide transaction takes up to 50 MB of memory on every replica. The limit on a transaction's work (MaxTransaction) applies to
+// each shard separately, so without WideSlots a user could multiply that memory by the number of shards: 400 MB with 8 shards.
+// Each publisher has its own slot, because a single slot for all users would make users wait for each other.
 type WideSlots struct {
 	node *NodeSlots      // nil if there is no bound
 	held []rpc.Publisher // the publishers whose slots the current batch holds

@@ -60,20 +60,20 @@ const (
 const (
 	Record      = 4 * time.Microsecond  // writing a record: a message or its key in a view, a drop, or a settlement
 	ViewLookup  = 300 * time.Nanosecond // finding one view of an address
-	Segment     = 40 * time.Nanosecond  // comparing a segment of an address with one of a pattern
-	Recipient   = 40 * time.Nanosecond  // checking one subscription for a message that only some get
+	Segment     = 40 * time.Nanosecond  // comparing one segment of an address with one segment of a pattern
+	Recipient   = 40 * time.Nanosecond  // checking whether one subscription gets a message that not all of its feed's do
 	KeyCopy     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
 	listByte    = 4 * time.Nanosecond   // scanning or hashing a byte of a view's address list
 	addressByte = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
 
-	shortAddress = 64 // the first bytes of an address, which cost no addressByte
+	shortAddress = 64 // addressByte is charged only for the bytes of an address beyond this length
 )
 
 // Times returns the work of n steps.
 func Times(n int, work time.Duration) time.Duration { return time.Duration(n) * work }
 
-// List returns the additional work of one pass over a view's address if that is a list of several addresses or patterns, and
-// otherwise 0.
+// List returns the work of one pass over a view's address, if that address is a list of several addresses or patterns. For any
+// other address, the result is 0.
 func List(address string) time.Duration {
 	if !model.IsList(address) {
 		return 0
@@ -92,7 +92,7 @@ type Turns struct {
 	roundEnd uint64                          // the stream number of the round's last item
 	work     map[rpc.Publisher]time.Duration // each publisher's work in this round
 	deferred map[rpc.Publisher]bool
-	debt     time.Duration // the session's work so far, less one quantum per visit
+	debt     time.Duration // work that Charge has added, and StartQuantum has not yet subtracted
 }
 
 // StartQuantum begins the leader's round-robin visit to the session, and subtracts one quantum from the session's debt.
@@ -115,8 +115,8 @@ func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, inCooldown bool
 	}
 	publisher := item.Publisher()
 	if item.Resumes {
-		// The router is resending the publisher's items from the first deferred item on. So the deferral can end without
-		// reordering the publisher's messages.
+		// The router has gone back to the publisher's first deferred item, and is resending from there. So the deferral can end
+		// without reordering the publisher's messages.
 		delete(t.deferred, publisher)
 	}
 	if item.Canceled {
