@@ -125,7 +125,7 @@ func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeS
 }
 
 // zoneReports returns the statuses of the live peers, plus a minimal status for this node that has only Self and Zone. The result
-// is for membership.NeedsReconcile, which runs often and reads only these two fields.
+// is for membership.NeedsReconcile and membership.PlaceAtOnce, which read only these two fields.
 func (n *Node) zoneReports() []*membership.NodeStatus {
 	return append(n.peers.Statuses(), &membership.NodeStatus{Self: n.self, Zone: n.cfg.Zone})
 }

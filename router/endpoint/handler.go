@@ -33,8 +33,8 @@ type Handler interface {
 	//   - A transactional outcome arrives for a delivery that is no longer unsettled. No further call follows.
 	PendingWork(c *Conn, txnID []byte)
 	// SenderState is called when the sender updates the state of an unsettled incoming delivery. If settled is true, the delivery
-	// has ended and ref is stale. In rcv-settle-mode second, the sender normally settles first, so this is the usual end of a
-	// delivery. In rcv-settle-mode first, it means that the sender stopped waiting for the outcome.
+	// has ended and ref is stale. In rcv-settle-mode second, the sender settles after it gets the outcome, so this is the usual
+	// end of a delivery. In rcv-settle-mode first, it means that the sender stopped waiting for the outcome.
 	SenderState(r *Receiver, ref DeliveryRef, state amqp.DeliveryState, settled bool)
 	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of a delivery that is unsettled or
 	// has Outgoing.Track set is followed by exactly one Outcome with Final set, whatever happens to the link. The exception is a

@@ -209,8 +209,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	for address, status := range msg.Queues {
 		if status.Queue && u.partition.status(address).refusal != nil {
 			// The address is a queue, but its cached status says that publishes are refused. That refusal may date from the
-			// removal of an earlier queue at this address. Invalidate the status now, so that publishes are not rejected until
-			// the new status arrives.
+			// removal of an earlier queue at this address. Invalidate the status now, because the edge would otherwise keep
+			// rejecting publishes until the new status arrives.
 			u.partition.invalidate(address)
 		}
 		u.queues.complete(address, status)

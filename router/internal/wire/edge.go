@@ -61,7 +61,8 @@ const (
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
 	// PropEdgeReattach is true if the edge attaches again, as after a failover, for a client whose own link has stayed attached.
-	// If the subscription is gone, the link is then refused (store.SubscribeRequest.Reattach).
+	// If the subscription is gone, the link is then refused (store.SubscribeRequest.Reattach), unless it is non-durable and has
+	// no start position.
 	PropEdgeReattach amqp.Symbol = "posthouse:edge-reattach"
 	PropEdgeRemote   amqp.Symbol = "posthouse:edge-remote" // the client's network address
 	// PropEdgeEarlierLink lets an edge take over a subscription from another link. The value is the store's name for that link,

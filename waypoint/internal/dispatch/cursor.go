@@ -130,8 +130,8 @@ type Cursor struct {
 	// end, or 0.
 	nextIsolationEnd int64
 	// repeatedlyFailed counts the entries with two or more strikes (Entry.failedRepeatedly). A subscription's only consumer can
-	// get a failed message again at once, without a short redelivery delay. That shortcut is off while this count exceeds
-	// immediateRetryMaxMessages, because it multiplies the work for messages that never succeed.
+	// get a failed message again at once, if the redelivery delay would be short. That shortcut is off while this count
+	// exceeds immediateRetryMaxMessages, because it multiplies the work for messages that never succeed.
 	repeatedlyFailed int
 	// visits counts the consumers and deliveries examined since the last TakeVisits. The leader estimates from this count how
 	// much time the cursor has used.

@@ -17,8 +17,8 @@ type Message struct {
 	Group  uint64       // the hash of the group-id (AMQP 3.2.4); 0 without a group-id
 
 	// Until is the absolute expiry time in Unix milliseconds, and TTL is in milliseconds after Time. Each is 0 if not set. A
-	// shard.Expiry would hold the same two values, but would end in padding. With separate fields, Priority fits into that space,
-	// which saves 16 bytes per allocated Entry.
+	// shard.Expiry would hold the same two values, but with padding between them. With separate fields, Priority fits into that
+	// space, which saves 16 bytes per allocated Entry.
 	Until    int64
 	TTL      uint32
 	Priority shard.Priority // always the default for a message in a group

@@ -86,8 +86,8 @@ func (g *group) heldUntil(e *Entry) int64 {
 // awaitsOutcomes reports whether the group must send nothing, because an undecided member may still become Waiting again.
 func (g *group) awaitsOutcomes() bool { return g.undecided > 0 }
 
-// isTurnOf reports whether the scan may send e straight to a consumer, without filing e first. That requires that no member of
-// the group is waiting or undecided, and that no blocker holds e back. e must be in no list. g may be nil.
+// isTurnOf reports whether e is next in the group, so that the scan may try to send e without filing e first. That requires that
+// no member of the group is waiting or undecided, and that no blocker holds e back. e must be in no list. g may be nil.
 func (g *group) isTurnOf(e *Entry, now int64) bool {
 	return g == nil || (g.waiting == 0 && !g.awaitsOutcomes() && g.heldUntil(e) <= now)
 }

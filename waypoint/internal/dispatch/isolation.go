@@ -102,9 +102,9 @@ func (c *Cursor) recordAbandoned(e *Entry) bool {
 		// for example, if the link had several open transactions, each of which reports the loss. Count the loss only once.
 		return false
 	case e.consumer.unsettled == 1:
-		// e was the link's only unsettled delivery, so the loss counts as a failure of e. Also increment s.losses, so that e
-		// becomes a suspect, but not beyond suspectLosses. A higher count would only lengthen the next isolation, which is
-		// unnecessary because e has just failed alone.
+		// e was the link's only unsettled delivery, so the loss counts as a failure of e. Also increment s.losses, but not beyond
+		// suspectLosses, at which e is a suspect. A higher count would only lengthen the next isolation, which is unnecessary
+		// because e has just failed alone.
 		s.losses = max(s.losses, min(s.losses+1, suspectLosses))
 		s.lostAt = c.now
 		return true

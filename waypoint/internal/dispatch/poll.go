@@ -45,8 +45,8 @@ func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 }
 
 // anyWants returns verdictTake if any consumer in the audience, other than the asker, wants e, and verdictSkip if none does.
-// loaded says whether the payload of e is in memory, which selectors need. The result is verdictUnknown if the payload is
-// missing, or if a second selector would have to be evaluated. In that case, call anyWants again with the payload loaded.
+// loaded says whether the payload of e is in memory, which selectors need. The result is verdictUnknown if a selector needs the
+// missing payload, or if a second selector would have to be evaluated. In that case, call anyWants again with the payload loaded.
 func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded bool) verdict {
 	p := c.pollOf(e, target)
 	mayAskSelector := loaded

@@ -117,7 +117,8 @@ func (s *searchSet) markStarted(x *Consumer) {
 	}
 }
 
-// setCaughtUp sets search.caughtUp, which is true if listReady and listRetry have no entry left for x to check.
+// setCaughtUp sets search.caughtUp, which is true if listReady and listRetry have no entry left for x to check, or if x is
+// postponed.
 func (s *searchSet) setCaughtUp(x *Consumer, caughtUp bool, consumers *consumerSet) {
 	if x.search.caughtUp == caughtUp {
 		return

@@ -59,9 +59,9 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 	if m == nil {
 		return nil, atEnd
 	}
-	// A consumer's outcome can add annotations to a message, so a copy that was read before that outcome is stale. That requires
-	// an earlier delivery, by another leader or before a seek. No message above c.maybeSeen has had such a delivery, so these
-	// messages skip the check.
+	// A consumer's outcome can add annotations to a message, so a copy that was read before that outcome is stale. Messages above
+	// c.maybeSeen skip the check. Such a message either has never been sent, or still has its entry in the core. In the second
+	// case the scan does not send the message, and readAhead.waiting checks the annotations later.
 	if m.Seq <= c.maybeSeen && m.AnnotationVersion() != d.machine.AnnotationVersion(c.sub, m.Seq) {
 		d.reads.discardAhead(c) // so that the message is read again, with the current annotations
 		return nil, false

@@ -231,8 +231,8 @@ func (t *holderTracker) leave(c *cursor, h *holder) {
 }
 
 // collect adds the removal of the leaving holders to the batch. The high-water mark (the seq up to which the cursor may send) can
-// be ahead of what was actually sent, and a later leader flags every message up to the mark as redelivered. So each removal
-// carries the last seq that was sent, and removing the cursor's last holder lowers the mark to that seq.
+// be ahead of what was actually sent, and a later leader flags the unsettled messages up to the mark as redelivered. So each
+// removal carries the last seq that was sent, and removing the cursor's last holder lowers the mark to that seq.
 func (t *holderTracker) collect(b *batch.Batch) {
 	for _, x := range t.leaving {
 		c, h := x.cursor, x.holder

@@ -194,8 +194,8 @@ func (w *markWriter) collectInterrupts(b *batch.Batch) {
 	w.interrupted = queue.Emptied(w.interrupted)
 }
 
-// maybeHeld returns the highest seq that the router h may hold without having sent an outcome, or 0 if there is none. An
-// exclusive cursor has no holders, so pass nil for its only consumer.
+// maybeHeld returns the highest seq that the router h may hold without having sent an outcome, or 0 if there is none. For an
+// exclusive cursor, pass nil, because only the consumers of a shared cursor refer to a *holder.
 func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	if !c.core.IsReconciled() {
 		// The routers have not all reported their deliveries, so assume everything that an earlier leader may have sent.

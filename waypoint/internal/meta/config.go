@@ -82,8 +82,8 @@ type Config struct {
 
 	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
 	UndeleteWindow time.Duration
-	// DiskPressure reports whether a shard's disks are nearly full. The leader then purges that shard's deleted subscriptions
-	// before their UndeleteWindow ends. DiskPressure must not block.
+	// DiskPressure reports whether a shard's quorum is low on disk space. The leader then purges that shard's deleted
+	// subscriptions before their UndeleteWindow ends. DiskPressure must not block.
 	DiskPressure func(shard uint32) bool
 
 	// Events is called when a subscription is created, removed or restored. It must not block.

@@ -35,8 +35,8 @@ func tombstoneHasExpired(t *pb.MetaTombstoneRecord, now int64, timeline *cluster
 	return timeline.Deadline(t.RemovedAt, t.DurationMs) <= now
 }
 
-// addTombstone marks the address of a queue that is being removed, for durationMS milliseconds. An exclusive queue (one with
-// Identity.Claim) gets the fixed duration exclusiveTombstone instead. A duration of 0 leaves no tombstone.
+// addTombstone marks the address of a queue that is being removed, for durationMS milliseconds. A duration of 0 leaves no
+// tombstone. An exclusive queue (one with Identity.Claim) gets the fixed duration exclusiveTombstone, even if durationMS is 0.
 func (a *applyContext) addTombstone(queue *Subscription, durationMS int64) {
 	t := &pb.MetaTombstoneRecord{MinVersion: pb.BaseVersion, RemovedAt: a.time, DurationMs: durationMS, Payer: queue.payer()}
 	if queue.Identity.Claim != nil {

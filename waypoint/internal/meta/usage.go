@@ -22,7 +22,7 @@ type usage struct {
 
 	// The next two fields also include Removing and Deleted subscriptions, until meta deletes their records.
 	records uint64
-	memory  uint64 // the sum of Subscription.memory: the estimated bytes on each member
+	memory  uint64 // the estimated bytes on each member: Subscription.memory, plus tombstones and exchanges
 
 	endedMemory uint64 // the part of the field memory that Removing and Deleted subscriptions take
 

@@ -103,7 +103,7 @@ func bindingsOf(s *pb.SubscriptionInfo) string {
 
 // rebind looks up a queue with find, and replaces the queue's bindings with the list that change returns. Several instances of an
 // application often bind at the same time. When meta reports a conflict, rebind therefore starts over, and calls find and change
-// again.
+// again. If the queue has not changed since the conflict, rebind returns the conflict instead.
 func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.SubscriptionInfo, error),
 	change func(*pb.SubscriptionInfo) (string, error)) *amqp.Error {
 	var refused *pb.SubscriptionInfo // the queue's state when meta last reported a conflict

@@ -172,7 +172,7 @@ type Deliver struct {
 	Sub, Gen    uint64
 	Seq         uint64     // the message's position in the shard
 	Attempts    uint32     // unsuccessful attempts reported before this one; with Seq it identifies the delivery
-	Interrupted uint32     // how many lost routers may have held the message; delivery-count is Attempts plus this
+	Interrupted uint32     // possible further attempts, such as those of lost routers; delivery-count is Attempts plus this
 	Redelivered bool       // the consumer may have seen the message, so first-acquirer is false
 	Time        int64      // when the message was stored, in Unix milliseconds
 	Gap         *model.Gap // drops that no other outstanding delivery reports, or nil; byte counts are not sent

@@ -17,7 +17,7 @@ const (
 	StallFull          = "full"            // the backlog's size (Count) is so near Limit that an average message does not fit
 	StallPoison        = "poison"          // message Seq has failed Count times
 	StallEmpty         = "empty"           // there is nothing to deliver
-	StallNoMessagesYet = "no-messages-yet" // there has never been a message; the selector recently rejected Count messages
+	StallNoMessagesYet = "no-messages-yet" // no message has ever matched; the selector recently rejected Count messages
 	StallNoConsumer    = "no-consumer"     // no consumer is attached
 	StallConsumerBusy  = "consumer-busy"   // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
 	// StallUnacked means that the subscription waits for acknowledgments: either no other message can be sent, or max-in-flight

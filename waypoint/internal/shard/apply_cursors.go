@@ -120,7 +120,7 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	// limits must decide whether these messages are recoverable.
 	ac.logDroppedWhileSuspended(c, c.feed.head)
 	// The max-age deadline must be recomputed from the time at which the backlog's oldest message was stored. Get the bound on
-	// that time before replacing c.limits, because oldestBound may derive the bound from the old max-age.
+	// that time before replacing c.limits, because oldestBound must know whether the old limits had a max-age.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.feed.updateHeaps(c)

@@ -29,8 +29,8 @@ type feed struct {
 	cursors    []*cursor // sorted by subscription ID
 	dropping   []*cursor // the cursors that have a drop log (drops.go), in no particular order
 	firstStart uint64    // the lowest start seq of the cursors
-	// heaps has one heap of the cursors for each heapOrder before byAge; see updateHeaps. The ExpiryTracker has the heap for
-	// byAge.
+	// heaps has one heap of the cursors for each heapOrder before byAge; see updateHeaps. The ExpiryTracker has the heaps for
+	// byAge and byExpiry.
 	heaps [byAge]cursorHeap
 
 	// Redelivering a dropped message appends a copy of it to the feed. Seeks skip such copies; see copies.go.

@@ -119,8 +119,8 @@ func (g *gap) mergeSmallest() {
 	for i := range len(g.pieces) - 1 {
 		a, b := &g.pieces[i], &g.pieces[i+1]
 		// Consider only pairs whose versions are consecutive. They are not if, for example, a seek has removed the pieces between
-		// a and b. A piece's versions are derived by counting back from its last version. So merging such a pair would give the
-		// drops of a new, higher versions, and those drops could be reported twice.
+		// a and b. A piece's versions are derived by counting back from its last version. So merging such a pair would give
+		// higher versions to the drops in piece a, and those drops could be reported twice.
 		consecutive := a.Version == b.previousVersion()
 		if consecutive && a.Messages+b.Messages < fewest {
 			best = i

@@ -138,9 +138,9 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	s.reportedPatterns = rememberedPatterns(o.Patterns)
 }
 
-// isReachedBy reports whether c receives the forwarded messages and gap reports from o. The caller has already checked that the
-// address of c overlaps o.Patterns (cursorsOn). A subscription that forwards in the opposite direction is excluded, as is a
-// history.
+// isReachedBy reports whether c receives the gap reports from o. The caller has already checked that the address of c overlaps
+// o.Patterns (cursorsOn). The result is false for a reserved address, for a history, and for a subscription that forwards in the
+// opposite direction.
 func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }

@@ -144,8 +144,8 @@ func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	if s.leader.session != session || s.phase >= deleting {
 		return
 	}
-	// s.leader.used counts the deliveries received in this session. If it is below limit, the leader discarded credit, and so has
-	// run out of messages (idle). A leader that used all of its credit may still have more to send.
+	// s.leader.used is the credit that deliveries and earlier drains have used in this session. If it is below limit, the leader
+	// discarded credit, and so has run out of messages (idle). A leader that used all of its credit may still have more to send.
 	idle := s.leader.used < limit
 	s.leader.used = max(s.leader.used, limit)
 	answersCurrentDrain := s.credit.drain && s.leader.draining && limit == s.leader.allowed

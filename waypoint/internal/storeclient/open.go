@@ -154,8 +154,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
-	// s.shard is already set if the attach has started over (reopenLocked) because the subscription was deleted meanwhile. Such a
-	// link cannot move to another shard, because the old shard's goroutine may still have work for the link.
+	// s.shard is already set if the attach has started over (see reopenLocked). Such a link cannot move to another shard,
+	// because the old shard's goroutine may still have work for the link.
 	if s.shard != nil && s.shard.id != r.Shards[0] {
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}

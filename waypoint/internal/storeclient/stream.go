@@ -68,7 +68,7 @@ type entry struct {
 	// The publish has moved to a deferral buffer, and this entry is only a placeholder that keeps the number.
 	moved bool
 	// waits is set if the publisher has asked to wait during an outage (store.Publish.Wait). While there is no leader, the unsent
-	// entry then waits for at least publishTimeout before it is rejected; see unsentTimeout.
+	// entry then waits for at least publishTimeout before it is rejected (see unsentTimeout), unless shard.stop rejects it first.
 	waits     bool
 	toQueue   bool   // the address must be a queue
 	noLease   bool   // the router had no lease, so it may have chosen the wrong shard

@@ -59,8 +59,9 @@ type Copy struct {
 	Returns  uint16 // how often a client has given the copy back
 	Failures uint16 // how many of those returns were failures, which raise the delivery-count
 	Paced    bool   // the copy holds its publisher's credit; see delivery.Delivery.AddWaiter
-	// Expires makes Sweep drop the copy once it has waited for Window.Timeout. The owner sets Expires if the publisher waits for
-	// the copy, for example because the message gets its outcome from the receiver.
+	// Expires makes Sweep drop the copy once it has waited for Window.Timeout, except that a paced copy or a flush marker stays
+	// while the receiver is taking earlier copies. The owner sets Expires if the publisher waits for the copy, for example
+	// because the message gets its outcome from the receiver.
 	Expires bool
 	// Copied is used by a temporary queue. It means that consumers at other routers got their own copies when the message
 	// arrived, so the queue must not forward this copy to them later.

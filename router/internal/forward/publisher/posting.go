@@ -259,7 +259,7 @@ func (m *posted) storePublish() store.Publish {
 		return m.route.storePublish(m.message, m.Content.ForStore())
 	}
 	publish := m.route.storePublish(m.message, m.head)
-	// tailFrom returns nil only for an aborted message. That cannot happen here, because the message has arrived completely.
+	// tailFrom can return nil only for a stream (a message that is still arriving), and Posting.check has refused streams.
 	publish.Tail = m.tailFrom(m.tailOffset)
 	return publish
 }

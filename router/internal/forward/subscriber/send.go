@@ -209,7 +209,7 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	s.addUnsettledLocked(-1)
 	// Update the pacing, in which end-to-end messages take no part. An outcome from the client, unlike the loss of the link,
 	// shows that the client is consuming. So restart the count toward maxPrefetch, and let the publisher of the oldest paced copy
-	// in the buffer have its credit back, if the window has room for that copy.
+	// in the buffer have its credit back, if that copy fits into half of the window (unpaceWindowDivisor).
 	if !out.Lost && !endToEnd {
 		s.sinceOutcome = 0
 		s.touchLocked()

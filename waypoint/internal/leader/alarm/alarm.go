@@ -105,9 +105,9 @@ func New(cfg Config) *Alarms {
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
-			// Without a subscriber, the whole backlog counts toward the limits, so a backlog above the low mark keeps the alarm
-			// raised. Return early in that case. There may be thousands of such subscriptions, and copying their cursors for the
-			// exact test below in every check would be slow.
+			// Without a subscriber, the whole backlog normally counts toward the limits, so a backlog above the low mark keeps
+			// the alarm raised. Return early in that case. There may be thousands of such subscriptions, and copying their
+			// cursors for the exact test below in every check would be slow.
 			if shard.AboveLowMark(limits, backlog) && !cfg.HasSubscriber(sub) {
 				return false
 			}

@@ -44,9 +44,9 @@ type batchFeed struct {
 	firstOffer  int  // the index in Ingest.proposedPublishes of the first offered publish or part
 	keys        batchKeys
 	ageLimit    *shard.AgeLimit // nil until first needed; see Ingest.ageLimitFor
-	// A message that a broker rule or forwarding rule brings in needs a subscription with room for it (Ingest.hasRoom). withRoom
-	// is the subscription that had room for the previous such message. The next message tries withRoom first, which usually saves
-	// searching the feed's subscriptions.
+	// A message that a broker rule or forwarding rule brings in may have to wait unless some subscription has room for it
+	// (Ingest.hasRoom). withRoom is the subscription that had room for the previous such message. The next message tries withRoom
+	// first, which usually saves searching the feed's subscriptions.
 	withRoom *shard.Cursor
 
 	byName map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map

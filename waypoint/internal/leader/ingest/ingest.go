@@ -60,9 +60,9 @@ type Ingest struct {
 
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
-	// A forwarded message may wait for room in a full subscription, as long as the consumer can be expected to make room.
-	// foundFullAt holds, by subscription ID, the start of that timeout: the Raft group's time at which a forwarding rule first
-	// found the subscription full after its latest acknowledgment. See isConsumerProgressing.
+	// A forwarded message waits for room in a full subscription until consumerProgressTimeout passes without an acknowledgment.
+	// While a consumer is attached, foundFullAt holds the start of that timeout, by subscription ID: the Raft group's time at
+	// which a forwarding rule first found the subscription full after its latest acknowledgment. See isConsumerProgressing.
 	foundFullAt map[uint64]int64
 	overflows   overflowWatch
 	lastStored  time.Time // when a batch with publishes or parts was last applied

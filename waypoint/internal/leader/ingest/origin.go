@@ -43,7 +43,7 @@ type batchSources struct {
 	isStored map[forwardedID]bool
 	growth   shard.SourceGrowth
 	// drops has, for each source, the last origin in the batch for whose drops offerOrigin has added work. Later messages with
-	// the same drops and patterns do not add that work again.
+	// the same drops and patterns do not add that work again, unless they are notices.
 	drops map[model.Digest]*model.Origin
 }
 

@@ -29,7 +29,7 @@ type eviction struct {
 	change *batch.Change
 	finder message.Finder
 
-	locked  map[uint64]shard.Range // the messages that transactions have locked, by seq; never dropped
+	locked  map[uint64]shard.Range // locked by transactions, by seq; neither free nor in flight, and never dropped
 	inDoubt uint64                 // free messages up to this seq are in doubt; 0 if none are
 	checked int                    // how many records dropInDoubt has read
 	free    freeRanges

@@ -199,7 +199,7 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 // coveredSince returns the elapsed time after which the history has every message for part.Address.
 func (t *Target) coveredSince(part shard.Coverage) int64 {
 	// The history's latest drop happened at part.Time, and removed a message that was at least part.Age old. Messages that were
-	// younger at that time were kept. If nothing was dropped, part.Time is when the history was created.
+	// then younger than part.Age were kept. If nothing was dropped, part.Time is when the history was created.
 	known := min(part.Time, t.clock.Timeline().Cutoff(part.Time, part.Age))
 	return t.completeSince(t.history.Sources[0].Feed, part.Floor, known)
 }

@@ -61,7 +61,7 @@ const (
 	Record      = 4 * time.Microsecond  // writing a record: a message or its key in a view, a drop, or a settlement
 	ViewLookup  = 300 * time.Nanosecond // finding one view of an address
 	Segment     = 40 * time.Nanosecond  // comparing one segment of an address with one segment of a pattern
-	Recipient   = 40 * time.Nanosecond  // checking whether one subscription gets a message that not all of its feed's do
+	Recipient   = 40 * time.Nanosecond  // checking one subscription, when only some of a feed's subscriptions get a message
 	KeyCopy     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
 	listByte    = 4 * time.Nanosecond   // scanning or hashing a byte of a view's address list
 	addressByte = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
