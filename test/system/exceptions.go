@@ -794,7 +794,13 @@ func (f *facts) refusalException(m *message) exception {
 		return slices.ContainsFunc(f.plan.backlogs, func(b *backlog) bool { return b.flow == m.flow && property(b) })
 	}
 	isNeeded := hasBacklog(func(b *backlog) bool { return f.mustTake(b, m) })
-	if m.outcome == released && isDisturbed && !isNeeded && f.plan.uses(directTraffic) {
+	// A member that was killed over 3 s before the send no longer explains the outcome (G8), unless the machine may be slow.
+	mayHideSubscriber := func(fault *fault) bool {
+		isLongDead := fault.kind == Kill && fault.isAtMember() && fault.began+3*time.Second < m.sent.began && m.sent.ended < fault.ended
+		return !isLongDead || !f.hasVirtualTime
+	}
+	mayBeAway := f.plan.uses(directTraffic) && slices.ContainsFunc(f.disturbances(m.sent), mayHideSubscriber)
+	if m.outcome == released && mayBeAway && !isNeeded {
 		return subscriberIsAway
 	}
 	if m.outcome == released && f.mayBeUnroutable(m) {

@@ -226,6 +226,36 @@ func TestMessagesForALostPeerAreReleasedForAGracePeriod(t *testing.T) {
 	})
 }
 
+// A topic's publishers must not fail for long because of a dead node's subscribers. An end-to-end publisher keeps its outcome.
+func TestG08MessagesForADeadPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
+	outcome := func(configure func(*router.Config)) (state goamqp.DeliveryState) {
+		Simulate(t, func(t *testing.T) {
+			routers, cuts := Network(t, 2, line(2), configure)
+			a := routers[0]
+			Receiver(t, routers[1], "news", 10)
+			Reaches(t, a, "news", 1)
+			s := Sender(t, a, "news", nil)
+			cuts.Set(routers[1], a, true)
+			Eventually(t, "b is gone", func() bool {
+				b := PeerOf(a, "b")
+				return !b.HasInboundState && b.Out == nil && DestinationCount(a, "news") == 0
+			})
+			time.Sleep(3 * time.Second)
+			if nodes, _ := a.Receivers("news"); len(nodes) != 1 {
+				t.Fatalf("Receivers() = %v, want b, whose interest lasts for 30 s", nodes)
+			}
+			state = Send(t, s, "hello")
+		})
+		return state
+	}
+	if state := outcome(Plain); !Is[*goamqp.StateAccepted](state) {
+		t.Errorf("got %T, want accepted", state)
+	}
+	if state := outcome(EndToEnd); !Is[*goamqp.StateReleased](state) {
+		t.Errorf("with end-to-end settlement, got %T, want released", state)
+	}
+}
+
 // Traffic tunneled through a third node is counted against that node.
 func TestTunneledTrafficIsCountedAgainstTheTransitNode(t *testing.T) {
 	Simulate(t, func(t *testing.T) {

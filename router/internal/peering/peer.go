@@ -30,7 +30,9 @@ type peer struct {
 	stop    context.CancelFunc     // ends peer.dial; guarded by Peers.mu
 	wake    syncutil.Signal        // signals that a new or better path may exist
 	addedAt time.Time
-	guards  multicast.OrderGuards // detect reordered direct messages that originate at this peer
+	// aliveAfter is the time.Duration from addedAt to the latest routing tick that found the peer connected or reachable.
+	aliveAfter atomic.Int64
+	guards     multicast.OrderGuards // detect reordered direct messages that originate at this peer
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 

@@ -152,6 +152,16 @@ func (ps *Peers) OrderGuards(name string) *multicast.OrderGuards {
 	return nil
 }
 
+// presumedDeadAfter is how long a router must be both disconnected and unreachable before it is presumed dead. A crash is noticed
+// at once, so this leaves a second of the 3 s within which publishing must resume (G8).
+const presumedDeadAfter = 2 * time.Second
+
+// IsPresumedDead implements multicast.Network.
+func (ps *Peers) IsPresumedDead(name string) bool {
+	n := ps.find(name)
+	return n != nil && time.Since(n.addedAt)-time.Duration(n.aliveAfter.Load()) > presumedDeadAfter
+}
+
 // findOrAdd returns the named peer. A new peer is added and dialed.
 func (ps *Peers) findOrAdd(name string) *peer { return ps.add(Peer{Name: name}) }
 

@@ -140,8 +140,12 @@ func (r *routing) step(now time.Time, isTick bool) {
 	if isTick {
 		// A connection proves that a router is alive, even if the protocol considers the router unreachable.
 		for name, n := range r.peers.all() {
-			if n.isAlive() {
+			isAlive := n.isAlive()
+			if isAlive {
 				r.core.MarkAlive(name, now)
+			}
+			if isAlive || r.table.Load().Reaches(name) {
+				n.aliveAfter.Store(int64(now.Sub(n.addedAt)))
 			}
 		}
 		r.core.Tick(now)

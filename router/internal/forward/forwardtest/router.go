@@ -169,6 +169,8 @@ func (n *network) OrderGuards(node string) *multicast.OrderGuards {
 	return guards.(*multicast.OrderGuards)
 }
 
+func (*network) IsPresumedDead(string) bool { return false }
+
 func (n *network) SetInterest(address string, consumers uint64) {
 	n.announced.add(fmt.Sprintf("%s consumers=%d", address, consumers))
 }

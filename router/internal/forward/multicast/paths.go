@@ -52,6 +52,8 @@ type Network interface {
 	Defer(f func())
 	// OrderGuards returns the record of the newest epochs seen from the origin router node, or nil if that router is unknown.
 	OrderGuards(node string) *OrderGuards
+	// IsPresumedDead reports whether a router has shown no sign of life for longer than a brief interruption would last.
+	IsPresumedDead(node string) bool
 }
 
 // Config configures Paths. All fields are required.
@@ -202,7 +204,7 @@ func (a Audience) Nodes() []string {
 type tree struct {
 	hops        []hop
 	held        []*pathSwitch // recipients whose copies wait for a path switch
-	unreachable int           // recipients without a path
+	unreachable []string      // recipients without a path
 }
 
 // hop is one copy of a message to a neighbor.
@@ -231,7 +233,7 @@ func (p *Paths) Reachable(to Audience, class endpoint.Priority) int {
 	if to.IsEmpty() {
 		return 0
 	}
-	return len(to.Nodes()) - p.treeTo(to, class).unreachable
+	return len(to.Nodes()) - len(p.treeTo(to, class).unreachable)
 }
 
 func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
@@ -245,7 +247,16 @@ func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
 	for _, sw := range t.held {
 		sw.hold(d, b)
 	}
-	p.cfg.Metrics.DropUnsendable(d, delivery.DropNoPath, t.unreachable, b)
+	for _, node := range t.unreachable {
+		// The outcome released tells the publisher to try again, which is pointless if the recipient has died together with its
+		// subscribers. The copy is then only counted, so that the message gets the outcome that it would have without those
+		// subscribers (G8). A publisher that waits for the subscribers' outcomes must still learn that there was none.
+		if d.OnEnqueue && !d.Marker && p.network.IsPresumedDead(node) {
+			p.cfg.Metrics.Dropped(delivery.DropNoPath, d.Messages())
+		} else {
+			p.cfg.Metrics.DropUnsendable(d, delivery.DropNoPath, 1, b)
+		}
+	}
 }
 
 func (p *Paths) treeTo(to Audience, class endpoint.Priority) *tree {
@@ -306,7 +317,7 @@ func (p *Paths) hopsLocked(epoch string, branches []mesh.Branch) (t tree) {
 		branch := &branches[i]
 		link := p.links[branch.Router]
 		if link == nil {
-			t.unreachable += recipients(branch)
+			t.unreachable = appendRecipients(t.unreachable, branch)
 			continue
 		}
 		h := hop{link: link, path: epoch, restricted: !p.cfg.Guard.Trusts(branch.Router)}
@@ -318,12 +329,12 @@ func (p *Paths) hopsLocked(epoch string, branches []mesh.Branch) (t tree) {
 	return t
 }
 
-func recipients(b *mesh.Branch) (n int) {
+func appendRecipients(nodes []string, b *mesh.Branch) []string {
 	if b.Recipient {
-		n++
+		nodes = append(nodes, b.Router)
 	}
 	for i := range b.Next {
-		n += recipients(&b.Next[i])
+		nodes = appendRecipients(nodes, &b.Next[i])
 	}
-	return n
+	return nodes
 }
