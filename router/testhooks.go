@@ -17,14 +17,16 @@ type TestingOverrides struct {
 	// How many ticks publishers wait for a subscriber that takes no message. Default: subscriber.ActiveTicks.
 	ActiveTicks int64
 	NearTimeout time.Duration // How long a closest address waits for credit from a nearer router. Default: anycast.NearTimeout.
-	// After a route changes, how long to wait for the old path to drain without progress. Default: multicast.FlushTimeout.
+	// After a multicast route changes, new messages wait until those on the old path have arrived. FlushTimeout ends that wait if
+	// the old path makes no progress for this long. Default: multicast.FlushTimeout.
 	FlushTimeout  time.Duration
 	OutageTimeout time.Duration // How long clients' requests wait for a quorum. Default: 30 s.
 }
 
 // TestingParts holds the components of a router.
 type TestingParts struct {
-	Config     *Config // The configuration with defaults applied. A test may change only DialNode, only at an edge, and only before Run.
+	// Config has the defaults applied. A test may change only DialNode, only at an edge, and only before Run.
+	Config     *Config
 	Clients    *clients.Server
 	Forwarder  *forward.Forwarder
 	Peers      *peering.Peers

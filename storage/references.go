@@ -26,16 +26,22 @@ import (
 // the entry. Reading these ranges yields the entry's live payloads. If all the references have been deleted, that takes one seek
 // per range.
 //
-//	summary:  version 1 | references | their payload bytes | for each series: length, series, first number, last number
+// A summary is encoded as:
 //
-// All numbers in a summary are uvarints.
+//	layoutVersion | count of references | sum of their payload lengths | one range for each series
+//	range:  length of the series' key prefix | key prefix | first number | last number
+//
+// layoutVersion is one byte, and the other integers are uvarints.
 //
 // For example, an entry has three payloads. Series A refers to all three with the numbers 100 to 102, and series B refers to two
 // with the numbers 7 and 8. The summary lists 5 references, A 100-102 and B 7-8. After all references but B 8 are deleted,
 // reading the two ranges finds only B 8, so one payload is live.
 //
-// A later entry that copies references (Batch.CopyReference) writes a supplement: an additional summary of the original entry,
-// for a single series. A supplement's key ends with the later entry's index and the series.
+// A later entry can add references to an earlier entry's payloads (Batch.CopyReference). The earlier entry's summary does not
+// list these references, so the later entry writes a supplement: an additional summary of the earlier entry, for a single series.
+// A supplement's key is the key of the earlier entry's summary, followed by the later entry's index and the series.
+
+// seriesSuffixLen is the length in bytes of the number that follows the series in a reference's key.
 const seriesSuffixLen = 8
 
 // numberRange is an inclusive range of numbers within a series, or of entry indexes.

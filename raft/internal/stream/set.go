@@ -19,8 +19,8 @@ type Set struct {
 	served sync.WaitGroup // open streams that have a serving goroutine
 }
 
-// Conn is one connection of a group. The caller of Add must always call Close, even after Set.Disconnect, which closes only the
-// underlying connection.
+// Conn is one connection of a group. Set.Disconnect and Set.Suspend close only the underlying connection. So if the Conn was
+// added as served, its goroutine must still call Close, or Set.Wait blocks forever.
 type Conn struct {
 	net.Conn
 	owner  *Set
@@ -97,8 +97,8 @@ func (s *Set) abortAndUnlock() {
 	for st := range s.open {
 		broken = append(broken, st.Conn)
 		if !st.served {
-			// No goroutine serves this connection. It may sit in the transport's idle pool and never be closed, so forget it
-			// here.
+			// Unlike a served connection, this one may sit in the transport's idle pool, where nothing calls Conn.Close. So
+			// remove it from the Set here.
 			delete(s.open, st)
 		}
 	}

@@ -22,7 +22,8 @@ import (
 // chains holds, for each address, the messages that the target has not accepted yet, oldest first. No list is empty.
 type chains map[string][]*message
 
-// add appends a message that the source has just sent to the chain of its address, and returns the message's model.Stamp.After.
+// add appends a message that the source has just sent to the chain of its address, unless the message may be a resend. It returns
+// the value for the message's Stamp.After: the checksum of the chain's previous last message, or 0 if the chain was empty.
 func (c chains) add(m *message) (after uint64) {
 	chain := c[m.address]
 	if len(chain) > 0 {

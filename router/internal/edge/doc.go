@@ -17,8 +17,8 @@
 //   - interest: the addresses that local clients receive from. The interior router sends the edge the direct messages for these
 //     addresses, which are the messages that are routed without being stored.
 //   - control, packet and direct links: the links that every uplink has. Control links carry state (wire.FromEdge and
-//     wire.ToEdge). Packet links carry the waypoint's requests to other nodes, and the responses. Direct links carry direct
-//     messages for the edge.
+//     wire.ToEdge). Packet links carry packets, the opaque requests and responses of the waypoint (the store). Direct links
+//     carry direct messages for the edge.
 //   - active connection: the connection in use (Uplink.conn). A candidate is an interior router that the edge tries to dial.
 //   - switch: a planned move to a better interior router, while the old connection still works (failover.go).
 //   - disconnected: without a connection for disconnectTimeout (3 s). The edge then serves its clients locally where it can. In
@@ -33,8 +33,8 @@
 //     gives out local copies, because a copy cannot be recalled.
 //   - publisher: as uplinkPublisher, the queue and the link for one user's messages to one address. The primary publisher of an
 //     address serves the first user and maintains the status. Each further user gets a secondary publisher.
-//   - pinned publisher: a publisher that keeps its link without messages, because local clients have links to another router's
-//     temporary address.
+//   - pinned publisher: a publisher whose link to the interior router stays attached even when there is nothing to send. A
+//     publisher is pinned while its address is another router's temporary address, and local clients have links to it.
 //   - result: the answer that the edge reports for a publish. It comes from the interior router's outcome, or from a timeout.
 //   - large message: a message that is sent while it is still arriving (largePublish). The head is the part that is in memory,
 //     and the tail is the rest, which can be read only once.

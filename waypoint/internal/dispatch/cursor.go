@@ -17,8 +17,11 @@ type Backlog interface {
 	After(seq uint64) (m *Message, atEnd bool)
 	// NextAt finds urgent messages, so that the cursor can send them ahead of its scan. It is like After, but returns only
 	// messages that have priority p and belong to no message group. It needs no payload, and does not invalidate the result of
-	// After. If the answer is not in memory, NextAt starts a background search, and returns nil. scanned is the seq that the
-	// cursor's scan has reached; a search may skip the messages up to there, whatever the priority.
+	// After. If the answer is not in memory, NextAt starts a background search, and returns nil.
+	//
+	// after is the cursor's position for priority p alone. scanned is the seq that the cursor's scan has reached, and is at most
+	// after. NextAt needs both because one background search also collects messages of the other priorities, and for those it may
+	// skip only the messages up to scanned.
 	//
 	// While a background search is running, NextAt may report atEnd instead of making the cursor wait, so that the cursor can
 	// send other messages meanwhile. So atEnd is not final: a later call may still return a message.
@@ -35,10 +38,10 @@ type Backlog interface {
 	// IsExpired reports whether a message is too old to be sent, for example because the TTL or the absolute expiry time has
 	// passed, or because a later message has superseded this message.
 	IsExpired(m *Message) bool
-	// InDoubtUntil handles a message that has expired only if a recent jump of the clock is real. Until the cluster has confirmed
-	// the jump, the message must be neither sent nor dropped. InDoubtUntil returns the time at which the message expires even
-	// without the jump, or 0 if there is no doubt. The cursor holds the message back until then. If the doubt is resolved
-	// earlier, the caller must call Cursor.Rescan.
+	// InDoubtUntil handles a message that looks expired because the clock has recently jumped, but would not have expired without
+	// the jump. The jump may be an error, so until the cluster has confirmed it, the message must be neither sent nor dropped.
+	// InDoubtUntil returns the time at which the message expires even without the jump, or 0 if there is no doubt. The cursor
+	// holds the message back until then. If the doubt is resolved earlier, the caller must call Cursor.Rescan.
 	InDoubtUntil(m *Message) int64
 	// IsLocked reports whether a transaction may still settle a message. If so, the cursor sends the message to no consumer until
 	// the caller calls Cursor.Release or Cursor.Remove.
@@ -218,14 +221,16 @@ func (c *Cursor) regroup() {
 		if g == nil {
 			continue
 		}
-		// The group is new, so count e in it again: as held by a consumer, as a blocker (which applies only while e is Sent), and
-		// as undecided if a transaction or a failure that is being committed may return e to the backlog.
+		// The group is new, so rebuild its counts. g.sent counts e as held by its consumer, and also as a blocker if e has failed
+		// repeatedly. A blocker counts only until the consumer gives an outcome, so undo that part if e is already Settling.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
 		if e.State == Settling {
 			g.releaseBlocker(e)
 		}
+		// e is undecided if a transaction, or a failure that is being committed, may still return e to the backlog. Later
+		// messages of the group must not overtake such an entry.
 		mayReturn := e.State == Locked || (e.State == Settling && e.Outcome.Result == Returned)
 		if mayReturn {
 			g.undecided++
@@ -282,8 +287,9 @@ func (c *Cursor) Track(m *Message) *Entry {
 	history := c.backlog.History(m)
 	e = c.newEntry(m, &history)
 	if e.isAhead {
-		// The scan has not reached the message, so add the entry to the table only, and let the scan file it. Filing it now could
-		// send a message that is still held by a router that has not reported yet.
+		// The scan has not reached the message, so add the entry to the table only, and let the scan file it. Until all routers
+		// have reported their deliveries (see Cursor.reconciled), a router may still hold the message from an earlier leader, so
+		// filing the entry now could send the message twice.
 		c.table.insert(e)
 	} else {
 		c.putBack(e)

@@ -80,9 +80,9 @@ type link struct {
 	cursor  *cursor // nil in linkPending
 	member  *member // the consumer, which outlives a session; nil in linkPending
 
-	// implicit marks a stand-in for a link that ended before this session began. The router does not attach such a link again,
-	// but still sends its last outcomes or its detach, and the leader creates the stand-in to process them. An implicit link gets
-	// no deliveries.
+	// implicit marks a stand-in that the leader creates when outcomes or a detach arrive for a link that this session has not
+	// attached. Usually the link ended before the session began, so the router does not attach it again. If an Attach does
+	// follow, the real link replaces the stand-in (see linkManager.attach). An implicit link gets no deliveries.
 	implicit bool
 
 	selector *selector.Selector // the selector of a queue's consumer; may be nil
@@ -105,7 +105,7 @@ type link struct {
 	earlyDetach   bool
 	loadingFor    *holder // on a shared cursor, the holder that counts this link as still attaching (holder.loading)
 
-	fetches  []tailFetch // fetches are the router's requests for parts of large messages. readAhead owns them, and serves the first.
+	fetches  []tailFetch // the router's requests for parts of large messages; readAhead owns them, and serves the first
 	fetching bool        // the next chunk of fetches[0] is being read or waits for memory
 }
 

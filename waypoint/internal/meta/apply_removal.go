@@ -60,7 +60,8 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	}
 	if hasQueueName(s.Identity) {
 		// A queue cannot be restored. Instead, UndeleteMs is the lifetime of its tombstone, a marker that makes routers reject
-		// publishes to the address. If UndeleteMs is 0, there is no tombstone.
+		// publishes to the address. If UndeleteMs is 0, an ordinary queue gets no tombstone. An exclusive queue's tombstone does
+		// not depend on UndeleteMs, and lasts for exclusiveTombstone.
 		a.addTombstone(s, o.UndeleteMs)
 	}
 	a.softDelete(o.Id, o.Reason, o.UndeleteMs)

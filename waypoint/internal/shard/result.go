@@ -1,7 +1,7 @@
 package shard
 
-// Result is what Machine.Apply reports to the leader about one command. The slices with one element for each operation are in the
-// command's order. A Result does not alias the bytes of the log entry.
+// Result is what Machine.Apply reports to the leader about one command. Streams, Created, Attached and Publish each have one
+// element for each operation of their kind, in the command's order. A Result does not alias the bytes of the log entry.
 type Result struct {
 	Index uint64 // index of the log entry
 	Time  int64  // time of the log entry, in elapsed milliseconds

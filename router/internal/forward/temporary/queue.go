@@ -71,9 +71,9 @@ type Consumer struct {
 	skippedUpTo uint64 // the position: the consumer has skipped the waiting messages up to this buffer.Copy.Seq
 	selective   bool   // the consumer has a selector, or has skipped a message that was too large
 	returns     uint64 // Queue.returns when skippedUpTo was last reset
-	draining    bool
-	// flows is the link's count of flow frames when Credit last set draining. The dispatcher may complete the drain later, and
-	// passes flows to DrainedAt, which does nothing if the client has sent another flow frame in the meantime.
+	draining    bool   // the client has asked to drain the link's credit, and the dispatcher has not completed the drain yet
+	// flows identifies the drain request: it is the number of flow frames that the link had received at the last call of Credit.
+	// The dispatcher passes flows to DrainedAt, which does nothing if the client has sent another flow frame since.
 	flows uint32
 	delay delay
 }
@@ -85,8 +85,10 @@ func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endp
 	return q
 }
 
+// dropLocked is the buffer's Dropped callback. It ignores the int, which is the number of messages dropped. That number can
+// exceed 1 only for a bundle (several messages in one delivery), and a queue holds no bundles.
 func (q *Queue) dropLocked(_ *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
-	q.countDroppedLocked(cause) // a queue never batches messages into bundles, so each drop is one message
+	q.countDroppedLocked(cause)
 }
 
 func (q *Queue) countDroppedLocked(cause delivery.Cause) {
@@ -94,8 +96,8 @@ func (q *Queue) countDroppedLocked(cause delivery.Cause) {
 	q.subscribers.Metrics.Dropped(cause, 1)
 }
 
-// Offer gives a published message to a consumer, or buffers or drops the message. It implements table.Queue, and always returns
-// true, which tells the caller not to give each local subscriber a copy.
+// Offer gives a published message to a consumer, or buffers or drops the message. It implements table.Queue. The result is always
+// true, even for a dropped message: true means only that the caller must not give each local subscriber a copy.
 func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -106,7 +108,7 @@ func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 	}
 	d.Record(delivery.Accepted, b)
 	if q.forwardIfOnlyRemoteLocked(b) {
-		return true // the caller sends the other routers their copies
+		return true // no local consumer needs d, and the caller still sends copies to the other routers
 	}
 	m := q.messages.NewCopy(d)
 	m.Copied = hasRemoteConsumers(q.address.Targets())
@@ -175,7 +177,8 @@ func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 	return true
 }
 
-// sweepLocked sweeps the list (buffer.Buffer.Sweep), and chooses which paced messages stop holding their publishers' credit.
+// sweepLocked chooses which paced messages stop holding their publishers' credit. buffer.Buffer.Sweep then counts these messages
+// against the queue's limits, and drops those that do not fit. Sweep also drops expired messages.
 func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	// Publishers must wait only for messages that an active (recently consuming) consumer may still take (G9). So stop pacing the
 	// messages that every active consumer has skipped, or all messages if no consumer is active.
@@ -186,8 +189,9 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		}
 	}
 	if betweenConsumers := rules.UnpaceUpTo == math.MaxUint64 && q.subscribers.IsActive(&q.activity); betweenConsumers {
-		// No attached consumer is active, but a consumer was active just now. The application may be attaching a new consumer for
-		// each message, so keep pacing, except for the messages that were skipped.
+		// No attached consumer is active, but the queue was active recently, typically through a consumer that has since
+		// detached. The application may be attaching a new consumer for each message, so keep pacing, except for the messages
+		// that were skipped.
 		rules.UnpaceUpTo = q.skipped
 	}
 	q.messages.Sweep(now, rules, b)
@@ -430,13 +434,15 @@ type receipt struct {
 	message buffer.Unsettled // guarded by Queue.mu
 }
 
+// Settled applies the outcome. lost means that the link ended before the client settled the message. The client did not choose
+// such an outcome, so the message is not postponed, and the outcome does not count as consumer activity.
 func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Batch) {
 	q, m := r.queue, &r.message
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
-		// The consumer does not want this message again, and the queue usually has no other consumer, so the message would only
-		// fill the queue. Count the drop here. m.Settle returns false for this outcome, so the switch below discards the message.
+		// The message is dropped, because the consumer does not want it again and the queue usually has no other consumer. Only
+		// count the drop here: m.Settle returns false for this outcome, so the switch below discards the message.
 		q.countDroppedLocked(delivery.DropFailures)
 	}
 	switch givenBack := m.Settle(outcome); {

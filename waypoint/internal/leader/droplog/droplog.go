@@ -18,8 +18,8 @@
 //
 //   - erase: to make a dropped message unrecoverable. The drop itself stays in the drop log.
 //   - closed extent: a drop extent whose messages are not recoverable.
-//   - tier: one of three classes of extents. A log that is too large loses its closed extents first, then its overflow drops, and
-//     last its failed messages (rejected, or at max-deliveries).
+//   - tier: the class of an extent, which decides how soon a log that is too large gives the extent up. Closed extents go first,
+//     then recoverable overflow drops, and last the recoverable messages that were rejected or reached max-deliveries.
 //   - quota, allowance: the quota bounds the recoverable bytes of each subscription of a user. The Allowance bounds the disk
 //     space and memory of all drop logs of the shard together.
 //   - round: one pass in which the Pruner measures all drop logs, and then shrinks the logs that are too large.

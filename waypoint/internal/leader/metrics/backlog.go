@@ -131,10 +131,10 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			recoverable += u.DiskBytes
 		}
 		countWithoutSeries := func(sub uint64, hasAcked bool) bool {
-			// CursorsExcept calls this function only for subscriptions that have acknowledged all their messages, and omits the
-			// costly copy of the cursor if the result is true. For most of them, it is enough to count the stall in blocked. The
-			// cursor is still needed for the first IdleSeries subscriptions, which always get series, and for those with a
-			// diagnosis, whose stalls the loop below counts.
+			// CursorsExcept calls this function only for subscriptions that are caught up. Most of them get no time series of
+			// their own, so count them in blocked and return true, which avoids the costly copy of the cursor. Return false if
+			// the loop below needs the cursor: while all has fewer than IdleSeries entries, or if the subscription has a
+			// diagnosis, whose stalls the loop counts.
 			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
 			}
