@@ -310,6 +310,10 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	c := b.client
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
 	defer cancel()
+	if req.From == 0 {
+		// This is the first page. If the wait times out, the call below fails too, because it uses the same context.
+		b.awaitOutcomes(ctx)
+	}
 	req.Sub = b.sub
 	req.Address = b.req.Source.Address
 	// The leader finishes its work on a request even if the browser is detached meanwhile. OutlastCancel makes the detached
@@ -329,6 +333,23 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 		return nil, amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed", req.Address)
 	}
 	return nil, c.amqpError(req, err)
+}
+
+// awaitOutcomes waits until the leader has answered the outcomes that the queue's consumers at this router have given so far, or
+// until ctx is done. The leader reads a page from its committed state. Without the wait, a client that acknowledges a message and
+// then browses the queue could still see that message. Later outcomes do not prolong the wait.
+func (b *browser) awaitOutcomes(ctx context.Context) {
+	var pending []*delivery
+	for _, shard := range b.client.shardList() {
+		for _, link := range shard.linksOf(b.sub, math.MaxUint64) {
+			pending = append(pending, link.uncommittedOutcomes()...)
+		}
+	}
+	for _, d := range pending {
+		for d.isUnacked() && ctx.Err() == nil {
+			time.Sleep(minBrowsePause)
+		}
+	}
 }
 
 // deliver gives a message to the consumer, unless there is no credit. For a large message, the caller must call fill on the

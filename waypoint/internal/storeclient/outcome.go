@@ -159,6 +159,26 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	return true
 }
 
+// uncommittedOutcomes returns the deliveries that have an outcome which the leader has not answered yet.
+func (s *subscription) uncommittedOutcomes() (list []*delivery) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, d := range s.deliveries.unacked {
+		if d.outcome != nil {
+			list = append(list, d)
+		}
+	}
+	return list
+}
+
+// isUnacked reports whether d is still in linkDeliveries.unacked. A delivery is removed when the leader answers its outcome, when
+// the delivery is superseded, or when the link finishes.
+func (d *delivery) isUnacked() bool {
+	d.sub.mu.Lock()
+	defer d.sub.mu.Unlock()
+	return d.sub.deliveries.unacked[d.seq] == d
+}
+
 // setModified translates a modified outcome into o, with up to limit bytes of encoded annotations.
 func setModified(o *rpc.OutcomeItem, m amqp.Modified, limit int) {
 	o.State = rpc.Modified
