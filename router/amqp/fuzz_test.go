@@ -183,6 +183,7 @@ func FuzzMessage(f *testing.F) {
 	f.Fuzz(func(t *testing.T, in []byte, cut uint16) {
 		testenv.LimitCost(t, len(in))
 		compareStreamChecker(t, in, 1+int(cut))
+		compareHeaderDecoders(t, in)
 		var s, head Sections
 		err := s.Scan(in)
 		complete, headErr := head.ScanHead(in[:min(int(cut), len(in))])
@@ -243,6 +244,9 @@ func checkTiles(t *testing.T, s *Sections) {
 
 func callAllAccessors(t *testing.T, s *Sections) {
 	t.Helper()
+	if s.Has(SectionHeader) {
+		compareHeaderDecoders(t, s.Bytes(SectionHeader))
+	}
 	_, _ = s.Header()
 	_, _ = s.Properties()
 	_, _ = s.To()

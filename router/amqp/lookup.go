@@ -6,7 +6,7 @@ package amqp
 // Header decodes the header section, or returns [DefaultHeader] if there is none. It does not allocate.
 func (s *Sections) Header() (Header, error) {
 	h := DefaultHeader()
-	if !s.Has(SectionHeader) {
+	if !s.Has(SectionHeader) || h.decodeCommon(s.Bytes(SectionHeader)) {
 		return h, nil
 	}
 	r := reader{b: s.Bytes(SectionHeader)}
