@@ -14,29 +14,41 @@ import (
 const (
 	// devicesPerGateway share a connection, so that the benchmark needs few file descriptors.
 	devicesPerGateway = 100
-	// maxIdleRatio bounds the CPU time of a cluster with idle devices, as a multiple of an empty cluster's.
+	// maxIdleRatio bounds the CPU time of a cluster with idle devices, as a multiple of the time with a tenth of the devices.
+	// Periodic work for each subscription moves that ratio towards 10. An empty cluster would be a poor baseline, because on
+	// some virtual machines every wake-up costs several times less in a process with very little memory.
 	maxIdleRatio = 2
 )
 
 // devices attaches many durable subscriptions, each to an address of its own, and all in one shard. It measures what they
-// cost while idle, and then kills the shard's leader. It fails if the median pause exceeds o.bound seconds.
+// cost while idle, and then kills the shard's leader. It fails if the idle CPU time exceeds maxIdleRatio, or if the median
+// pause exceeds o.bound seconds.
 func devices(t testing.TB, o options) error {
 	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: fleetMemory})
 	c.WaitBalanced(time.Minute)
-	empty := idleLoad(c.Nodes, o.length)
 
 	gateways := make([]*subscriber, o.devices/devicesPerGateway)
 	defer abortAll(gateways)
+	tenth := gateways[:max(1, len(gateways)/10)]
+	if err := connectGateways(c.Nodes, tenth); err != nil {
+		return err
+	}
+	baseline := idleLoad(c.Nodes, o.length)
+	baselineDevices := len(tenth) * devicesPerGateway
+
 	start, cpu := time.Now(), cpuTime(c.Nodes)
 	if err := connectGateways(c.Nodes, gateways); err != nil {
 		return err
 	}
-	fmt.Printf("%d subscriptions in %v, with %v of the nodes' CPU\n", o.devices, bench.Short(time.Since(start)), cpuTime(c.Nodes)-cpu)
+	fmt.Printf("%d more subscriptions in %v, with %v of the nodes' CPU\n",
+		o.devices-baselineDevices, bench.Short(time.Since(start)), cpuTime(c.Nodes)-cpu)
 	idle := idleLoad(c.Nodes, o.length)
-	fmt.Printf("three idle nodes use %.1f%% of a core, and %.1f%% without subscriptions\n", 100*idle, 100*empty)
+	fmt.Printf("three idle nodes use %.1f%% of a core with %d subscriptions, and %.1f%% with %d\n",
+		100*idle, o.devices, 100*baseline, baselineDevices)
 	errs := []error{checkPeaks(c.Nodes, 4096)}
-	if o.bound > 0 && idle > maxIdleRatio*empty {
-		errs = append(errs, fmt.Errorf("idle subscriptions multiply the CPU time by %.1f; the limit is %d", idle/empty, maxIdleRatio))
+	if o.bound > 0 && idle > maxIdleRatio*baseline {
+		errs = append(errs, fmt.Errorf("%d idle subscriptions take %.1f times the CPU time of %d; the limit is %d",
+			o.devices, idle/baseline, baselineDevices, maxIdleRatio))
 	}
 
 	var pauses []time.Duration
