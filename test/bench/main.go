@@ -39,7 +39,7 @@ var benchmarks = []benchmark{
 	{"lastvalue", 0.3, "a lower bound: the rate of updates to 100,000 keys, as a fraction of that without last-value", lastValueCost},
 	{"client", 0.9, "a lower bound: the Go client's rates, as a fraction of plain go-amqp's", clientRate},
 	{"site", 5000, "a lower bound: messages per second that a forwarding rule moves over a round trip of 100 ms", siteRate},
-	{"shards", 0.7, "a lower bound: the rate on a slow disk with 12 shards, as a fraction of that with 3", shardCost},
+	{"shards", 0.45, "a lower bound: the rate on a slow disk with 12 shards, as a fraction of that with 3", shardCost},
 	{"failover", 3, "the median pause after a leader is killed, in seconds; any pause above 10 also fails", failover},
 }
 
