@@ -23,7 +23,7 @@ var chartLabels = map[string]string{
 	kindPosthouse: "Posthouse", kindNATSFsync: "NATS, fsync", kindNATS: "NATS, no fsync", kindRabbitMQ: "RabbitMQ",
 }
 
-// chart draws a panel of bars for each metric that has a target, whether Posthouse leads in it or not.
+// chart draws a panel of bars for each metric that has a floor, whether Posthouse leads in it or not.
 func (r *report) chart() []byte {
 	const (
 		columns, margin, panelWidth = 2, 20, 420
@@ -35,8 +35,8 @@ func (r *report) chart() []byte {
 	}
 	panels, top, bottom := 0, 0, margin-line
 	for _, row := range r.rows {
-		for i, t := range row.targets {
-			if i > 0 && t.metric.name == row.targets[i-1].metric.name {
+		for i, f := range row.floors {
+			if i > 0 && f.metric.name == row.floors[i-1].metric.name {
 				continue
 			}
 			if panels%columns == 0 {
@@ -46,12 +46,12 @@ func (r *report) chart() []byte {
 			panels++
 			text(x, y, "title", row.title)
 			y += 15
-			text(x, y, "note", t.metric.caption)
+			text(x, y, "note", f.metric.caption)
 
 			systems, largest := row.participants(r.systems), 0.0
 			for _, s := range systems {
 				m, _ := r.median(row.name, s.name)
-				largest = max(largest, t.metric.of(m))
+				largest = max(largest, f.metric.of(m))
 			}
 			for _, s := range systems {
 				y += line
@@ -66,7 +66,7 @@ func (r *report) chart() []byte {
 				}
 				value, width := "failed", 0
 				if m, ok := r.median(row.name, s.name); ok && largest > 0 {
-					value, width = number(t.metric.of(m)), max(1, int(barWidth*t.metric.of(m)/largest))
+					value, width = number(f.metric.of(m)), max(1, int(barWidth*f.metric.of(m)/largest))
 				}
 				text(x, y, textClass, label)
 				fmt.Fprintf(&body, "<rect x=\"%d\" y=\"%d\" width=\"%d\" height=\"13\" rx=\"2\" class=%q/>\n",

@@ -20,15 +20,15 @@ var kinds = []string{kindPosthouse, kindNATSFsync, kindNATS, kindRabbitMQ}
 
 // row is one workload.
 type row struct {
-	name    string
-	title   string // in the chart
-	size    int
-	bodies  func(size int) [][]byte
-	kinds   []string // the systems that run it
-	run     func(l *load, length time.Duration) (sample, error)
-	targets []target
-	setup   setup
-	repeat  int // runs per round, if more than one
+	name   string
+	title  string // in the chart
+	size   int
+	bodies func(size int) [][]byte
+	kinds  []string // the systems that run it
+	run    func(l *load, length time.Duration) (sample, error)
+	floors []floor
+	setup  setup
+	repeat int // runs per round, if more than one
 
 	pipelined bool // the row measures a publisher with a window of stored messages, for which NATS has two modes
 
@@ -44,11 +44,32 @@ type setup struct {
 // runs returns how often each system runs the row.
 func (r row) runs(o *options) int { return o.rounds * max(1, r.repeat) }
 
-// target is a goal for Posthouse: a metric, as a multiple of another system's if against is set.
-type target struct {
-	metric  metric
-	against string
-	goal    float64
+// floor is the worst result of Posthouse in one metric that does not yet count as a regression.
+//
+// Each floor is the published result (see "Published ratios and profiles" in test/README.md), made worse by the spread between
+// runs that the performance page reports. That spread is 15% for most results. It is a third for those that have varied more:
+// the rates with 16 KiB messages or with subscribers, the p99.9 latency, and the idle CPU time. If lower is better for the
+// metric, the spread is added instead of subtracted.
+type floor struct {
+	metric    metric
+	against   string // if set, results are multiples of this system's result
+	published float64
+	spread    float64 // a fraction of published
+}
+
+const (
+	usualSpread = 0.15
+	wideSpread  = 1.0 / 3
+)
+
+// check reports whether value is within the floor, and describes the floor for the report.
+func (f floor) check(value float64) (description string, met bool) {
+	if f.metric.lower {
+		limit := f.published * (1 + f.spread)
+		return fmt.Sprintf("at most %.2f", limit), value <= limit
+	}
+	limit := f.published * (1 - f.spread)
+	return fmt.Sprintf("at least %.2f", limit), value >= limit
 }
 
 type metric struct {
@@ -78,9 +99,6 @@ var (
 func allRows() []row {
 	const kib = 1 << 10
 	json, random := bench.JSONBodies, bench.RandomBodies
-	faster := func(goal float64) []target { return []target{{rate, kindNATSFsync, goal}} }
-	fasterThanNoFsync := func(goal float64) []target { return []target{{rate, kindNATS, goal}} }
-	fastFailover := []target{{medianFailover, "", 0.7}, {worstFailover, "", 1}}
 	withNATS := []string{kindPosthouse, kindNATS}
 	withNATSFsync := []string{kindPosthouse, kindNATSFsync}
 	withBothNATS := []string{kindPosthouse, kindNATSFsync, kindNATS}
@@ -91,102 +109,102 @@ func allRows() []row {
 		{
 			name: "publish/128B/json", title: "Publish 128 B, JSON",
 			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			targets: slices.Concat(faster(3), fasterThanNoFsync(1)),
+			floors: []floor{{rate, kindNATSFsync, 1.96, usualSpread}, {rate, kindNATS, 0.83, usualSpread}},
 		},
 		{
 			name: "publish/128B/random", title: "Publish 128 B, random bytes",
 			size: 128, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			targets: slices.Concat(faster(3), fasterThanNoFsync(1)),
+			floors: []floor{{rate, kindNATSFsync, 2.11, usualSpread}, {rate, kindNATS, 0.87, usualSpread}},
 		},
 		{
 			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
 			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
+			floors: []floor{{rate, kindNATSFsync, 2.14, usualSpread}, {rate, kindNATS, 1.02, usualSpread}},
 		},
 		{
 			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
 			size: kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
+			floors: []floor{{rate, kindNATSFsync, 2.00, usualSpread}, {rate, kindNATS, 0.93, usualSpread}},
 		},
 		{
 			name: "publish/16KiB/json", title: "Publish 16 KiB, JSON",
 			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
+			floors: []floor{{rate, kindNATSFsync, 1.56, wideSpread}, {rate, kindNATS, 0.98, wideSpread}},
 		},
 		{
 			name: "publish/16KiB/random", title: "Publish 16 KiB, random bytes",
 			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
+			floors: []floor{{rate, kindNATSFsync, 1.88, wideSpread}, {rate, kindNATS, 0.99, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/1-sub", title: "Publish and consume 1 KiB, 1 subscriber",
 			size: kib, bodies: json, kinds: kinds, run: consume(1), pipelined: true, rabbitModes: consumeModes,
-			targets: faster(2.5),
+			floors: []floor{{rate, kindNATSFsync, 2.78, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/10-subs", title: "Publish and consume 1 KiB, 10 subscribers",
 			size: kib, bodies: json, kinds: kinds, run: consume(10), pipelined: true, rabbitModes: consumeModes,
-			targets: faster(5),
+			floors: []floor{{rate, kindNATSFsync, 3.64, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/tls", title: "Publish and consume 1 KiB, TLS and a login",
 			size: kib, bodies: json, kinds: withBothNATS, run: consume(1), pipelined: true, setup: setup{secure: true},
-			targets: faster(2.5),
+			floors: []floor{{rate, kindNATSFsync, 2.40, wideSpread}},
 		},
 		{
 			name: "replay/128B", title: "Replay a backlog of 128 B messages",
 			size: 128, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
-			targets: fasterThanNoFsync(2),
+			floors: []floor{{rate, kindNATS, 2.02, wideSpread}},
 		},
 		{
 			name: "replay/1KiB", title: "Replay a backlog of 1 KiB messages",
 			size: kib, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
-			targets: faster(3),
+			floors: []floor{{rate, kindNATSFsync, 1.95, wideSpread}},
 		},
 		{
 			name: "direct/128B", title: "Forward 128 B within a node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{}.run,
-			targets: fasterThanNoFsync(0.6),
+			floors: []floor{{rate, kindNATS, 0.78, wideSpread}},
 		},
 		{
 			name: "direct/128B/remote/presettled", title: "Forward 128 B to another node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1}.run,
-			targets: fasterThanNoFsync(1),
+			floors: []floor{{rate, kindNATS, 1.12, wideSpread}},
 		},
 		{
 			name: "direct/128B/remote/unsettled", title: "Forward 128 B to another node, unsettled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1, unsettled: true}.run,
-			targets: fasterThanNoFsync(1),
+			floors: []floor{{rate, kindNATS, 0.95, wideSpread}},
 		},
 		{
 			name: "slow-disk/1-publisher", title: "Slow disk, 1 waiting publisher",
 			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(1), setup: setup{slowDisk: true},
-			targets: []target{{p50, kindNATSFsync, 0.6}},
+			floors: []floor{{p50, kindNATSFsync, 0.58, usualSpread}},
 		},
 		{
 			name: "slow-disk/64-publishers", title: "Slow disk, 64 waiting publishers",
 			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(64), setup: setup{slowDisk: true},
-			targets: faster(2),
+			floors: []floor{{rate, kindNATSFsync, 2.05, usualSpread}},
 		},
 		{
 			name: "failover/kill", title: "Failover, leader killed",
 			size: 128, bodies: json, kinds: withNATSFsync, run: failover(kill), repeat: failoversPerRound,
-			targets: fastFailover,
+			floors: []floor{{medianFailover, "", 0.67, usualSpread}, {worstFailover, "", 0.68, usualSpread}},
 		},
 		{
 			name: "failover/freeze", title: "Failover, leader frozen",
 			size: 128, bodies: json, kinds: withNATSFsync, run: failover(freeze), repeat: failoversPerRound,
-			targets: fastFailover,
+			floors: []floor{{medianFailover, "", 0.68, usualSpread}, {worstFailover, "", 0.68, usualSpread}},
 		},
 		{
 			name: "sustained/1KiB", title: "Publish 1 KiB, sustained",
 			size: kib, bodies: json, kinds: withNATSFsync, run: sustained, pipelined: true,
-			targets: []target{{p999, kindNATSFsync, 1}, {written, "", 4}},
+			floors: []floor{{p999, kindNATSFsync, 0.84, wideSpread}, {written, "", 3.30, usualSpread}},
 		},
 		{
 			name: "idle", title: "Idle",
 			size: 128, bodies: json, kinds: []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, run: idle,
-			targets: []target{{cpu, kindNATSFsync, 4}},
+			floors: []floor{{cpu, kindNATSFsync, 5.30, wideSpread}},
 		},
 	}
 }

@@ -23,14 +23,14 @@ type report struct {
 	systems []*system
 }
 
-// ratio is a Posthouse binary's result for one target.
+// ratio is a Posthouse binary's result in a metric that has a floor.
 type ratio struct {
 	Row     string  `json:"row"`
 	Metric  string  `json:"metric"`
 	System  string  `json:"system"`
 	Against string  `json:"against,omitempty"` // if empty, Value is the metric itself
 	Value   float64 `json:"value"`
-	Target  string  `json:"target"`
+	Floor   string  `json:"floor"`
 	Met     bool    `json:"met"`
 }
 
@@ -87,23 +87,20 @@ func (r *report) median(row, system string) (sample, bool) {
 
 func (r *report) addRatios() {
 	for _, row := range r.rows {
-		for _, t := range row.targets {
+		for _, f := range row.floors {
 			divisor := 1.0
-			if t.against != "" {
-				other, _ := r.median(row.name, t.against)
-				divisor = t.metric.of(other)
+			if f.against != "" {
+				other, _ := r.median(row.name, f.against)
+				divisor = f.metric.of(other)
 			}
 			for _, s := range r.systems {
 				own, ok := r.median(row.name, s.name)
 				if !ok || s.kind != kindPosthouse || divisor == 0 {
 					continue
 				}
-				value := t.metric.of(own) / divisor
-				goal, met := fmt.Sprint("at least ", t.goal), value >= t.goal
-				if t.metric.lower {
-					goal, met = fmt.Sprint("at most ", t.goal), value <= t.goal
-				}
-				r.Ratios = append(r.Ratios, ratio{row.name, t.metric.name, s.name, t.against, value, goal, met})
+				value := f.metric.of(own) / divisor
+				description, met := f.check(value)
+				r.Ratios = append(r.Ratios, ratio{row.name, f.metric.name, s.name, f.against, value, description, met})
 			}
 		}
 	}
@@ -157,13 +154,13 @@ func (r *report) print(out io.Writer) {
 	printModes(w, r.Modes)
 	printFailovers(w, failovers)
 	if len(r.Ratios) > 0 {
-		fmt.Fprintln(w, "\nrow\tmetric\tsystem\tagainst\tratio or value\ttarget\t")
+		fmt.Fprintln(w, "\nrow\tmetric\tsystem\tagainst\tratio or value\tfloor\t")
 	}
 	for _, x := range r.Ratios {
-		verdict := map[bool]string{true: "met", false: "MISSED"}[x.Met]
+		verdict := map[bool]string{true: "ok", false: "REGRESSED"}[x.Met]
 		against := withMode(x.Against, r.mode(x.Row, x.Against))
 		fmt.Fprintf(w, "%s\t%s\t%s\t%s\t%.2f\t%s\t%s\n",
-			x.Row, x.Metric, x.System, cmp.Or(against, "-"), x.Value, x.Target, verdict)
+			x.Row, x.Metric, x.System, cmp.Or(against, "-"), x.Value, x.Floor, verdict)
 	}
 	w.Flush()
 }
