@@ -1122,6 +1122,12 @@ var mutants = []mutant{
 		assertion: `was stolen`,
 	},
 	{
+		name: "dead-subscribers-release-messages", guarantee: "G08",
+		edits: []edit{{"router/internal/forward/multicast/paths.go", `p.network.IsPresumedDead(node)`, `node == ""`}},
+		pkg:   "./router/internal/peering", test: "TestG08MessagesForADeadPeerAreAcceptedWithinThreeSeconds",
+		assertion: `want accepted`,
+	},
+	{
 		name: "checksum-ignores-the-place", guarantee: "G18",
 		edits: []edit{{"storage/smallfile.go", `crc32.Update(uint32(p), castagnoli, b)`, `crc32.Update(0, castagnoli, b)`}},
 		pkg:   "./storage", test: "TestG18MisplacedAndStaleSegmentsAreDetected",

@@ -202,7 +202,7 @@ func TestTunnelSurvivesSilentDirectConnection(t *testing.T) {
 }
 
 // After a peer vanishes, messages for its subscribers are released for a grace period, because the subscribers may be
-// reconnecting or the peer may be partitioned. After that the address counts as having no subscribers.
+// reconnecting or the peer may be partitioned. Once the peer's interest has expired, the address has no subscribers.
 func TestMessagesForALostPeerAreReleasedForAGracePeriod(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		routers, cuts := Network(t, 2, line(2), Plain)

@@ -152,8 +152,9 @@ func (ps *Peers) OrderGuards(name string) *multicast.OrderGuards {
 	return nil
 }
 
-// presumedDeadAfter is how long a router must be both disconnected and unreachable before it is presumed dead. A crash is noticed
-// at once, so this leaves a second of the 3 s within which publishing must resume (G8).
+// presumedDeadAfter is how long after the last routing tick that found a router connected or reachable the router is presumed dead.
+// Ticks are a second apart, so that is 1 to 2 s after the loss was noticed. A crash resets the connections and is noticed at once,
+// so publishing then resumes within 3 s (G8). A router that falls silent is noticed only after the idle timeout.
 const presumedDeadAfter = 2 * time.Second
 
 // IsPresumedDead implements multicast.Network.

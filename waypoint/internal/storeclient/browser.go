@@ -99,6 +99,7 @@ func (b *browser) run() {
 	err := b.open()
 	if err == nil {
 		end = b.consumer.Ended
+		b.awaitOutcomes()
 	}
 	for err == nil {
 		err = b.step()
@@ -310,10 +311,6 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	c := b.client
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
 	defer cancel()
-	if req.From == 0 {
-		// This is the first page. If the wait times out, the call below fails too, because it uses the same context.
-		b.awaitOutcomes(ctx)
-	}
 	req.Sub = b.sub
 	req.Address = b.req.Source.Address
 	// The leader finishes its work on a request even if the browser is detached meanwhile. OutlastCancel makes the detached
@@ -335,10 +332,12 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	return nil, c.amqpError(req, err)
 }
 
-// awaitOutcomes waits until the leader has answered the outcomes that the queue's consumers at this router have given so far, or
-// until ctx is done. The leader reads a page from its committed state. Without the wait, a client that acknowledges a message and
-// then browses the queue could still see that message. Later outcomes do not prolong the wait.
-func (b *browser) awaitOutcomes(ctx context.Context) {
+// awaitOutcomes waits until the leader has answered the outcomes that the queue's consumers at this router have given so far, but
+// at most for Config.OpenTimeout. The leader reads a page from its committed state. Without the wait, a client that acknowledges
+// a message and then browses the queue could still see that message. Later outcomes do not prolong the wait.
+func (b *browser) awaitOutcomes() {
+	ctx, cancel := context.WithTimeout(b.ctx, b.client.cfg.OpenTimeout)
+	defer cancel()
 	var pending []*delivery
 	for _, shard := range b.client.shardList() {
 		for _, link := range shard.linksOf(b.sub, math.MaxUint64) {

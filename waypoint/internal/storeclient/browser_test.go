@@ -90,10 +90,13 @@ func TestBrowserWaitsForEarlierOutcomes(t *testing.T) {
 	})
 }
 
-func TestBrowserEndsIfEarlierOutcomesAreNeverCommitted(t *testing.T) {
+func TestBrowserReadsEvenIfEarlierOutcomesAreNeverCommitted(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
-		browser, _ := browseBehindOutcome(w)
+		browser, requests := browseBehindOutcome(w)
 		advance(w.client.cfg.OpenTimeout + time.Second)
-		want(t, browser.take(), "attached", "ended amqp:link:detach-forced")
+		want(t, browser.take(), "attached")
+		if len(requests) == 0 {
+			t.Fatal("the browser is still waiting for the outcome")
+		}
 	})
 }
