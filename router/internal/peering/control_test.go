@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -49,7 +50,7 @@ func FuzzControl(f *testing.F) {
 		m := newTestPeers()
 		routing := m.routing
 		other := m.find("b")
-		in := &inbound{peers: m, from: other}
+		in := &inbound{peers: m, from: other, conn: &endpoint.Conn{}}
 		other.setSource(in)
 		if !other.handleControl(in, &c) {
 			t.Fatal("handleControl ignored the newest connection")

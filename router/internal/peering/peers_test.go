@@ -15,7 +15,7 @@ import (
 // An inbound connection shows that the peer is up, so the dialer retries at once.
 func TestInboundConnectionWakesDialer(t *testing.T) {
 	n := newTestPeers().find("b")
-	n.setSource(&inbound{peers: n.peers, from: n})
+	n.setSource(&inbound{peers: n.peers, from: n, conn: &endpoint.Conn{}})
 	if len(n.wake) != 1 {
 		t.Error("the dialer was not woken")
 	}
