@@ -139,7 +139,7 @@ func TestTopDistinguishesQueuesAndSubscriptionsWithTheSameName(t *testing.T) {
 		{Name: "audit", Owner: "bob", Address: "orders", State: "active", Shared: true, Consumers: 2},
 		{Name: "jobs", Owner: admin.QueueOwner, Address: "jobs", State: "active", Queue: true, Consumers: 12},
 	}
-	got := strings.Join(subscriptionLines(80, subs, len(subs)), "\n")
+	got := strings.Join(subscriptionLines(80, 20, subs), "\n")
 	const want = `SUBSCRIPTION     ADDRESS  BACKLOG  USED  REACHED  DROPPED  STATUS
 billing (alice)  orders         0    0%                 0  1 consumer
 billing (bob)    orders         0    0%                 0  no-consumer
@@ -166,13 +166,28 @@ func TestTopShortensTheNameAndNotTheOwner(t *testing.T) {
 			subs = append(subs, admin.Subscription{Name: name, Owner: owner, Address: strings.Repeat("orders", 9), State: "active"})
 		}
 	}
-	clitest.WantOrder(t, strings.Join(subscriptionLines(80, subs, len(subs)), "\n"), "eu (bob) ", "eu (bobby) ", "us (bob) ", "us (bobby) ")
+	clitest.WantOrder(t, strings.Join(subscriptionLines(80, 20, subs), "\n"), "eu (bob) ", "eu (bobby) ", "us (bob) ", "us (bobby) ")
+}
+
+func TestTopShowsWholeNamesIfTheirAbbreviationsWouldBeAlike(t *testing.T) {
+	var subs []admin.Subscription
+	var names []string
+	for _, name := range []string{"eu-production-email", "eu-production-sms", "us-production-email", "us-production-sms"} {
+		names = append(names, "notification-"+name+"-dispatcher-worker")
+		subs = append(subs, admin.Subscription{Name: names[len(names)-1], Address: strings.Repeat("orders", 9), State: "active"})
+	}
+	clitest.WantOrder(t, strings.Join(subscriptionLines(80, 8, subs), "\n"), names...)
+
+	// Each of these rows takes two lines, and a row is shown completely or not at all.
+	if lines := subscriptionLines(80, 5, subs); len(lines) != 1+4 {
+		t.Errorf("with room for 5 lines, got:\n%s\nwant the heading and two rows", strings.Join(lines, "\n"))
+	}
 }
 
 func TestTopShowsADashForALinkWithoutAnAddress(t *testing.T) {
 	links := make([]ratedLink, 1)
 	links[0].Connection, links[0].Role = "a/1", admin.Publisher
-	if got := strings.Fields(linkLines(80, links)[1])[2]; got != "-" {
+	if got := strings.Fields(linkLines(80, 20, links)[1])[2]; got != "-" {
 		t.Errorf("ADDRESS is %q, want a dash", got)
 	}
 }

@@ -82,7 +82,7 @@ func TestTrafficFitsTheTerminal(t *testing.T) {
 		r.Nodes = append(r.Nodes, nodeRates{Node: fmt.Sprint("node-", i, strings.Repeat("x", i)), In: &flowRate{1e6, 1e9},
 			Out: &flowRate{1e6, 1e9}})
 		r.Between = append(r.Between, betweenRates{From: fmt.Sprint("node-", i), To: "node"})
-		r.Addresses = append(r.Addresses, addressRates{Address: strings.Repeat("x", 10*i), In: 1})
+		r.Addresses = append(r.Addresses, addressRates{Address: fmt.Sprint(i, strings.Repeat("x", 10*i)), In: 1})
 	}
 	for _, height := range []int{1, 2, 10, 33, 40, 50, 200} {
 		lines := (&top{showsTraffic: true, traffic: r}).lines(60, height, time.Now())

@@ -19,14 +19,15 @@ func (r *networkRates) lines(width, height int) []string {
 	for busy < len(r.Addresses) && r.Addresses[busy].In+r.Addresses[busy].Out > 0 {
 		busy++
 	}
-	between := min(len(r.Between), max(left/2, left-busy))
-	out = append(append(out, ""), betweenLines(width, r.Between[:between])...)
-	return append(append(out, ""), addressLines(width, r.Addresses[:min(busy, left-between)])...)
+	between := betweenLines(width, max(left/2, left-busy), r.Between)
+	left -= len(between) - 1
+	out = append(append(out, ""), between...)
+	return append(append(out, ""), addressLines(width, left, r.Addresses[:busy])...)
 }
 
 func (r *networkRates) nodeLines(width int) []string {
-	t := output.FittedTable{{Name: "NODE", MinWidth: 8}, {Name: "CONNECTIONS", Right: true}, {Name: "LINKS", Right: true},
-		{Name: "MSG IN", Right: true}, {Name: "MSG OUT", Right: true},
+	t := output.FittedTable{{Name: "NODE", MinWidth: 8, Distinct: true}, {Name: "CONNECTIONS", Right: true},
+		{Name: "LINKS", Right: true}, {Name: "MSG IN", Right: true}, {Name: "MSG OUT", Right: true},
 		{Name: "BYTES IN", Right: true}, {Name: "BYTES OUT", Right: true}}
 	var rows [][]string
 	for _, n := range r.Nodes {
@@ -43,22 +44,25 @@ func (r *networkRates) nodeLines(width int) []string {
 	return t.Lines(width, rows)
 }
 
-func betweenLines(width int, all []betweenRates) []string {
-	t := output.FittedTable{{Name: "FROM", MinWidth: 8}, {Name: "TO", MinWidth: 8}, {Name: "MSG", Right: true}, {Name: "BYTES", Right: true}}
+// betweenLines renders a heading and at most height lines of traffic between neighbors.
+func betweenLines(width, height int, all []betweenRates) []string {
+	t := output.FittedTable{{Name: "FROM", MinWidth: 8, Distinct: true}, {Name: "TO", MinWidth: 8, Distinct: true},
+		{Name: "MSG", Right: true}, {Name: "BYTES", Right: true}}
 	var rows [][]string
-	for i := range all {
+	for i := range min(len(all), height) {
 		rows = append(rows, []string{all[i].From, all[i].To, human.Rate(all[i].Messages), byteRate(all[i].Bytes)})
 	}
-	return t.Lines(width, rows)
+	return t.FirstLines(width, height, rows)
 }
 
-func addressLines(width int, all []addressRates) []string {
-	t := output.FittedTable{{Name: "ADDRESS", MinWidth: 10}, {Name: "PUBLISHERS", Right: true}, {Name: "SUBSCRIBERS", Right: true},
-		{Name: "MSG IN", Right: true}, {Name: "MSG OUT", Right: true}}
+// addressLines renders a heading and at most height lines of traffic by address.
+func addressLines(width, height int, all []addressRates) []string {
+	t := output.FittedTable{{Name: "ADDRESS", MinWidth: 10, Distinct: true}, {Name: "PUBLISHERS", Right: true},
+		{Name: "SUBSCRIBERS", Right: true}, {Name: "MSG IN", Right: true}, {Name: "MSG OUT", Right: true}}
 	var rows [][]string
-	for _, a := range all {
+	for _, a := range all[:min(len(all), height)] {
 		rows = append(rows, []string{cmp.Or(a.Address, "(any)"), human.Count(a.Publishers), human.Count(a.Subscribers),
 			human.Rate(a.In), human.Rate(a.Out)})
 	}
-	return t.Lines(width, rows)
+	return t.FirstLines(width, height, rows)
 }

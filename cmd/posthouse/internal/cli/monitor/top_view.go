@@ -9,7 +9,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -51,9 +50,10 @@ func (t *top) overviewLines(width, height int, now time.Time) (out []string) {
 	// The tables of subscriptions and links each need a blank line and a heading. Subscriptions may use two thirds of the
 	// remaining rows, and more if there are few links.
 	left := max(height-len(out)-4, 0)
-	subs := min(len(t.subscriptions), max(left*2/3, left-len(t.links)))
-	out = append(append(out, ""), subscriptionLines(width, t.subscriptions, subs)...)
-	return append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
+	subs := subscriptionLines(width, max(left*2/3, left-len(t.links)), t.subscriptions)
+	left -= len(subs) - 1
+	out = append(append(out, ""), subs...)
+	return append(append(out, ""), linkLines(width, left, t.links)...)
 }
 
 // maxConditions limits the conditions that top shows, to leave room for the tables.
@@ -74,14 +74,14 @@ func conditionLines(width int, conditions []admin.Condition) (out []string) {
 // suggested command (see model.HintArgument), because a line that began between the quotes would be dangerous to paste.
 var unbreakable = regexp.MustCompile("'[^'`]*'\\S*|" + `(?:shard \d|\S)+`)
 
-// wrapWords breaks text into lines of at most width characters, and indents all lines but the first. Words are never split.
+// wrapWords breaks text into lines of at most width columns, and indents all lines but the first. Words are never split.
 func wrapWords(text string, width int) (lines []string) {
 	for _, word := range unbreakable.FindAllString(text, -1) {
 		last := len(lines) - 1
 		switch {
 		case last < 0:
 			lines = append(lines, word)
-		case utf8.RuneCountInString(lines[last]+" "+word) > width:
+		case output.TextWidth(lines[last]+" "+word) > width:
 			lines = append(lines, "  "+word)
 		default:
 			lines[last] += " " + word
@@ -116,8 +116,8 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		}
 		at[node] = x
 	}
-	t := output.FittedTable{{Name: "NODE", MinWidth: 8}, {Name: "ROUTER"}, {Name: "REPLICAS"}, {Name: "LEADS", Right: true},
-		{Name: "DISK"}, {Name: "FREE", Right: true},
+	t := output.FittedTable{{Name: "NODE", MinWidth: 8, Distinct: true}, {Name: "ROUTER"}, {Name: "REPLICAS"},
+		{Name: "LEADS", Right: true}, {Name: "DISK"}, {Name: "FREE", Right: true},
 		{Name: "LINKS", Right: true}, {Name: "IN/S", Right: true}, {Name: "OUT/S", Right: true}}
 	rows := make([][]string, len(nodes))
 	for i, n := range nodes {
@@ -184,17 +184,17 @@ func replicasDownText(groups []string, down int) string {
 	return fmt.Sprintf("%s and %s each have %s down", strings.Join(groups[:last], ", "), groups[last], replicas)
 }
 
-// subscriptionLines renders the first count subscriptions and queues. There is no room for a column of owners, so an owner is
-// shown only where the name alone is ambiguous.
-func subscriptionLines(width int, subs []admin.Subscription, count int) []string {
+// subscriptionLines renders a heading and at most height lines of subscriptions and queues. There is no room for a column of
+// owners, so an owner is shown only where the name alone is ambiguous.
+func subscriptionLines(width, height int, subs []admin.Subscription) []string {
 	usesOfName := map[string]int{}
 	for i := range subs {
 		usesOfName[subs[i].Name]++
 	}
-	t := output.FittedTable{{Name: "SUBSCRIPTION", MinWidth: 12}, {Name: "ADDRESS", MinWidth: 7}, {Name: "BACKLOG", Right: true},
-		{Name: "USED", Right: true}, {Name: "REACHED", Right: true},
+	t := output.FittedTable{{Name: "SUBSCRIPTION", MinWidth: 12, Distinct: true}, {Name: "ADDRESS", MinWidth: 7},
+		{Name: "BACKLOG", Right: true}, {Name: "USED", Right: true}, {Name: "REACHED", Right: true},
 		{Name: "DROPPED", Right: true}, {Name: "STATUS", MinWidth: 13}}
-	rows := make([][]string, count)
+	rows := make([][]string, min(len(subs), height))
 	for i := range rows {
 		s := &subs[i]
 		name, address := s.Name, s.Address
@@ -210,7 +210,7 @@ func subscriptionLines(width int, subs []admin.Subscription, count int) []string
 		rows[i] = []string{name, address, human.Count(s.Messages), output.UsedText(s), reached,
 			human.Count(s.Dropped), output.StatusText(s)}
 	}
-	return t.Lines(width, rows)
+	return t.FirstLines(width, height, rows)
 }
 
 // roughTimeToLimit keeps only the largest unit, as in "in 13m", so that the table fits 80 columns.
@@ -219,12 +219,13 @@ func roughTimeToLimit(s *admin.Subscription) string {
 	return strings.Join(words[:min(len(words), 2)], " ")
 }
 
-func linkLines(width int, links []ratedLink) []string {
-	t := output.FittedTable{{Name: "CONN", MinWidth: 7}, {Name: "ROLE"}, {Name: "ADDRESS", MinWidth: 10}, {Name: "CREDIT", Right: true},
-		{Name: "WAITING", Right: true},
+// linkLines renders a heading and at most height lines of links.
+func linkLines(width, height int, links []ratedLink) []string {
+	t := output.FittedTable{{Name: "CONN", MinWidth: 7, Distinct: true}, {Name: "ROLE"}, {Name: "ADDRESS", MinWidth: 10, Distinct: true},
+		{Name: "CREDIT", Right: true}, {Name: "WAITING", Right: true},
 		{Name: "MSG/S", Right: true}, {Name: "STALLED", MinWidth: 9}}
-	rows := make([][]string, len(links))
-	for i := range links {
+	rows := make([][]string, min(len(links), height))
+	for i := range rows {
 		l := &links[i]
 		stalled := ""
 		if l.Stalled != nil {
@@ -233,5 +234,5 @@ func linkLines(width int, links []ratedLink) []string {
 		rows[i] = []string{l.Connection, l.Role, cmp.Or(l.Address, "-"), human.Count(uint64(l.Credit)), human.Count(l.Waiting + l.Queued),
 			human.Rate(linkRate(l)), stalled}
 	}
-	return t.Lines(width, rows)
+	return t.FirstLines(width, height, rows)
 }

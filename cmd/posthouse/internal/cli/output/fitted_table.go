@@ -1,42 +1,83 @@
 package output
 
 import (
+	"math"
 	"slices"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-// FittedTable is a table whose columns are truncated to fit a width.
+// FittedTable is a table whose cells are abbreviated to fit a width. All widths are in terminal columns, of which a character
+// such as 注 takes two.
 type FittedTable []Column
 
 // Column describes a column of a FittedTable.
 type Column struct {
 	Name     string
 	Right    bool // right-aligned
-	MinWidth int  // the narrowest width after truncation; 0 means never truncate
+	MinWidth int  // the narrowest width after abbreviation; 0 means never abbreviate
 	Distinct bool // a cell stays whole if its abbreviation would look like the cell of a different value
 }
 
-// Lines returns the heading and the rows, with the cells escaped. Lines exceed width only if no column can shrink any further,
-// or if a cell of a Distinct column stays whole.
+// columnGap is the number of spaces between two columns.
+const columnGap = 2
+
+// Lines returns the heading and the rows, with the cells escaped. After a cell of a Distinct column that stays whole, the row
+// continues on the next line, so that the columns remain aligned:
+//
+//	NAME          BACKLOG
+//	audit-of-ev…       12
+//	mail-eu-sms-dispatcher
+//	                  480
+//
+// Lines exceed width only if no column can shrink any further.
 func (t FittedTable) Lines(width int, rows [][]string) []string {
+	return t.FirstLines(width, math.MaxInt, rows)
+}
+
+// FirstLines is like Lines, but returns only the rows that fit into the given number of lines below the heading.
+func (t FittedTable) FirstLines(width, lines int, rows [][]string) []string {
 	columns := make([][]string, len(t))
-	widths, sum := make([]int, len(t)), 2*(len(t)-1)
 	for i := range t {
-		columns[i], widths[i] = []string{t[i].Name}, len(t[i].Name)
+		columns[i] = []string{t[i].Name}
 		for _, row := range rows {
-			row[i] = human.Escape(row[i])
-			columns[i] = append(columns[i], row[i])
-			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
+			columns[i] = append(columns[i], human.Escape(row[i]))
+		}
+	}
+	widths := t.columnWidths(width, columns)
+	for i, values := range columns {
+		columns[i] = fitColumn(values, widths[i])
+		if t[i].Distinct {
+			restoreCollisions(columns[i], values)
+		}
+	}
+	out := t.rowLines(width, widths, columns, 0)
+	for row := 1; row <= len(rows); row++ {
+		next := t.rowLines(width, widths, columns, row)
+		if len(next) > lines {
+			break
+		}
+		lines -= len(next)
+		out = append(out, next...)
+	}
+	return out
+}
+
+// columnWidths starts with the width of each column's longest value, and narrows the widest columns until the table fits.
+func (t FittedTable) columnWidths(width int, columns [][]string) []int {
+	widths, sum := make([]int, len(t)), columnGap*(len(t)-1)
+	for i := range t {
+		for _, value := range columns[i] {
+			widths[i] = max(widths[i], TextWidth(value))
 		}
 		sum += widths[i]
 	}
 	for ; sum > width; sum-- {
 		widest := -1
 		for i := range t {
-			if t[i].MinWidth > 0 && widths[i] > t[i].MinWidth && (widest < 0 || widths[i] > widths[widest]) {
+			canShrink := t[i].MinWidth > 0 && widths[i] > t[i].MinWidth
+			if canShrink && (widest < 0 || widths[i] > widths[widest]) {
 				widest = i
 			}
 		}
@@ -45,20 +86,26 @@ func (t FittedTable) Lines(width int, rows [][]string) []string {
 		}
 		widths[widest]--
 	}
-	out := make([]string, len(rows)+1)
+	return widths
+}
+
+// rowLines lays out one row, which takes several lines if a cell is wider than its column.
+func (t FittedTable) rowLines(width int, widths []int, columns [][]string, row int) (lines []string) {
+	line, indent := "", 0
 	for i := range t {
-		cells := fitColumn(columns[i], widths[i])
-		if t[i].Distinct {
-			restoreCollisions(cells, columns[i])
-		}
-		for row, cell := range cells {
-			out[row] += pad(cell, widths[i], t[i].Right) + "  "
+		cell := columns[i][row]
+		indent += widths[i] + columnGap
+		if TextWidth(cell) > widths[i] {
+			lines = append(lines, breakLine(line+cell, width)...)
+			line = strings.Repeat(" ", indent)
+		} else {
+			line += pad(cell, widths[i], t[i].Right) + strings.Repeat(" ", columnGap)
 		}
 	}
-	for row := range out {
-		out[row] = strings.TrimRight(out[row], " ")
+	if line = strings.TrimRight(line, " "); line != "" {
+		lines = append(lines, line)
 	}
-	return out
+	return lines
 }
 
 // fitColumn abbreviates the cells of a column to width.
@@ -100,7 +147,7 @@ func restoreCollisions(cells, values []string) {
 func cutRemark(cell string, width int) (text, remark string, room int) {
 	const minRoom = 4
 	if i := strings.LastIndex(cell, " ("); i > 0 && strings.HasSuffix(cell, ")") {
-		if room = width - utf8.RuneCountInString(cell[i:]); room >= minRoom {
+		if room = width - TextWidth(cell[i:]); room >= minRoom {
 			return cell[:i], cell[i:], room
 		}
 	}
@@ -127,25 +174,11 @@ func abbreviate(s string, width int, column []string) string {
 	if !hasLookalike {
 		return short
 	}
-	half := width / 2
-	if tail := max(len(runes)-shared, half); tail < width {
-		return Truncate(s, width-tail) + string(runes[len(runes)-tail:])
+	differing, half := string(runes[shared:]), width/2
+	start, endWidth := s, max(TextWidth(differing), half)
+	if endWidth >= width {
+		// The differing part does not fit, so show how that part begins instead of how s begins.
+		start, endWidth = "…"+differing, half
 	}
-	return Truncate("…"+string(runes[shared:]), width-half) + string(runes[len(runes)-half:])
-}
-
-// Truncate shortens s to width characters, and marks the cut with an ellipsis.
-func Truncate(s string, width int) string {
-	if utf8.RuneCountInString(s) <= width {
-		return s
-	}
-	return string([]rune(s)[:max(width-1, 0)]) + "…"
-}
-
-func pad(s string, width int, right bool) string {
-	space := strings.Repeat(" ", max(width-utf8.RuneCountInString(s), 0))
-	if right {
-		return space + s
-	}
-	return s + space
+	return Truncate(start, width-endWidth) + suffixWithin(s, endWidth)
 }

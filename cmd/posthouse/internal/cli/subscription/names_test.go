@@ -2,6 +2,7 @@ package subscription
 
 import (
 	"net/http"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -48,8 +49,12 @@ func TestListNeverShowsDifferentNamesAsTheSameText(t *testing.T) {
 		var out strings.Builder
 		printSubscriptions(&out, all, width)
 		nameOf := map[string]string{}
-		for i, row := range strings.Split(strings.TrimSpace(out.String()), "\n")[1:] {
-			cell := strings.Fields(row)[0]
+		// A row can take several lines. Only its first line begins with a part of the name, which has a letter or an ellipsis.
+		cells := regexp.MustCompile(`(?m)^[in…]\S*`).FindAllString(out.String(), -1)
+		if len(cells) != len(all) {
+			t.Fatalf("at width %d, found %d names, want %d:\n%s", width, len(cells), len(all), out.String())
+		}
+		for i, cell := range cells {
 			if other, seen := nameOf[cell]; seen && other != all[i].Name {
 				t.Fatalf("at width %d, %s stands for both %s and %s", width, cell, other, all[i].Name)
 			}
