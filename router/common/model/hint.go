@@ -15,10 +15,12 @@ var literalArgument = regexp.MustCompile(`^\w[\w./:@-]*$`)
 const maxQuotedBytes = 40
 
 // HintArgument returns value for use in a suggested command. A value with anything but ASCII letters, digits and harmless
-// punctuation is put in single quotes, or replaced by placeholder if quoting is not safe. This prevents shell injection: clients
-// choose subscription names, and operators paste suggested commands into a shell, so a name such as "a; reboot" must never appear
-// unquoted in a command. Callers must not split the result, or put it in other quotes.
-func HintArgument(value, placeholder string) string {
+// punctuation is put in single quotes. This prevents shell injection: clients choose subscription names, and operators paste
+// suggested commands into a shell, so a name such as "a; reboot" must never appear unquoted in a command. If quoting is not safe,
+// the result is a placeholder that says what to put there: REPLACE_WITH_NAME if kind is "NAME". Callers must not split the result,
+// or put it in other quotes.
+func HintArgument(value, kind string) string {
+	placeholder := "REPLACE_WITH_" + kind
 	switch {
 	case literalArgument.MatchString(value):
 		return value

@@ -13,7 +13,7 @@ func TestHintArgumentQuotesAValueOnlyIfThatIsSafe(t *testing.T) {
 		}
 	}
 	for _, value := range []string{"", "-a b", "a'b", `a"b`, `a\b`, "a`b", "a\nb", "a\u202eb", "a\xffb", longest + " "} {
-		if got := HintArgument(value, "NAME"); got != "NAME" {
+		if got := HintArgument(value, "NAME"); got != "REPLACE_WITH_NAME" {
 			t.Errorf("%q: got %q, want the placeholder", value, got)
 		}
 	}

@@ -48,7 +48,7 @@ func TestRemediesSelectExactlyOneSubscriptionOrQueue(t *testing.T) {
 		{"alice", rpc.StallSuspended, "posthouse subscription resume billing --owner alice"},
 		{"alice", rpc.StallPoison, "posthouse subscription skip billing --owner alice SEQ"},
 		{"a; reboot", rpc.StallSuspended, "posthouse subscription resume billing --owner 'a; reboot'"},
-		{"a'; reboot", rpc.StallSuspended, "posthouse subscription resume billing --owner OWNER"},
+		{"a'; reboot", rpc.StallSuspended, "posthouse subscription resume billing --owner REPLACE_WITH_OWNER"},
 		{admin.QueueOwner, rpc.StallSuspended, "posthouse queue resume billing"},
 	} {
 		if got := stallCommand(&pb.SubscriptionInfo{Name: "billing", Owner: tc.owner}, &pb.Stall{Reason: tc.reason}); got != tc.want {

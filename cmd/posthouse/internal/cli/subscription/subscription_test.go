@@ -220,7 +220,7 @@ func TestSuggestedCommandsLeaveOutNamesThatAShellWouldInterpret(t *testing.T) {
 	var out strings.Builder
 	printDetails(&out, admin.Subscription{Name: hostile, State: "active", DroppedThrough: 9, Overflowing: &admin.OverflowState{},
 		Limits: model.Limits{Overflow: model.OverflowSuspend}}, false)
-	clitest.WantOrder(t, out.String(), "subscription drops NAME`", "subscription resume NAME`")
+	clitest.WantOrder(t, out.String(), "subscription drops REPLACE_WITH_NAME`", "subscription resume REPLACE_WITH_NAME`")
 }
 
 func TestShowSuggestsCommandsWithTheOwner(t *testing.T) {
