@@ -230,8 +230,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	ref := metaRef(req.SubscriptionRef)
 	s, err := a.find(ctx, ref)
 	a.translate(ctx, &err)
-	if selectsByNameOnly := req.Owner == "" && req.ID == 0; err == nil && req.Now && selectsByNameOnly {
-		if err := a.checkNoDeletedNamesake(ctx, req.Name, &s); err != nil {
+	if selectsByName := req.ID == 0; err == nil && req.Now && selectsByName {
+		if err := a.checkNoDeletedNamesake(ctx, req.SubscriptionRef, &s); err != nil {
 			return admin.Subscription{}, err
 		}
 	}
@@ -275,24 +275,28 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	return s, nil
 }
 
-// checkNoDeletedNamesake refuses a name that selects the subscription live if another owner has a deleted subscription with that
-// name. A permanent delete applies to deleted subscriptions too, so the caller could mean either.
-func (a *Admin) checkNoDeletedNamesake(ctx context.Context, name string, live *admin.Subscription) error {
+// checkNoDeletedNamesake refuses ref, which selects the subscription live, if ref also matches a deleted subscription. A
+// permanent delete applies to deleted subscriptions too, so the caller could mean either. For example, an operator removes a
+// subscription, its subscriber creates it again, and the operator then wants to free the space of the removed one.
+func (a *Admin) checkNoDeletedNamesake(ctx context.Context, ref admin.SubscriptionRef, live *admin.Subscription) error {
+	if ref.Owner == admin.QueueOwner {
+		return nil // A deleted queue is not kept.
+	}
 	deleted, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true, Deleted: true})
 	if err != nil {
 		return err
 	}
 	choices := []string{fmt.Sprintf("owner %q, ID %d (live)", live.Owner, live.ID)}
 	for _, d := range deleted {
-		if d.Name == name && d.Owner != live.Owner {
+		if matchesOwner := ref.Owner == "" || d.Owner == ref.Owner; d.Name == ref.Name && matchesOwner {
 			choices = append(choices, fmt.Sprintf("owner %q, ID %d (deleted)", d.Owner, d.Id))
 		}
 	}
 	if len(choices) == 1 {
 		return nil
 	}
-	return admin.Errorf(admin.ErrConflict, "subscriptions of several owners are named %q; select one with --owner or --id (API: owner or id): %s",
-		name, strings.Join(choices, "; "))
+	return admin.Errorf(admin.ErrConflict, "several subscriptions are named %q; select one with --id (API: id): %s",
+		ref.Name, strings.Join(choices, "; "))
 }
 
 // deleteFound deletes a subscription that the caller has just found, and that req names by ID.

@@ -326,6 +326,36 @@ func TestPermanentDeleteRefusesALiveAndADeletedSubscriptionOfDifferentOwners(t *
 	}
 }
 
+// An operator removes a subscription, and its subscriber creates it again. A permanent delete must not guess which one is meant.
+func TestPermanentDeleteRefusesALiveAndADeletedSubscriptionOfOneOwner(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	const billing = admin.PathSubscriptions + "/billing"
+	const body = `{"name": "billing", "address": "orders", "owner": "alice"}`
+	var deleted, live admin.Subscription
+	n.call("POST", admin.PathSubscriptions, body, &deleted)
+	n.call("DELETE", billing, "", nil)
+	n.call("POST", admin.PathSubscriptions, body, &live)
+
+	choices := fmt.Sprintf(`owner "alice", ID %d (live); owner "alice", ID %d (deleted)`, live.ID, deleted.ID)
+	for _, query := range []string{"?now=true", "?now=true&owner=alice"} {
+		var refusal map[string]any
+		if code := n.call("DELETE", billing+query, "", &refusal); code != 409 || !strings.Contains(fmt.Sprint(refusal), choices) {
+			t.Fatalf("%s: status %d, %v; want 409 with both choices", query, code, refusal)
+		}
+	}
+
+	for _, step := range []struct {
+		query  string
+		wantID uint64
+	}{{fmt.Sprint("?now=true&id=", deleted.ID), deleted.ID}, {"?now=true", live.ID}} {
+		var s admin.Subscription
+		if code := n.call("DELETE", billing+step.query, "", &s); code != 200 || s.ID != step.wantID {
+			t.Fatalf("%s: status %d and ID %d, want 200 and %d", step.query, code, s.ID, step.wantID)
+		}
+	}
+}
+
 func TestDeletedSubscriptionsOfSeveralOwnersNeedAnOwner(t *testing.T) {
 	t.Parallel()
 	n := start(t)

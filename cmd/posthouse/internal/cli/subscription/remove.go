@@ -30,7 +30,7 @@ pass --now to remove a queue that has a backlog. The command asks for confirmati
 restored.
 
 If several users have a subscription with this name, select one with --owner or --id. With --now, removed subscriptions
-count too.`,
+count too: if a removed and a live subscription have the same name and owner, select one with --id.`,
 		Example: `  posthouse subscription rm billing --dry-run
   posthouse subscription rm billing
   posthouse subscription rm billing --now --yes`,
