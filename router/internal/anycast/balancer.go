@@ -209,7 +209,7 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 
 // tryDestinationsLocked makes one attempt for sendLocked, and returns the destination that took the message, or nil. again is
 // true if a local consumer could not take the message and has left the ready set. The caller must then compute the destinations
-// anew, and retry.
+// again, and retry.
 func (bl *balancer) tryDestinationsLocked(
 	destinations []destination, d *delivery.Delivery, b *endpoint.Batch,
 ) (chosen *destination, again bool) {

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A forecast has the backlog's rates and its next limit. Each leader measures anew, without commands.
+// A forecast has the backlog's rates and its next limit. Each leader starts its own measurements, which need no commands.
 func TestForecastReportsRatesAndTheNextLimit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

@@ -13,7 +13,7 @@ import (
 // A router that is not a cluster member is restricted by its grant (the users and addresses that the router may serve), so the
 // leader checks each publish and link of such a router. A link is checked only when it attaches. So when the users or grants
 // change, the waypoint (the store) closes its Session with the router. The router then attaches all its links again, and each
-// link is checked anew.
+// link is checked against the new grant.
 
 // MayPublish reports whether the router may publish to address, and may use the user-id in payload. payload may be nil.
 func (s *Session) MayPublish(address string, payload []byte) bool {
