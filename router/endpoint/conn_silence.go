@@ -69,6 +69,12 @@ func (rd *reader) checkSilenceLocked(now time.Time) {
 
 const reasonIdle = "idle-timeout"
 
+// IsIdleTimeout reports whether the link ended because the peer had sent no frame for Config.IdleTimeout. [Conn.Run] reports the
+// same cause, but only several seconds later, because Run first waits for the peer's close frame.
+func (d Detached) IsIdleTimeout() bool {
+	return d.Lost && d.Err != nil && d.Err.Info["reason"] == reasonIdle
+}
+
 // IsUnresponsive reports whether an error of [Conn.Run] means that the peer had stopped sending or reading.
 func IsUnresponsive(err error) bool {
 	if local, ok := errors.AsType[*LocalError](err); ok {

@@ -794,12 +794,10 @@ func (f *facts) refusalException(m *message) exception {
 		return slices.ContainsFunc(f.plan.backlogs, func(b *backlog) bool { return b.flow == m.flow && property(b) })
 	}
 	isNeeded := hasBacklog(func(b *backlog) bool { return f.mustTake(b, m) })
-	// A member that died well before the send no longer explains the outcome (G8), unless the machine may be slow. A member that
-	// falls silent is noticed 3 s later than one that is killed.
-	delays := map[FaultKind]time.Duration{Kill: 3 * time.Second, PowerLoss: 6 * time.Second, Freeze: 6 * time.Second}
+	// A member that died or froze over 3 s before the send no longer explains the outcome (G8), unless the machine may be slow.
 	mayHideSubscriber := func(fault *fault) bool {
-		delay, isDead := delays[fault.kind]
-		isLongDead := isDead && fault.isAtMember() && fault.began+delay < m.sent.began && m.sent.ended < fault.ended
+		isDead := fault.kind == Kill || fault.kind == PowerLoss || fault.kind == Freeze
+		isLongDead := isDead && fault.isAtMember() && fault.began+3*time.Second < m.sent.began && m.sent.ended < fault.ended
 		return !isLongDead || !f.hasVirtualTime
 	}
 	mayBeAway := f.plan.uses(directTraffic) && slices.ContainsFunc(f.disturbances(m.sent), mayHideSubscriber)

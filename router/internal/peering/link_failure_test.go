@@ -256,6 +256,63 @@ func TestG08MessagesForADeadPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
 	}
 }
 
+// A node that loses power resets no connection. The other nodes notice only the silence.
+func TestG08MessagesForASilentPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
+	// The limit must hold wherever the power loss falls between two heartbeats and between two routing ticks.
+	for phase := time.Duration(0); phase < 3*time.Second; phase += 400 * time.Millisecond {
+		SimulateSubtest(t, phase.String(), func(t *testing.T) {
+			var isOff atomic.Bool
+			silenceB := func(c *router.Config) {
+				c.PeerIdleTimeout = 3 * time.Second
+				c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
+					nc, err := DialPeer(ctx, p)
+					if involvesB := c.Node == "b" || p.Name == "b"; involvesB && err == nil {
+						nc = silenceableConn{nc, &isOff}
+					}
+					return nc, err
+				}
+			}
+			routers := Start(t, silenceB, silenceB, silenceB)
+			a := routers[0]
+			Receiver(t, routers[1], "news", 10)
+			Reaches(t, a, "news", 1)
+			s := Sender(t, a, "news", nil)
+			time.Sleep(phase)
+
+			isOff.Store(true)
+			powerLoss := time.Now()
+			time.Sleep(3*time.Second + time.Millisecond)
+			for time.Since(powerLoss) < 10*time.Second {
+				if state := Send(t, s, "hello"); !Is[*goamqp.StateAccepted](state) {
+					t.Fatalf("%v after the power loss, got %T, want accepted", time.Since(powerLoss), state)
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+		})
+	}
+}
+
+// silenceableConn discards the data in both directions while isSilent is set.
+type silenceableConn struct {
+	net.Conn
+	isSilent *atomic.Bool
+}
+
+func (c silenceableConn) Read(p []byte) (int, error) {
+	for {
+		if n, err := c.Conn.Read(p); err != nil || !c.isSilent.Load() {
+			return n, err
+		}
+	}
+}
+
+func (c silenceableConn) Write(p []byte) (int, error) {
+	if c.isSilent.Load() {
+		return len(p), nil
+	}
+	return c.Conn.Write(p)
+}
+
 // Traffic tunneled through a third node is counted against that node.
 func TestTunneledTrafficIsCountedAgainstTheTransitNode(t *testing.T) {
 	Simulate(t, func(t *testing.T) {

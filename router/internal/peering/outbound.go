@@ -163,7 +163,7 @@ func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 		neighbor.BulkDetached(l)
 		return
 	}
-	out.markDetached()
+	out.markDetached(d.IsIdleTimeout())
 	// After a handover, the connection stays open for outcomes and large messages; see closeWhenIdle.
 	handedOver := l.Data() == wire.LinkControl && d.Response
 	if !d.Lost && !handedOver {
@@ -173,13 +173,17 @@ func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 
 // Closed takes the connection out of use.
 func (out *outbound) Closed(*endpoint.Conn, error) {
-	out.markDetached()
+	out.markDetached(false) // Detached has already reported an idle timeout.
 }
 
-func (out *outbound) markDetached() {
+// markDetached takes the connection out of use, and switches to the next connection if there is one.
+func (out *outbound) markDetached(isIdleTimeout bool) {
 	n := out.peer
 	n.mu.Lock()
 	out.detached = true
+	if isIdleTimeout && n.out == out {
+		n.fellSilent.Store(true)
+	}
 	if n.next == out {
 		n.next = nil
 	}
@@ -202,6 +206,7 @@ func (p *peer) switchOutbound() {
 	case next != nil:
 		p.out = next
 		p.next = nil
+		p.fellSilent.Store(false)
 		p.mu.Unlock()
 		p.activate(next)
 		return

@@ -32,6 +32,8 @@ type peer struct {
 	addedAt time.Time
 	// aliveAfter is the time.Duration from addedAt to the latest routing tick that found the peer connected or reachable.
 	aliveAfter atomic.Int64
+	// fellSilent is set if the last outbound connection that was in use has ended with an idle timeout.
+	fellSilent atomic.Bool
 	guards     multicast.OrderGuards // detect reordered direct messages that originate at this peer
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
@@ -159,13 +161,11 @@ func (p *peer) isUp() bool {
 	return p.upLocked()
 }
 
-// isAlive reports whether there is a connection in at least one direction. An inbound connection that is closing does not count,
-// because after an idle timeout that connection waits several more seconds for the silent peer's response.
+// isAlive reports whether there is a connection in at least one direction.
 func (p *peer) isAlive() bool {
 	p.mu.Lock()
-	source, isUp := p.source, p.upLocked()
-	p.mu.Unlock()
-	return isUp || (source != nil && !source.conn.IsClosing())
+	defer p.mu.Unlock()
+	return p.source != nil || p.upLocked()
 }
 
 // traffic returns the traffic sent to the peer:

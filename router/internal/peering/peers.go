@@ -154,13 +154,21 @@ func (ps *Peers) OrderGuards(name string) *multicast.OrderGuards {
 
 // presumedDeadAfter is how long after the last routing tick that found a router connected or reachable the router is presumed dead.
 // Ticks are a second apart, so that is 1 to 2 s after the loss was noticed. A crash resets the connections and is noticed at once,
-// so publishing then resumes within 3 s (G8). A router that falls silent is noticed only after the idle timeout.
+// so publishing then resumes within 3 s (G8).
 const presumedDeadAfter = 2 * time.Second
 
 // IsPresumedDead implements multicast.Network.
 func (ps *Peers) IsPresumedDead(name string) bool {
 	n := ps.find(name)
-	return n != nil && time.Since(n.addedAt)-time.Duration(n.aliveAfter.Load()) > presumedDeadAfter
+	if n == nil {
+		return false
+	}
+	if n.fellSilent.Load() {
+		// A power loss resets no connection, and is noticed only after the idle timeout. That timeout has already used up the
+		// 3 s that G8 allows.
+		return true
+	}
+	return time.Since(n.addedAt)-time.Duration(n.aliveAfter.Load()) > presumedDeadAfter
 }
 
 // findOrAdd returns the named peer. A new peer is added and dialed.

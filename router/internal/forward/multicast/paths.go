@@ -251,7 +251,8 @@ func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
 		// The outcome released tells the publisher to try again, which is pointless if the recipient has died together with its
 		// subscribers. The copy is then only counted, so that the message gets the outcome that it would have without those
 		// subscribers (G8). A publisher that waits for the subscribers' outcomes must still learn that there was none.
-		if d.OnEnqueue && !d.Marker && p.network.IsPresumedDead(node) {
+		needsNoOutcome := d.OnEnqueue && !d.Marker
+		if needsNoOutcome && p.network.IsPresumedDead(node) {
 			p.cfg.Metrics.Dropped(delivery.DropNoPath, d.Messages())
 		} else {
 			p.cfg.Metrics.DropUnsendable(d, delivery.DropNoPath, 1, b)
