@@ -486,7 +486,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 			as.awaitLimits(q, s.ID)
 			as.lifecycle.advance(s.ID)
 		case codeNameTaken:
-			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name",
+			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed,
+				"another subscription is now named %q; restore this one under another name with --as (API: as)",
 				displayName(identity)))
 		default:
 			q.fail(rpc.Errorf(amqp.ErrCondNotFound, "subscription %q has been purged", s.Name()))

@@ -17,7 +17,7 @@ type Column struct {
 	Name     string
 	Right    bool // right-aligned
 	MinWidth int  // the narrowest width after abbreviation; 0 means never abbreviate
-	Distinct bool // a cell stays whole if its abbreviation would look like the cell of a different value
+	Distinct bool // the column identifies its row, so a value stays whole if it has no unambiguous abbreviation
 }
 
 // columnGap is the number of spaces between two columns.
@@ -47,10 +47,7 @@ func (t FittedTable) FirstLines(width, lines int, rows [][]string) []string {
 	}
 	widths := t.columnWidths(width, columns)
 	for i, values := range columns {
-		columns[i] = fitColumn(values, widths[i])
-		if t[i].Distinct {
-			restoreCollisions(columns[i], values)
-		}
+		columns[i] = t[i].fit(values, widths[i])
 	}
 	out := t.rowLines(width, widths, columns, 0)
 	for row := 1; row <= len(rows); row++ {
@@ -108,77 +105,35 @@ func (t FittedTable) rowLines(width int, widths []int, columns [][]string, row i
 	return lines
 }
 
-// fitColumn abbreviates the cells of a column to width.
-func fitColumn(column []string, width int) (cells []string) {
-	// Group the cells that would look the same if truncated. abbreviate needs only the prefix that a group shares, which the
-	// group's smallest and largest values determine. Keeping just those two avoids quadratic time for a long list.
-	lookalikes := map[string][]string{}
-	for _, cell := range column {
-		text, remark, room := cutRemark(cell, width)
-		short := Truncate(text, room) + remark
-		group := append(lookalikes[short], text)
-		lookalikes[short] = []string{slices.Min(group), slices.Max(group)}
-	}
-	for _, cell := range column {
-		text, remark, room := cutRemark(cell, width)
-		cells = append(cells, abbreviate(text, room, lookalikes[Truncate(text, room)+remark])+remark)
-	}
-	return cells
-}
-
-// restoreCollisions puts the whole value back into each cell whose text stands for more than one value.
-func restoreCollisions(cells, values []string) {
-	valueOf, collides := map[string]string{}, map[string]bool{}
-	for i, cell := range cells {
-		if other, seen := valueOf[cell]; seen && other != values[i] {
-			collides[cell] = true
+// fit returns the cells for the column's values, abbreviated to width. An abbreviation keeps the start and the end of a value,
+// and is used only if no other value has that same start and end. At width 12, "audit-of-everything" becomes "audit-of-ev…",
+// but "subscription-orders-eu" next to "subscription-orders-us" becomes "subsc…ers-eu".
+func (c Column) fit(values []string, width int) []string {
+	cells := slices.Clone(values)
+	isTooWide := func(cell string) bool { return TextWidth(cell) > width }
+	for _, endWidth := range []int{0, width / 2, width * 3 / 4} {
+		if !slices.ContainsFunc(cells, isTooWide) {
+			break
 		}
-		valueOf[cell] = values[i]
-	}
-	for i, cell := range cells {
-		if collides[cell] {
-			cells[i] = values[i]
+		abbreviations := make([]string, len(values))
+		valueOf, isAmbiguous := map[string]string{}, map[string]bool{}
+		for i, value := range values {
+			short := prefixWithin(value, width-endWidth-1) + "…" + suffixWithin(value, endWidth)
+			if other, seen := valueOf[short]; seen && other != value {
+				isAmbiguous[short] = true
+			}
+			abbreviations[i], valueOf[short] = short, value
 		}
-	}
-}
-
-// cutRemark splits off a final remark in parentheses, such as the owner in "billing (bob)", so that only the text before the
-// remark is shortened. room is the width that remains for that text. A remark that leaves too little room is not split off.
-func cutRemark(cell string, width int) (text, remark string, room int) {
-	const minRoom = 4
-	if i := strings.LastIndex(cell, " ("); i > 0 && strings.HasSuffix(cell, ")") {
-		if room = width - TextWidth(cell[i:]); room >= minRoom {
-			return cell[:i], cell[i:], room
-		}
-	}
-	return cell, "", width
-}
-
-// abbreviate shortens s to width, normally by cutting off the end. If another value in the column would then look the same,
-// abbreviate instead keeps the end of s and the part where the values begin to differ. At width 12, "subscription-orders-eu" next
-// to "subscription-orders-us" becomes "subsc…ers-eu".
-func abbreviate(s string, width int, column []string) string {
-	short, runes := Truncate(s, width), []rune(s)
-	if short == s {
-		return s
-	}
-	shared, hasLookalike := len(runes), false
-	for _, other := range column {
-		if other != s && Truncate(other, width) == short {
-			hasLookalike = true
-			for !strings.HasPrefix(other, string(runes[:shared])) {
-				shared--
+		for i, short := range abbreviations {
+			if isTooWide(cells[i]) && !isAmbiguous[short] {
+				cells[i] = short
 			}
 		}
 	}
-	if !hasLookalike {
-		return short
+	if !c.Distinct {
+		for i := range cells {
+			cells[i] = Truncate(cells[i], width)
+		}
 	}
-	differing, half := string(runes[shared:]), width/2
-	start, endWidth := s, max(TextWidth(differing), half)
-	if endWidth >= width {
-		// The differing part does not fit, so show how that part begins instead of how s begins.
-		start, endWidth = "…"+differing, half
-	}
-	return Truncate(start, width-endWidth) + suffixWithin(s, endWidth)
+	return cells
 }

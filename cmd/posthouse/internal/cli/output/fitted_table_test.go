@@ -7,44 +7,37 @@ import (
 
 func TestLongNamesStayDistinctInANarrowColumn(t *testing.T) {
 	lines := FittedTable{{Name: "NAME", MinWidth: 12}}.Lines(14, [][]string{
-		{"notifications.eu.compute-host-01"}, {"notifications.eu.compute-host-02"}, {"notifications.us.compute-host-01"},
-		{"billing-service-invoices"}, {"billing-service-refunds"}, {"audit-of-everything"},
+		{"audit-of-everything"}, {"billing-service-invoices"}, {"billing-service-refunds"},
+		{"notifications.compute-01.info"}, {"notifications.compute-02.info"},
+		{"reports-for-eu-mail-workers"}, {"reports-for-us-mail-workers"},
 	})
-	want := "NAME …eu.co…host-01 …eu.co…host-02 …us.co…host-01 billi…invoices billin…refunds audit-of-ever…"
-	if got := strings.Join(lines, " "); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
-	}
+	wantLines(t, lines, `
+NAME
+audit-of-ever…
+billin…nvoices
+billin…refunds
+notifi…01.info
+notifi…02.info
+reports-for-e…
+reports-for-u…`)
 }
 
-func TestRowContinuesOnTheNextLineAfterAWholeCell(t *testing.T) {
+func TestValueWithoutAnUnambiguousAbbreviationStaysWhole(t *testing.T) {
 	table := FittedTable{{Name: "NAME", MinWidth: 12, Distinct: true}, {Name: "BACKLOG", Right: true}}
 	lines := table.Lines(21, [][]string{
-		{"audit-of-everything", "12"},
 		{"notification-eu-production-sms-worker", "1"},
-		{"notification-eu-production-web-worker", "2"},
+		{"notification-us-production-sms-worker", "2"},
+		{"notification-eu-production-gateway", "3"},
 	})
-	// Both names can be abbreviated around the part that differs.
-	wantLines(t, lines, `
-NAME          BACKLOG
-audit-of-ev…       12
-n…sms-worker        1
-n…web-worker        2`)
-
-	lines = table.Lines(21, [][]string{
-		{"notification-eu-production-sms-worker", "1"},
-		{"notification-eu-production-web-worker", "2"},
-		{"notification-us-production-sms-worker", "3"},
-	})
-	// Now the names differ in two places, and an abbreviation can show only the first.
 	wantLines(t, lines, `
 NAME          BACKLOG
 notification-eu-produ
 ction-sms-worker
                     1
-notification-eu-produ
-ction-web-worker
+notification-us-produ
+ction-sms-worker
                     2
-…us-p…worker        3`)
+notif…ateway        3`)
 }
 
 func TestDoubleWidthCharactersTakeTwoColumns(t *testing.T) {

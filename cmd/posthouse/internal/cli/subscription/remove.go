@@ -30,7 +30,8 @@ pass --now to remove a queue that has a backlog. The command asks for confirmati
 restored.
 
 If several users have a subscription with this name, select one with --owner or --id. With --now, removed subscriptions
-count too: if a removed and a live subscription have the same name and owner, select one with --id.`,
+count too: if a removed and a live subscription have the same name and owner, select one with --id. Among several
+removed subscriptions of one user, the command deletes the one that was removed last.`,
 		Example: `  posthouse subscription rm billing --dry-run
   posthouse subscription rm billing
   posthouse subscription rm billing --now --yes`,
@@ -43,6 +44,9 @@ count too: if a removed and a live subscription have the same name and owner, se
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
 			what := fmt.Sprintf("%s, with a backlog of %s%s", titleWithOwner(&s), backlogText(&s), attachedText(&s))
+			if s.Deleted != nil {
+				what += "; it has already been removed, and could still be restored"
+			}
 			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
 			if now || s.RestorableUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
