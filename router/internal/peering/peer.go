@@ -161,11 +161,13 @@ func (p *peer) isUp() bool {
 	return p.upLocked()
 }
 
-// isAlive reports whether there is a connection in at least one direction.
+// isAlive reports whether there is a connection in at least one direction. An inbound connection that is closing does not count,
+// because after an idle timeout that connection waits several more seconds for the silent peer's response.
 func (p *peer) isAlive() bool {
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.source != nil || p.upLocked()
+	source, isUp := p.source, p.upLocked()
+	p.mu.Unlock()
+	return isUp || (source != nil && !source.conn.IsClosing())
 }
 
 // traffic returns the traffic sent to the peer:

@@ -52,7 +52,8 @@ type Network interface {
 	Defer(f func())
 	// OrderGuards returns the record of the newest epochs seen from the origin router node, or nil if that router is unknown.
 	OrderGuards(node string) *OrderGuards
-	// IsPresumedDead reports whether a router has shown no sign of life for longer than a brief interruption would last.
+	// IsPresumedDead reports whether a router to which there is no path has been out of contact for longer than a brief
+	// interruption would last.
 	IsPresumedDead(node string) bool
 }
 
