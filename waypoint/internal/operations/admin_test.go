@@ -35,7 +35,8 @@ func TestQueueInALeaderlessShardIsStillAQueue(t *testing.T) {
 
 func TestResumeHintHasTheNameOnlyIfItIsSafeInAShell(t *testing.T) {
 	for name, want := range map[string]string{
-		"app/billing-eu": "app/billing-eu", "a; reboot": "'a; reboot'", "$(reboot)": "'$(reboot)'", "a'; reboot": "NAME", "--help": "NAME",
+		"app/billing-eu": "app/billing-eu", "a; reboot": "'a; reboot'", "$(reboot)": "'$(reboot)'",
+		"a'; reboot": "REPLACE_WITH_NAME", "--help": "REPLACE_WITH_NAME",
 	} {
 		if got := stallCommand(&pb.SubscriptionInfo{Name: name}, &pb.Stall{Reason: rpc.StallSuspended}); got != "posthouse subscription resume "+want {
 			t.Errorf("%q: got %q", name, got)

@@ -24,6 +24,9 @@ func (m *fakeMeta) CallLeader(_ context.Context, _ uint32, req proto.Message) (p
 	policy := &pb.PolicyResponse{Policy: new(model.Policy).Encode()}
 	switch req := req.(type) {
 	case *pb.ListSubscriptionsRequest:
+		if req.Deleted {
+			return new(pb.ListSubscriptionsResponse), nil
+		}
 		return &pb.ListSubscriptionsResponse{Subscriptions: []*pb.SubscriptionInfo{{Id: 1, Name: "billing"}}}, nil
 	case *pb.DeleteSubscriptionRequest:
 		return nil, m.deleteError

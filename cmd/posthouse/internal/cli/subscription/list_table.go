@@ -21,14 +21,14 @@ func printList(env *command.Env, all []admin.Subscription, printTable func(w io.
 	return output.Print(env.Out, all, func(w io.Writer, all []admin.Subscription) { printTable(w, all, width) })
 }
 
-// listTable is the table of an ls command. It shortens names, owners and addresses to fit a width.
+// listTable is the table of an ls command. It shortens names, owners, addresses and reasons to fit a width.
 type listTable struct {
 	columns output.FittedTable
 	rows    [][]string
 }
 
 func newListTable(headings ...string) *listTable {
-	minWidths := map[string]int{"NAME": 12, "QUEUE": 12, "OWNER": 9, "ADDRESS": 10}
+	minWidths := map[string]int{"NAME": 9, "QUEUE": 9, "OWNER": 6, "ADDRESS": 8, "REASON": 10}
 	t := new(listTable)
 	for _, heading := range headings {
 		t.columns = append(t.columns, output.Column{Name: heading, MinWidth: minWidths[heading], Distinct: true})
