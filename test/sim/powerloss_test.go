@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint"
 )
 
@@ -306,7 +307,7 @@ func whileConflicting(t *testing.T, c *Cluster, l *Load, point string, rng *rand
 
 // One node loses power while another is partitioned. The third continues with whichever returns first.
 func TestGroupSurvivesAPowerLossDuringAPartition(t *testing.T) {
-	rounds(t, 3, func(t *testing.T, rng *rand.Rand) {
+	rounds(t, testenv.Size(1, 3), func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		for range 4 {

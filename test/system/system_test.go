@@ -20,7 +20,7 @@ import (
 )
 
 var (
-	seeds      = flag.Int("seeds", 1, "how many seeds to run")
+	seeds      = flag.Int("seeds", 0, "how many seeds to run (0 for one seed in the soak, and none otherwise)")
 	faults     = flag.Int("faults", 25, "how many faults to inject in each run")
 	everything = flag.Bool("everything", false, "use all features and kinds of fault, instead of a random subset")
 	keepGoing  = flag.Bool("keep-going", false, "run the remaining seeds after one has failed")
@@ -31,10 +31,13 @@ var (
 func init() { flag.TextVar(&logLevel, "log", logLevel, "the nodes' log level") }
 
 func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
+	if *seeds == 0 {
+		testenv.SoakOnly(t) // One seed takes a minute, which is too long for `go test ./...`. The gate's step "system" passes -seeds.
+	}
 	var hasFailed atomic.Bool
 	total := totals{exceptions: map[string]int{}}
 	t.Cleanup(func() { t.Log(&total) })
-	for seed := range testenv.Seeds(*seeds) {
+	for seed := range testenv.Seeds(max(*seeds, 1)) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			t.Parallel()
 			if hasFailed.Load() {
