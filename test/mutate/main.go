@@ -82,7 +82,16 @@ func (m mutant) check() (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return m.judge(m.run(""), m.run(overlay))
+	return m.judge(m.control(), m.run(overlay))
+}
+
+// controls maps a package and a test to a func() result that runs the test on the unchanged sources.
+var controls sync.Map
+
+// control returns the result of the mutant's test on the unchanged sources. Mutants that have the same test share one run.
+func (m mutant) control() result {
+	run, _ := controls.LoadOrStore(m.pkg+" "+m.test, sync.OnceValue(func() result { return m.run("") }))
+	return run.(func() result)()
 }
 
 // judge compares the two runs. It returns the matching output on one line, or the reason why the mutant was not detected.
@@ -104,8 +113,12 @@ func (m mutant) judge(control, mutated result) (string, error) {
 // run runs the mutant's test with the given overlay file, or on the unchanged sources if overlay is empty.
 func (m mutant) run(overlay string) result {
 	cmd := exec.Command("go", "test", "-tags=e2e", "-vet=off", "-json", "-count=1", "-timeout=5m", "-run=^"+m.test+"$", m.pkg)
-	if m.test == systemTest && overlay != "" {
-		cmd.Args = append(cmd.Args, "-timeout=20m", "-seeds=1000") // it stops at the first failure
+	if m.test == systemTest {
+		seeds := "-seeds=1000" // The test stops at the first seed that fails.
+		if overlay == "" {
+			seeds = "-seeds=1"
+		}
+		cmd.Args = append(cmd.Args, "-timeout=20m", seeds)
 	}
 	cmd.Dir = testenv.Root()
 	// GOFLAGS also reaches the server binary that an end-to-end test builds. The default seed and sizes apply even in

@@ -1128,6 +1128,18 @@ var mutants = []mutant{
 		assertion: `want accepted`,
 	},
 	{
+		name: "silent-dead-subscribers-get-grace", guarantee: "G08",
+		edits: []edit{{"router/internal/peering/peers.go", `if n.fellSilent.Load() {`, `if false {`}},
+		pkg:   "./router/internal/peering", test: "TestG08MessagesForASilentPeerAreAcceptedWithinThreeSeconds",
+		assertion: `want accepted`,
+	},
+	{
+		name: "system-dead-subscribers-release", guarantee: "G08",
+		edits: []edit{{"router/internal/forward/multicast/paths.go", `p.network.IsPresumedDead(node)`, `node == ""`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `refused without a valid reason`,
+	},
+	{
 		name: "checksum-ignores-the-place", guarantee: "G18",
 		edits: []edit{{"storage/smallfile.go", `crc32.Update(uint32(p), castagnoli, b)`, `crc32.Update(0, castagnoli, b)`}},
 		pkg:   "./storage", test: "TestG18MisplacedAndStaleSegmentsAreDetected",
