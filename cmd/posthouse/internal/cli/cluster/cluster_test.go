@@ -196,8 +196,11 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 		view := clusterOf(voter("a"), voter("b"), voter("c"))
 		view.Groups[0].FailuresTolerated = tolerated
 		view.Nodes[1].Disk = diskOfB
+		view.Nodes[1].Status = new(admin.Node)
 		return view
 	}
+	justStopped := threeVoters(0, "ok")
+	justStopped.Nodes[1].Status = nil
 	// Only the count of the other voters protects this cluster, because a member with a full disk is not a healthy voter.
 	fullAndAnotherDown := clusterOf(voter("a"), voter("b"), admin.Replica{Node: "c", Voter: true})
 	fullAndAnotherDown.Nodes[1].Disk = "full"
@@ -215,6 +218,7 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 		"it is not a member": {clusterOf(voter("a")), false},
 
 		"its disk is full, and another is down": {fullAndAnotherDown, false},
+		"it has just stopped, but seems live":   {justStopped, true},
 	} {
 		if err := checkNewDisk(tc.view, "b"); (err == nil) != tc.safe {
 			t.Errorf("%s: got %v, want safe: %t", name, err, tc.safe)

@@ -335,8 +335,11 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		}
 		// Counting the other voters is not enough, because they may have full disks, or may be unable to reach each other. So
 		// also refuse to empty a healthy voter if the group reports that it tolerates no failure.
+		// A member that has not responded already counts as a failure, although its replicas seem live for another second after
+		// it has stopped.
 		own, isLive := g.LiveReplica(name)
-		isHealthyVoter := isLive && replicaState(own) == "" && member.Disk != "full"
+		hasResponded := member.Status != nil
+		isHealthyVoter := hasResponded && isLive && replicaState(own) == "" && member.Disk != "full"
 		if isHealthyVoter && g.FailuresTolerated == 0 {
 			return fmt.Errorf("do not empty the data directory of %s: %s tolerates no failure at present\n%s", name, g.Name, problems)
 		}
