@@ -19,7 +19,12 @@ func TestG01RuleWaitsForALostShardOfTheHub(t *testing.T) {
 	const shards = 5
 	hub := cluster.Options{Nodes: 5, Shards: shards, Replicas: 3, Config: "policies: [{pattern: tele.#, namespace-depth: 2}]"}
 	p := startPair(t, "out", oneNode, hub)
-	groups := must(p.hub.via.API().Cluster(p.hub.ctx))(t).Groups
+	// A new cluster starts with every shard on every member, and then removes the surplus replicas.
+	var groups []admin.Group
+	p.hub.until("each shard has three voters", func() bool {
+		groups = must(p.hub.via.API().Cluster(p.hub.ctx))(t).Groups
+		return !slices.ContainsFunc(groups[1:], func(g admin.Group) bool { return len(g.Voters) != 3 })
+	})
 	victims := slices.DeleteFunc(slices.Clone(groups[1].Voters), func(name string) bool { return name == p.hub.via.Name })[:2]
 	addressWhere := func(match func(admin.Group) bool) string {
 		for i := range 1000 {
