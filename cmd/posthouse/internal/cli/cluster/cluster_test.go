@@ -196,11 +196,12 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 		view := clusterOf(voter("a"), voter("b"), voter("c"))
 		view.Groups[0].FailuresTolerated = tolerated
 		view.Nodes[1].Disk = diskOfB
-		view.Nodes[1].Status = new(admin.Node)
 		return view
 	}
 	justStopped := threeVoters(0, "ok")
 	justStopped.Nodes[1].Status = nil
+	downAndAnotherJustStopped := clusterOf(voter("a"), admin.Replica{Node: "b", Voter: true}, voter("c"))
+	downAndAnotherJustStopped.Nodes[2].Status = nil
 	// Only the count of the other voters protects this cluster, because a member with a full disk is not a healthy voter.
 	fullAndAnotherDown := clusterOf(voter("a"), voter("b"), admin.Replica{Node: "c", Voter: true})
 	fullAndAnotherDown.Nodes[1].Disk = "full"
@@ -219,6 +220,7 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 
 		"its disk is full, and another is down": {fullAndAnotherDown, false},
 		"it has just stopped, but seems live":   {justStopped, true},
+		"it is down, and another just stopped":  {downAndAnotherJustStopped, false},
 	} {
 		if err := checkNewDisk(tc.view, "b"); (err == nil) != tc.safe {
 			t.Errorf("%s: got %v, want safe: %t", name, err, tc.safe)

@@ -317,14 +317,19 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		return fmt.Errorf("%s is not a member; `posthouse cluster status` lists the members", name)
 	}
 	problems := strings.Join(admin.Sentences(view.Problems()), "\n")
+	isHealthy := func(r admin.Replica) bool {
+		// After a member has stopped, its replicas seem live for another second, so also require a response from the member.
+		// replicaState returns "" for a healthy voter.
+		m, _ := view.Member(r.Node)
+		return m.Status != nil && replicaState(r) == ""
+	}
 	for _, g := range view.Groups {
 		if !g.PlacedOn(name) && !slices.Contains(g.Voters, name) {
 			continue
 		}
-		// Count the healthy voters on other nodes. replicaState returns "" for a healthy voter.
 		others := 0
 		for _, r := range g.Replicas {
-			if r.Node != name && replicaState(r) == "" {
+			if r.Node != name && isHealthy(r) {
 				others++
 			}
 		}
@@ -335,11 +340,8 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		}
 		// Counting the other voters is not enough, because they may have full disks, or may be unable to reach each other. So
 		// also refuse to empty a healthy voter if the group reports that it tolerates no failure.
-		// A member that has not responded already counts as a failure, although its replicas seem live for another second after
-		// it has stopped.
 		own, isLive := g.LiveReplica(name)
-		hasResponded := member.Status != nil
-		isHealthyVoter := hasResponded && isLive && replicaState(own) == "" && member.Disk != "full"
+		isHealthyVoter := isLive && isHealthy(own) && member.Disk != "full"
 		if isHealthyVoter && g.FailuresTolerated == 0 {
 			return fmt.Errorf("do not empty the data directory of %s: %s tolerates no failure at present\n%s", name, g.Name, problems)
 		}

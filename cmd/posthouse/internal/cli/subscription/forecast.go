@@ -43,12 +43,11 @@ func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admi
 }
 
 func printIdle(w io.Writer, all []admin.Subscription, width int) {
-	t := newListTable("NAME", "OWNER", "IDLE FOR", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "LIMIT DROPS")
+	t := newListTable("NAME", "OWNER", "IDLE FOR", "EXPIRES AFTER", "BACKLOG", "PINNED", "LIMIT DROPS")
 	for i := range all {
 		s := &all[i]
 		t.row(s.Name, s.Owner, output.Ago(*s.IdleSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
-			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.Bytes))),
-			ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
+			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
 			human.Count(output.LimitDrops(s).Messages))
 	}
 	t.print(w, width)
