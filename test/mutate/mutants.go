@@ -270,7 +270,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "new-disk-counts-its-own-vote", guarantee: "G12",
-		edits: []edit{{"cmd/posthouse/internal/cli/cluster/members.go", `r.Node != name && replicaState`, `replicaState`}},
+		edits: []edit{{"cmd/posthouse/internal/cli/cluster/members.go", `r.Node != name && isHealthy`, `isHealthy`}},
 		pkg:   "./cmd/posthouse/internal/cli/cluster", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",
 		assertion: `another is down: got <nil>`,
 	},
