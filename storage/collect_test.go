@@ -383,6 +383,7 @@ func TestDamagedPayloadReseedsTheReplica(t *testing.T) {
 			fatal := storagetest.NewFatal()
 			cfg := storagetest.Config(t, q.fs, "data")
 			cfg.Fatal, cfg.CollectInterval = fatal.Func, time.Hour
+			cfg.SpaceInterval = time.Hour // Otherwise the periodic check for missing files could find the damage before the read does.
 			st := stateOf(t, open(t, cfg), 1)
 			file := q.segments()[1]
 			damage(q.fs, file)
