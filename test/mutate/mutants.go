@@ -764,6 +764,12 @@ var mutants = []mutant{
 		assertion: `delivery counts \[0 0\], want \[1 1\]`,
 	},
 	{
+		name: "lost-exclusive-link-stays-in-flight", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/leader/holders.go", `t.removeUnlinkedExclusive(s)`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06DeliveriesOfALostExclusiveLinkCountTowardTheLimit",
+		assertion: `3 messages, 3 in flight; want 2 and 0`,
+	},
+	{
 		name: "prefetch-counted-as-failure", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/leader/outcomes.go", `failed && o.Flags&rpc.FlagUncounted == 0`, `failed`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",

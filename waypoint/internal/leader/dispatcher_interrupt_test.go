@@ -2,6 +2,7 @@ package leader
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -81,4 +82,59 @@ func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
 		}
 		wantSeqs(t, c, "2x3!")
 	})
+}
+
+// When a router connects again without an exclusive link, that link's deliveries return to the backlog and count toward
+// max-messages. The deliveries stay in flight while the router is absent, and if the router reattaches the link.
+func TestG06DeliveriesOfALostExclusiveLinkCountTowardTheLimit(t *testing.T) {
+	for _, test := range []struct {
+		name               string
+		reconnect          func(ts *testShard, old *fakeClient, sub uint64, held []rpc.Deliver)
+		messages, inFlight uint64
+	}{
+		{"the router restarts", func(ts *testShard, old *fakeClient, _ uint64, _ []rpc.Deliver) {
+			ts.connect(old.name, old.incarnation+1).send(&pb.ReattachDone{})
+		}, 2, 0},
+		{"the link has ended at the router", func(ts *testShard, old *fakeClient, _ uint64, _ []rpc.Deliver) {
+			ts.reconnect(old).send(&pb.ReattachDone{})
+		}, 2, 0},
+		{"the router reattaches the link", func(ts *testShard, old *fakeClient, sub uint64, held []rpc.Deliver) {
+			ts.reconnect(old).send(&pb.Attach{Sub: sub, Gen: 1, Unacked: unackedOf(held...)}, &pb.ReattachDone{})
+		}, 3, 3},
+		{"the new session ends before the leader handles the attach", func(ts *testShard, old *fakeClient, sub uint64, held []rpc.Deliver) {
+			// The leader handles attaches only between commands, so keep a command in flight.
+			ts.raft.set(func(f *fakeRaft) { f.hold = true })
+			ts.connect("p", 1).publish("other", "delays the attach")
+			router := ts.reconnect(old)
+			router.send(&pb.Attach{Sub: sub, Gen: 1, Unacked: unackedOf(held...)}, &pb.ReattachDone{})
+			router.disconnect()
+			ts.raft.release()
+		}, 3, 3},
+		{"another router connects", func(ts *testShard, _ *fakeClient, _ uint64, _ []rpc.Deliver) {
+			ts.connect("other", 1).send(&pb.ReattachDone{})
+		}, 3, 3},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribe("news", model.Limits{MaxMessages: 2})
+				ts.subscribe("other", model.Limits{})
+				router := ts.connect("r", 1)
+				router.attach(attachment{sub: sub, gen: 1, credit: 3})
+				router.publish("news", "1", "2", "3")
+				held := wantCounts(t, router, "[0 0 0]")
+				router.disconnect()
+
+				test.reconnect(ts, router, sub, held)
+				ts.sleep(2 * time.Second) // a tick checks the backlogs that rely on an exemption
+				if s := ts.stats(sub); s.Messages != test.messages || s.InFlight != test.inFlight {
+					t.Fatalf("%d messages, %d in flight; want %d and %d", s.Messages, s.InFlight, test.messages, test.inFlight)
+				}
+
+				// The next link gets the remaining messages, with a delivery-count that was raised once.
+				next := ts.connect("next", 1)
+				next.attach(attachment{sub: sub, gen: 2, credit: 3})
+				wantCounts(t, next, fmt.Sprint(slices.Repeat([]int{1}, int(test.messages))))
+			})
+		})
+	}
 }

@@ -14,7 +14,7 @@ import (
 
 // holderTracker keeps the leader from giving a message to a second consumer while the first may still have it, even after a
 // failover. It covers shared cursors (queues and shared subscriptions), and tracks their holders: the routers that may have
-// unsettled deliveries.
+// unsettled deliveries. Exclusive cursors need less; see removeUnlinkedExclusive.
 //
 // The state machine records routers, not links, so that links can attach and detach without a command. A router is committed as a
 // holder before the router's first delivery, and only the router knows which link has which message. After a leader change or the
@@ -182,8 +182,30 @@ func (t *holderTracker) processReattached() {
 				t.tryReconcile(c, h)
 			}
 		}
+		// If the session has closed in the meantime, its attaches were discarded, and the router may still have those links.
+		if !s.Closed {
+			t.removeUnlinkedExclusive(s)
+		}
 	}
 	t.reattached = queue.Emptied(t.reattached)
+}
+
+// removeUnlinkedExclusive takes back the deliveries of the exclusive links that a router had in an earlier session, and has not
+// reattached in the session s. For example, the router has restarted, or has lost the permission for the subscription. Otherwise
+// the messages would stay in flight, and exempt from max-messages and from their TTL, until the subscription's next attach.
+//
+// Unlike the holder of a shared cursor, an absent router keeps its deliveries even after its lease has ended. No other consumer
+// is waiting for those messages, and the link may return from a long partition with their outcomes.
+func (t *holderTracker) removeUnlinkedExclusive(s *session) {
+	for _, c := range t.dispatcher.cursors {
+		if c.shared || c.links > 0 {
+			continue
+		}
+		if m := c.soleMember(); m != nil && m.Router == s.Router {
+			t.dispatcher.marks.interrupt(c, nil) // the consumer may have seen the messages (G4)
+			t.dispatcher.leave(c, m)
+		}
+	}
 }
 
 // tryReconcile marks h as reconciled once the router has reattached all links that it still has. A consumer of h that has no link

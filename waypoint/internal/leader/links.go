@@ -315,7 +315,7 @@ func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string
 
 // interruptRefused raises the delivery-count of the messages that a shared link held when its reattach was refused. The consumer
 // may have seen those messages, and its outcomes are now ignored, so the next delivery must be marked as a redelivery (G4). For
-// an exclusive cursor, the attach of the next link raises the counts; see collectDepartures.
+// an exclusive cursor, holderTracker.removeUnlinkedExclusive or the attach of the next link raises the counts.
 func (lm *linkManager) interruptRefused(l *link) {
 	cur, _ := lm.machine.Cursor(l.sub)
 	// The link may have been refused because its router has no permission for the subscription. Such a router must not be able to

@@ -37,7 +37,7 @@ type markWriter struct {
 	wake func(*cursor)
 
 	wanted      []*cursor // cursors that need a higher high-water mark
-	interrupted []*cursor // shared cursors that have lost a router
+	interrupted []*cursor // cursors that have lost a router or its link
 
 	proposedMarks []*cursor // the cursor for each element of the command's RaiseHighWaterMark list
 	proposedStops []*cursor // the cursors that stopUntilApplied has stopped for the command
@@ -165,7 +165,8 @@ func (w *markWriter) add(b *batch.Batch, c *cursor) {
 	w.proposedMarks = append(w.proposedMarks, c)
 }
 
-// interrupt schedules a shard.Interrupt for the deliveries of h, a dead holder of a shared cursor.
+// interrupt schedules a shard.Interrupt for the deliveries of h, a holder of a shared cursor that will send no outcomes for them.
+// For the deliveries of an exclusive cursor, pass nil.
 func (w *markWriter) interrupt(c *cursor, h *holder) {
 	through := c.maybeHeld(h)
 	// c is already in w.interrupted if interruptThrough is set. That happens when another of c's routers has died since the last

@@ -111,6 +111,8 @@ func (t FittedTable) rowLines(width int, widths []int, columns [][]string, row i
 func (c Column) fit(values []string, width int) []string {
 	cells := slices.Clone(values)
 	isTooWide := func(cell string) bool { return TextWidth(cell) > width }
+	// The start of a value is the easiest to recognize, so first keep only the start. The later attempts keep more and more of
+	// the end, which is where generated names usually differ.
 	for _, endWidth := range []int{0, width / 2, width * 3 / 4} {
 		if !slices.ContainsFunc(cells, isTooWide) {
 			break
