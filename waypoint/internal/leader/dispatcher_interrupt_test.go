@@ -110,15 +110,18 @@ func TestG06DeliveriesOfALostExclusiveLinkCountTowardTheLimit(t *testing.T) {
 			router.disconnect()
 			ts.raft.release()
 		}, 3, 3},
+		{"an earlier process of the router connects", func(ts *testShard, old *fakeClient, _ uint64, _ []rpc.Deliver) {
+			ts.connect(old.name, old.incarnation-1).send(&pb.ReattachDone{})
+		}, 3, 3},
 		{"another router connects", func(ts *testShard, _ *fakeClient, _ uint64, _ []rpc.Deliver) {
-			ts.connect("other", 1).send(&pb.ReattachDone{})
+			ts.connect("other", 2).send(&pb.ReattachDone{})
 		}, 3, 3},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
 				sub := ts.subscribe("news", model.Limits{MaxMessages: 2})
 				ts.subscribe("other", model.Limits{})
-				router := ts.connect("r", 1)
+				router := ts.connect("r", 2)
 				router.attach(attachment{sub: sub, gen: 1, credit: 3})
 				router.publish("news", "1", "2", "3")
 				held := wantCounts(t, router, "[0 0 0]")

@@ -14,7 +14,7 @@
 //	dispatcher.go   dispatcher: drives one dispatch.Cursor (a "core") per subscription; with cursor.go, cursor_changes.go,
 //	                backlog.go, readahead.go, marks.go, timers.go, status.go and stalls.go
 //	outcomes.go     outcomeQueue: committing the consumers' outcomes
-//	links.go        linkManager: attaching and detaching; with reconcile.go, and holders.go for shared cursors
+//	links.go        linkManager: attaching and detaching; with reconcile.go, and holders.go for absent routers
 //	deadletter*.go  deadLetters: max-deliveries, moving messages to a dead-letter address and back
 //	locks.go        settlements: the outcomes and locks of transactions
 //	cursor_port.go  cursorPort: the interface to all of the above for ingest and the limiter

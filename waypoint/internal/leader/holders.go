@@ -176,6 +176,9 @@ func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reatt
 
 func (t *holderTracker) processReattached() {
 	for _, s := range t.reattached {
+		if s.Reattached {
+			continue // the loops below can be long, so a faulty router must not be able to repeat them
+		}
 		s.Reattached = true
 		for c := range t.awaiting {
 			if h := c.holders[s.RouterID]; h != nil {
@@ -201,7 +204,8 @@ func (t *holderTracker) removeUnlinkedExclusive(s *session) {
 		if c.shared || c.links > 0 {
 			continue
 		}
-		if m := c.soleMember(); m != nil && m.Router == s.Router {
+		// A process that has been replaced can still connect, but knows nothing about the links of its successor.
+		if m := c.soleMember(); m != nil && m.Router == s.Router && m.Incarnation <= s.Incarnation {
 			t.dispatcher.marks.interrupt(c, nil) // the consumer may have seen the messages (G4)
 			t.dispatcher.leave(c, m)
 		}

@@ -392,7 +392,7 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 // collectDepartures adds the operations for the links and routers that lose their deliveries. In order, these are:
 //  1. links that are replaced by a newer link;
 //  2. links whose subscription is removed;
-//  3. dead routers;
+//  3. dead routers, and links that a router has not reattached;
 //  4. links that detach, and routers that stop being holders.
 //
 // In the first three cases the deliveries get no outcome, so they are interrupted, which means that their delivery-count is
@@ -552,7 +552,7 @@ func (lm *linkManager) joinApplied(l *link) {
 }
 
 // close ends a link without notifying the router. If the router may still hold the link's deliveries, the deliveries stay with
-// the member until the router reattaches, is found dead, or is replaced by a newer generation.
+// the member until the router connects again (with or without the link), is found dead, or is replaced by a newer generation.
 func (lm *linkManager) close(l *link) {
 	if l.state == linkClosed {
 		return

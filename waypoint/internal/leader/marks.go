@@ -26,9 +26,9 @@ import (
 // leader flags the unsettled messages up to 1537.
 //
 // An interruption (shard.Interrupt) raises the delivery-count of messages that got no outcome. When a link ends, the router
-// reports an outcome for each unsettled delivery, but a router that dies reports nothing. The leader then commits one command
-// that both records an interruption and removes the router from the cursor's holders (the routers that may have deliveries). The
-// cursor sends nothing until that command is applied. So a message that may have been seen is never redelivered with the same
+// reports an outcome for each unsettled delivery, but a router that dies reports nothing. The leader then commits the interruption
+// no later than the command that removes the router from the cursor's holders (the routers that may have deliveries). The cursor
+// sends nothing until the interruption is applied. So a message that may have been seen is never redelivered with the same
 // delivery-count, whichever node leads next. An interruption is not a failure and does not count toward max-deliveries.
 //
 // A leader change alone interrupts nothing, because a surviving router reports its deliveries to the new leader.

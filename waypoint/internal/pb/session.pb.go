@@ -1396,7 +1396,7 @@ func (x *AttachPrefix) GetParked() []uint64 {
 }
 
 // ReattachDone reports that the router has listed the unacknowledged deliveries of all its links in this session
-// (client to leader). Unlisted messages of shared subscriptions may now go to other consumers.
+// (client to leader). Unlisted messages return to their backlogs, and may now go to other consumers.
 type ReattachDone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
