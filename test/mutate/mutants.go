@@ -770,6 +770,12 @@ var mutants = []mutant{
 		assertion: `3 messages, 3 in flight; want 2 and 0`,
 	},
 	{
+		name: "gap-after-edge-failover-claims-to-be-exact", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/storeclient/open.go", `s.gaps.receivedBelow = math.MaxUint64`, `_ = math.MaxInt`}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG06GapAfterAnEdgeFailoverIsAnUpperBound",
+		assertion: `upper-bound is false, want true`,
+	},
+	{
 		name: "prefetch-counted-as-failure", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/leader/outcomes.go", `failed && o.Flags&rpc.FlagUncounted == 0`, `failed`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",

@@ -23,12 +23,15 @@ type GapReport struct {
 	Shard   uint32
 	// PendingNodes is the number of partitioned routers that have not yet reported how many publishes bypassed the subscription.
 	PendingNodes uint64
+	// MayCountReceived is set if the client may have received some of the dropped messages on its link, before its edge router
+	// failed over. The report is then an upper bound, whatever its causes.
+	MayCountReceived bool
 }
 
 // Annotation returns the value of the delivery's gap annotation.
 func (g *GapReport) Annotation() amqp.Map {
 	causes := amqp.Map{}
-	isUpperBound := false
+	isUpperBound := g.MayCountReceived
 	for cause, n := range g.Causes {
 		if n > 0 {
 			causes = append(causes, amqp.MapEntry{Key: model.Cause(cause).String(), Value: n})
