@@ -771,7 +771,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "gap-after-edge-failover-claims-to-be-exact", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/storeclient/open.go", `s.gaps.receivedBelow = math.MaxUint64`, `_ = math.MaxInt`}},
+		edits: []edit{{"waypoint/internal/storeclient/notify.go", `st.Gap.MayCountReceived = s.req.Reattach`, ``}},
 		pkg:   "./waypoint/internal/storeclient", test: "TestG06GapAfterAnEdgeFailoverIsAnUpperBound",
 		assertion: `upper-bound is false, want true`,
 	},

@@ -31,11 +31,11 @@ type GapReport struct {
 // Annotation returns the value of the delivery's gap annotation.
 func (g *GapReport) Annotation() amqp.Map {
 	causes := amqp.Map{}
-	isUpperBound := g.MayCountReceived
+	isUpperBound := false
 	for cause, n := range g.Causes {
 		if n > 0 {
 			causes = append(causes, amqp.MapEntry{Key: model.Cause(cause).String(), Value: n})
-			isUpperBound = isUpperBound || model.Cause(cause).IsUpperBound()
+			isUpperBound = isUpperBound || model.Cause(cause).IsUpperBound() || g.MayCountReceived
 		}
 	}
 	slices.SortFunc(causes, func(a, b amqp.MapEntry) int { return cmp.Compare(a.Key.(string), b.Key.(string)) })

@@ -3,7 +3,6 @@ package storeclient
 import (
 	"context"
 	"math"
-	"slices"
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
@@ -43,14 +42,6 @@ type linkGaps struct {
 	// carriedLoss is the partition loss that is already attached to a delivery that is in flight or was accepted, so that no
 	// other delivery needs to carry it.
 	carriedLoss rpc.PartitionLoss
-
-	// receivedBelow bounds the messages that the client may have received before its edge router failed over: their seqs are
-	// lower. The client keeps its link in a failover, but the store sees one link end and another begin. The deliveries of the
-	// old link return to the backlog, where a limit can drop them like any waiting message.
-	//
-	// receivedBelow is 0 unless the edge has reattached. It then starts at math.MaxUint64, and falls to the seq of the first
-	// message that has never been delivered before.
-	receivedBelow uint64
 }
 
 // carriedGap is the gap information that a delivery carries.
@@ -64,9 +55,6 @@ type carriedGap struct {
 // report returns the gap report for a delivery that the consumer is about to get, or nil if there is nothing new. sub is the
 // subscription's ID. gapAcknowledged is the number of the shard's drops that the subscriber has already acknowledged.
 func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapReport {
-	if !d.msg.Redelivered {
-		g.receivedBelow = min(g.receivedBelow, d.msg.Seq)
-	}
 	// Attach the partition loss only if it exceeds both what the subscriber has acknowledged and what an earlier delivery already
 	// carries.
 	carriesLoss := g.loss.Exceeds(g.ackedLoss.Max(g.carriedLoss))
@@ -86,7 +74,6 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 		// Leave out the drops that this link has reported before.
 		r.Gap = d.msg.Gap.Keep(g.reported.Unreported)
 		g.total = max(g.total, r.Total)
-		r.MayCountReceived = slices.ContainsFunc(r.Ranges, func(x model.GapRange) bool { return x.From < g.receivedBelow })
 	}
 	if r.Messages == 0 {
 		// The shard has no new drops. A report may still be sent for the partition loss, and must then include the total of the

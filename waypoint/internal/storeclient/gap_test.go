@@ -157,7 +157,7 @@ func TestG06LinkReportsEachGapOfUnknownSizeOnce(t *testing.T) {
 	report("the second loss after a release", 2, false)
 }
 
-// Before its edge failed over, the client has received the messages 1 to 4. A gap that may include those is not exact.
+// A limit can drop messages that the client had received before its edge failed over, so the gap is not exact.
 func TestG06GapAfterAnEdgeFailoverIsAnUpperBound(t *testing.T) {
 	for _, isReattach := range []bool{false, true} {
 		run(t, Config{}, func(t *testing.T, w *harness) {
@@ -167,29 +167,17 @@ func TestG06GapAfterAnEdgeFailoverIsAnUpperBound(t *testing.T) {
 			s, c := w.subscribe(req)
 			c.allow(s, 5, false)
 			c.take()
-			for i, step := range []struct {
-				dropped, delivered uint64
-				isRedelivered      bool
-			}{
-				{dropped: 1, delivered: 2, isRedelivered: true},
-				{dropped: 3, delivered: 5},
-				{dropped: 4, delivered: 6}, // a report can be late
-				{dropped: 7, delivered: 8},
-			} {
-				version := uint64(i + 1)
-				gap := &model.Gap{After: version - 1, Version: version, Total: version, Messages: 1}
-				gap.Causes[model.CauseExpired] = 1
-				gap.Ranges = []model.GapRange{{Version: version, From: step.dropped, Through: step.dropped, Messages: 1, Cause: model.CauseExpired}}
-				w.shard.mu.Lock()
-				leader.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: step.delivered, Redelivered: step.isRedelivered, Gap: gap})
-				leader.session.Flush()
-				w.shard.mu.Unlock()
-				want(t, c.take(), fmt.Sprint("deliver ", step.delivered))
+			gap := &model.Gap{Version: 1, Total: 1, Messages: 1}
+			gap.Causes[model.CauseExpired] = 1
+			gap.Ranges = []model.GapRange{{Version: 1, From: 1, Through: 1, Messages: 1, Cause: model.CauseExpired}}
+			w.shard.mu.Lock()
+			leader.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 2, Gap: gap})
+			leader.session.Flush()
+			w.shard.mu.Unlock()
+			want(t, c.take(), "deliver 2")
 
-				_, isUpperBound := c.got[i].Gap.Annotation().Get("upper-bound")
-				if mayBeReceived := isReattach && step.dropped <= 4; isUpperBound != mayBeReceived {
-					t.Errorf("reattach %t, message %d dropped: upper-bound is %t, want %t", isReattach, step.dropped, isUpperBound, mayBeReceived)
-				}
+			if _, isUpperBound := c.got[0].Gap.Annotation().Get("upper-bound"); isUpperBound != isReattach {
+				t.Errorf("upper-bound is %t, want %t", isUpperBound, isReattach)
 			}
 		})
 	}

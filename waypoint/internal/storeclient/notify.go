@@ -123,6 +123,10 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	if st.Gap != nil {
 		st.Gap.Address = cmp.Or(s.state.Address, s.info.Source.Address)
 		st.Gap.Shard = s.shard.id
+		// When an edge router fails over, its client keeps the link, but the store sees one link end and another begin. The old
+		// link's deliveries return to the backlog, where a limit can drop them like any waiting message. That can happen much
+		// later, for example to messages of a low priority, so every report of the new link is affected.
+		st.Gap.MayCountReceived = s.req.Reattach
 	}
 	if d.tail != nil {
 		st.Tail = d.tail

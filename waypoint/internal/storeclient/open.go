@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -61,9 +60,6 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 	s.usage.avgSize = initialAvgSize
 	s.deliveries.unacked = map[uint64]*delivery{}
 	s.gaps.reported = req.ReportedGaps
-	if req.Reattach {
-		s.gaps.receivedBelow = math.MaxUint64
-	}
 	s.ackTimeout.onTimer = s.checkAckTimeout
 	s.memory = c.memory.account(req.Memory)
 	deadline := time.Now().Add(c.cfg.OpenTimeout)
