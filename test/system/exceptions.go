@@ -99,6 +99,9 @@ const (
 	leaderClock exception = "a failover can make a delayed or expiring message a second early"
 	// Could hide a failure that is not counted. Both deliveries must be marked, and one of their nodes frozen or cut off.
 	raisedLocally exception = "a node that was frozen or cut off raises delivery-count on its own"
+	// Could hide a group that moves while its consumer still has a message. That message must have reached its TTL, and must have
+	// come through another node than the later message, just after that node was frozen or cut off.
+	expiredInTransit exception = "a node that was frozen or cut off can deliver a message that has since been taken back and dropped"
 	// Could hide an edge that repeats every gap. A delivery of the link must have been held for the ack-timeout.
 	repeatedGap exception = "an edge can repeat a gap report after an ack-timeout"
 	// Could hide a released message that is delivered. It needs a fault, or a rejection by a backlog.
@@ -495,7 +498,10 @@ func (f *facts) secondCopyException(first, d *delivery) exception {
 
 // overtakingException returns why d may arrive after a message that was stored later.
 func (f *facts) overtakingException(b *backlog, d, later *delivery) exception {
+	hadExpired := d.message.ttl > 0 && d.message.sent.began+d.message.ttl < later.at
 	switch {
+	case hadExpired && d.node != later.node && f.mayBeStale(d):
+		return expiredInTransit
 	case d.message.delay > 0 && f.calmTime(period{f.storing(d.message).ended, later.at}) < d.message.delay+transitTime:
 		return wasDelayed
 	case d.message.ttl > 0 && f.mayAffectQuorum(WrongClock, period{d.message.sent.began, d.at}):
@@ -544,19 +550,21 @@ func (f *facts) mayBeReplayed(b *backlog, m *message, before moment) bool {
 
 // countException returns why two deliveries that are both marked as redeliveries may have the same count, or a falling one.
 func (f *facts) countException(first, second *delivery) exception {
-	mayBeStale := func(d *delivery) bool {
-		return slices.ContainsFunc(f.disturbances(period{d.at, d.at}), func(fault *fault) bool {
-			// The test does not know which router serves the edge.
-			return (fault.node == d.node || d.node == Edge) && (fault.kind == Freeze || fault.kind == Partition)
-		})
-	}
 	// A release raises no count.
 	areCounted := first.deliveryCount > 0 && (second.deliveryCount > 0 || first.outcome == released)
 	areMarked := !first.firstAcquirer && !second.firstAcquirer && areCounted
-	if areMarked && (mayBeStale(first) || mayBeStale(second)) {
+	if areMarked && (f.mayBeStale(first) || f.mayBeStale(second)) {
 		return raisedLocally
 	}
 	return none
+}
+
+// mayBeStale reports whether a delivery may have waited in a node that was frozen or cut off.
+func (f *facts) mayBeStale(d *delivery) bool {
+	return slices.ContainsFunc(f.disturbances(period{d.at, d.at}), func(fault *fault) bool {
+		// The test does not know which router serves the edge.
+		return (fault.node == d.node || d.node == Edge) && (fault.kind == Freeze || fault.kind == Partition)
+	})
 }
 
 // retryException returns why the outcome of a delivery may not have counted when a later one arrives.
