@@ -75,7 +75,7 @@ const (
 	wasDelayed exception = "a delayed message holds back nothing"
 	// Could hide a backlog that goes on rejecting after it has drained. The statuses must allow that it was above the low mark.
 	backlogIsFull exception = "a full backlog with the overflow reject refuses messages"
-	// Could hide a limit that a new leader does not enforce. It needs a consumer that was attached during the outage.
+	// Could hide a limit that a new leader does not enforce. It needs a router that was a holder during the outage.
 	absentConsumer exception = "after a failover, what an absent consumer may have does not count"
 	// Could hide a reservation that is forgotten. It needs a streamed message, or a change of the backlog during a transaction.
 	wasAdmitted exception = "a streamed message or a prepared transaction that was admitted is stored"
@@ -339,7 +339,31 @@ func (f *facts) mayHaveAbsentConsumer(b *backlog, within period) bool {
 			isOutage = true
 		}
 	}
-	return isOutage && slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool { return link.extended(transitTime).overlaps(outage) })
+	return isOutage && slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool { return f.holderPeriod(link).overlaps(outage) })
+}
+
+// holderPeriod returns the period in which the shard may list the router of a link as a holder of deliveries. That period
+// normally ends with the link. But if a deletion or a revoked permission has ended the link of an exclusive subscription, no detach
+// was committed, so the router remains the holder until the subscription's next attach.
+func (f *facts) holderPeriod(link *consumerLink) period {
+	b := link.backlog
+	held := link.extended(transitTime)
+	interruptions := absences(f.changesOf[b], deletion, restore)
+	if b.flow != nil {
+		interruptions = append(interruptions, absences(f.permissionChanges(b.owner, b.flow), revoke, grant)...)
+	}
+	endedWithoutDetach := link.ready != never && slices.ContainsFunc(interruptions, link.overlaps)
+	if !b.isExclusive() || !endedWithoutDetach {
+		return held
+	}
+	nextAttach := never
+	for _, next := range f.linksOf[b] {
+		if next.began > link.began {
+			nextAttach = min(nextAttach, next.ready)
+		}
+	}
+	held.ended = max(held.ended, nextAttach)
+	return held
 }
 
 // admissionException returns why a backlog with the overflow reject may have grown beyond its limits.
