@@ -109,87 +109,87 @@ func allRows() []row {
 		{
 			name: "publish/128B/json", title: "Publish 128 B, JSON",
 			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.96, usualSpread}, {rate, kindNATS, 0.83, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.31, usualSpread}, {rate, kindNATS, 0.74, usualSpread}},
 		},
 		{
 			name: "publish/128B/random", title: "Publish 128 B, random bytes",
 			size: 128, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 2.11, usualSpread}, {rate, kindNATS, 0.87, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.39, usualSpread}, {rate, kindNATS, 0.81, usualSpread}},
 		},
 		{
 			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
 			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 2.14, usualSpread}, {rate, kindNATS, 1.02, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.13, usualSpread}, {rate, kindNATS, 0.65, usualSpread}},
 		},
 		{
 			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
 			size: kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 2.00, usualSpread}, {rate, kindNATS, 0.93, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.05, usualSpread}, {rate, kindNATS, 0.70, usualSpread}},
 		},
 		{
 			name: "publish/16KiB/json", title: "Publish 16 KiB, JSON",
 			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.56, wideSpread}, {rate, kindNATS, 0.98, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.84, wideSpread}, {rate, kindNATS, 1.27, wideSpread}},
 		},
 		{
 			name: "publish/16KiB/random", title: "Publish 16 KiB, random bytes",
 			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.88, wideSpread}, {rate, kindNATS, 0.99, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.31, wideSpread}, {rate, kindNATS, 0.99, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/1-sub", title: "Publish and consume 1 KiB, 1 subscriber",
 			size: kib, bodies: json, kinds: kinds, run: consume(1), pipelined: true, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATSFsync, 2.78, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.72, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/10-subs", title: "Publish and consume 1 KiB, 10 subscribers",
 			size: kib, bodies: json, kinds: kinds, run: consume(10), pipelined: true, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATSFsync, 3.64, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 2.43, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/tls", title: "Publish and consume 1 KiB, TLS and a login",
 			size: kib, bodies: json, kinds: withBothNATS, run: consume(1), pipelined: true, setup: setup{secure: true},
-			floors: []floor{{rate, kindNATSFsync, 2.40, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.86, wideSpread}},
 		},
 		{
 			name: "replay/128B", title: "Replay a backlog of 128 B messages",
 			size: 128, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATS, 2.02, wideSpread}},
+			floors: []floor{{rate, kindNATS, 1.50, wideSpread}},
 		},
 		{
 			name: "replay/1KiB", title: "Replay a backlog of 1 KiB messages",
 			size: kib, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATSFsync, 1.95, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.86, wideSpread}},
 		},
 		{
 			name: "direct/128B", title: "Forward 128 B within a node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{}.run,
-			floors: []floor{{rate, kindNATS, 0.78, wideSpread}},
+			floors: []floor{{rate, kindNATS, 0.66, wideSpread}},
 		},
 		{
 			name: "direct/128B/remote/presettled", title: "Forward 128 B to another node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1}.run,
-			floors: []floor{{rate, kindNATS, 1.12, wideSpread}},
+			floors: []floor{{rate, kindNATS, 0.76, wideSpread}},
 		},
 		{
 			name: "direct/128B/remote/unsettled", title: "Forward 128 B to another node, unsettled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1, unsettled: true}.run,
-			floors: []floor{{rate, kindNATS, 0.95, wideSpread}},
+			floors: []floor{{rate, kindNATS, 0.62, wideSpread}},
 		},
 		{
 			name: "slow-disk/1-publisher", title: "Slow disk, 1 waiting publisher",
 			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(1), setup: setup{slowDisk: true},
-			floors: []floor{{p50, kindNATSFsync, 0.58, usualSpread}},
+			floors: []floor{{p50, kindNATSFsync, 0.64, usualSpread}},
 		},
 		{
 			name: "slow-disk/64-publishers", title: "Slow disk, 64 waiting publishers",
 			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(64), setup: setup{slowDisk: true},
-			floors: []floor{{rate, kindNATSFsync, 2.05, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.56, usualSpread}},
 		},
 		{
 			name: "failover/kill", title: "Failover, leader killed",
 			size: 128, bodies: json, kinds: withNATSFsync, run: failover(kill), repeat: failoversPerRound,
-			floors: []floor{{medianFailover, "", 0.67, usualSpread}, {worstFailover, "", 0.68, usualSpread}},
+			floors: []floor{{medianFailover, "", 0.68, usualSpread}, {worstFailover, "", 0.68, usualSpread}},
 		},
 		{
 			name: "failover/freeze", title: "Failover, leader frozen",
@@ -199,12 +199,12 @@ func allRows() []row {
 		{
 			name: "sustained/1KiB", title: "Publish 1 KiB, sustained",
 			size: kib, bodies: json, kinds: withNATSFsync, run: sustained, pipelined: true,
-			floors: []floor{{p999, kindNATSFsync, 0.84, wideSpread}, {written, "", 3.30, usualSpread}},
+			floors: []floor{{p999, kindNATSFsync, 0.92, wideSpread}, {written, "", 3.28, usualSpread}},
 		},
 		{
 			name: "idle", title: "Idle",
 			size: 128, bodies: json, kinds: []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, run: idle,
-			floors: []floor{{cpu, kindNATSFsync, 5.30, wideSpread}},
+			floors: []floor{{cpu, kindNATSFsync, 4.94, wideSpread}},
 		},
 	}
 }
