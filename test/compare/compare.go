@@ -46,8 +46,8 @@ func (r row) runs(o *options) int { return o.rounds * max(1, r.repeat) }
 
 // floor is the worst result of Posthouse in one metric that does not yet count as a regression.
 //
-// Each floor is the published result (see "Published ratios and profiles" in test/README.md), made worse by the spread between
-// runs that the performance page reports. That spread is 15% for most results. It is a third for those that have varied more:
+// Each floor is the published result (see "Published ratios and profiles" in test/README.md), made worse by the usual spread
+// between runs. That spread is 15% for most results. It is a third for those that have varied more:
 // the rates with 16 KiB messages or with subscribers, the p99.9 latency, and the idle CPU time. If lower is better for the
 // metric, the spread is added instead of subtracted.
 type floor struct {
