@@ -21,6 +21,10 @@ import (
 // drainWait is the longest wait for clients to disconnect from a member that is about to be removed.
 const drainWait = time.Minute
 
+// readinessWait is the longest wait for the whole cluster to become ready after a member has arrived. It equals the time that the
+// cluster allows a new member for connecting to the other members.
+const readinessWait = 15 * time.Second
+
 // changeRun is one run of a command that changes the member list. It checks the change with a dry run, asks for
 // confirmation, commits the change and watches the cluster until the change has finished.
 type changeRun struct {
@@ -205,8 +209,30 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 		return view, errors.New("interrupted; " + continues)
 	case errors.Is(err, errUnfinished):
 		return view, fmt.Errorf("%w\n%s", err, continues)
+	case err == nil && len(r.change.arriving()) > 0:
+		return r.awaitReadiness(ctx, view), nil
 	}
 	return view, err
+}
+
+// awaitReadiness takes the view in which a change has finished, and returns a later view in which no member is still getting ready.
+// A new voter counts toward the tolerated failures only when the members have reported their connections to it, so without this
+// wait, a cluster that has just grown to three members could report that it tolerates no failure.
+//
+// The wait is limited, and returns the given view if it fails, because a member may be unready for a reason that is unrelated to
+// the change.
+func (r *changeRun) awaitReadiness(ctx context.Context, finished admin.Cluster) admin.Cluster {
+	if len(pendingReadiness(finished)) == 0 {
+		return finished
+	}
+	limit := min(cmp.Or(r.wait, readinessWait), readinessWait)
+	view, err := r.watcher.watch(ctx, limit, finished.Version, func(view admin.Cluster) ([]string, error) {
+		return pendingReadiness(view), nil
+	})
+	if err != nil {
+		return finished
+	}
+	return view
 }
 
 // replaceDisk guides the operator through `replace NAME`, which gives a member an empty data directory. The member list does not

@@ -1,8 +1,11 @@
 package cluster
 
 import (
+	"encoding/json"
+	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
@@ -140,6 +143,35 @@ func TestChangeShowsProgressUntilFinished(t *testing.T) {
 		code, _, stderr := posthouse.Run("cluster", "add", "d=host", "--wait", "1ms", "--api", url)
 		if code != exit.Failed || !strings.Contains(stderr, want) || !strings.Contains(stderr, "the cluster continues") {
 			t.Errorf("want %q, got exit %d: %s", want, code, stderr)
+		}
+	}
+}
+
+func TestAddWaitsBrieflyUntilTheMembersHaveConnected(t *testing.T) {
+	connected := clusterOf(voter("a"), voter("b"), voter("c"))
+	connected.FailuresTolerated = 1
+	connecting := clusterOf(voter("a"), voter("b"), voter("c"))
+	connecting.AddConditions(admin.NotReady.Newf("node b has not connected to the router port of node c yet"))
+	for wait, want := range map[string]string{
+		"1m":  "added b, c; the cluster can tolerate 1 more failure",
+		"1ns": "added b, c; the cluster can tolerate 0 more failures", // The change has finished, so the command succeeds.
+	} {
+		// The command fetches one view before the change, and finds in the second view that the change has finished.
+		const viewsUntilConnected = 3
+		var views atomic.Int32
+		url := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+			switch {
+			case r.Method == http.MethodPost:
+				json.NewEncoder(w).Encode(admin.MemberChange{Version: 1})
+			case views.Add(1) <= viewsUntilConnected:
+				json.NewEncoder(w).Encode(connecting)
+			default:
+				json.NewEncoder(w).Encode(connected)
+			}
+		})
+		code, out, stderr := posthouse.Run("cluster", "add", "b=host-b", "c=host-c", "--wait", wait, "--api", url)
+		if code != 0 || !strings.Contains(out, want) {
+			t.Errorf("--wait %s: want %q, got exit %d: %s%s", wait, want, code, out, stderr)
 		}
 	}
 }

@@ -101,6 +101,16 @@ func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 	return lines
 }
 
+// pendingReadiness returns a line for each condition that normally ends by itself, such as a member that is still connecting.
+func pendingReadiness(view admin.Cluster) (lines []string) {
+	for _, c := range view.Conditions {
+		if c.Kind == admin.NotReady {
+			lines = append(lines, c.Message)
+		}
+	}
+	return lines
+}
+
 // copyText describes how far a live replica has caught up, or returns "" for a healthy voter.
 func copyText(r admin.Replica) string {
 	switch {
