@@ -21,8 +21,8 @@ import (
 // drainWait is the longest wait for clients to disconnect from a member that is about to be removed.
 const drainWait = time.Minute
 
-// readinessWait is the longest wait for the whole cluster to become ready after a member has arrived. It equals the time that the
-// cluster allows a new member for connecting to the other members.
+// readinessWait is the longest wait for the whole cluster to become ready after a member has arrived. It equals connectTime in
+// waypoint/broken_links.go, which is how long a new member may take to connect to the other members.
 const readinessWait = 15 * time.Second
 
 // changeRun is one run of a command that changes the member list. It checks the change with a dry run, asks for
@@ -215,24 +215,22 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 	return view, err
 }
 
-// awaitReadiness takes the view in which a change has finished, and returns a later view in which no member is still getting ready.
-// A new voter counts toward the tolerated failures only when the members have reported their connections to it, so without this
-// wait, a cluster that has just grown to three members could report that it tolerates no failure.
-//
-// The wait is limited, and returns the given view if it fails, because a member may be unready for a reason that is unrelated to
-// the change.
+// awaitReadiness waits until no member is still getting ready, and returns the latest view. finished is the view in which the
+// change has finished. A new voter counts toward the tolerated failures only after the members have reported their connections to
+// that voter. Without this wait, a cluster that has just grown to three members could report that it tolerates no failure.
 func (r *changeRun) awaitReadiness(ctx context.Context, finished admin.Cluster) admin.Cluster {
 	if len(pendingReadiness(finished)) == 0 {
 		return finished
 	}
+	latest := finished
 	limit := min(cmp.Or(r.wait, readinessWait), readinessWait)
-	view, err := r.watcher.watch(ctx, limit, finished.Version, func(view admin.Cluster) ([]string, error) {
+	// Ignore a timeout or any other error, because the change has finished. A member can stay unready for an unrelated reason,
+	// such as a full disk.
+	_, _ = r.watcher.watch(ctx, limit, finished.Version, func(view admin.Cluster) ([]string, error) {
+		latest = view
 		return pendingReadiness(view), nil
 	})
-	if err != nil {
-		return finished
-	}
-	return view
+	return latest
 }
 
 // replaceDisk guides the operator through `replace NAME`, which gives a member an empty data directory. The member list does not

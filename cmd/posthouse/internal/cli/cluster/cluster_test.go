@@ -152,26 +152,27 @@ func TestAddWaitsBrieflyUntilTheMembersHaveConnected(t *testing.T) {
 	connected.FailuresTolerated = 1
 	connecting := clusterOf(voter("a"), voter("b"), voter("c"))
 	connecting.AddConditions(admin.NotReady.Newf("node b has not connected to the router port of node c yet"))
-	for wait, want := range map[string]string{
-		"1m":  "added b, c; the cluster can tolerate 1 more failure",
-		"1ns": "added b, c; the cluster can tolerate 0 more failures", // The change has finished, so the command succeeds.
+	unrelated := connected
+	unrelated.AddConditions(admin.NotReady.Newf("node d is being removed"))
+	for _, tc := range []struct {
+		wait  string
+		views []admin.Cluster // before the change, when it has finished, and at each later poll
+	}{
+		{"1m", []admin.Cluster{connecting, connecting, connecting, connected}},
+		{"1ns", []admin.Cluster{connecting, connecting, unrelated}}, // The wait times out, but the command reports the latest view.
 	} {
-		// The command fetches one view before the change, and finds in the second view that the change has finished.
-		const viewsUntilConnected = 3
-		var views atomic.Int32
+		var polls atomic.Int32
 		url := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
-			switch {
-			case r.Method == http.MethodPost:
+			if r.Method == http.MethodPost {
 				json.NewEncoder(w).Encode(admin.MemberChange{Version: 1})
-			case views.Add(1) <= viewsUntilConnected:
-				json.NewEncoder(w).Encode(connecting)
-			default:
-				json.NewEncoder(w).Encode(connected)
+				return
 			}
+			json.NewEncoder(w).Encode(tc.views[min(int(polls.Add(1)), len(tc.views))-1])
 		})
-		code, out, stderr := posthouse.Run("cluster", "add", "b=host-b", "c=host-c", "--wait", wait, "--api", url)
+		const want = "added b, c; the cluster can tolerate 1 more failure"
+		code, out, stderr := posthouse.Run("cluster", "add", "b=host-b", "c=host-c", "--wait", tc.wait, "--api", url)
 		if code != 0 || !strings.Contains(out, want) {
-			t.Errorf("--wait %s: want %q, got exit %d: %s%s", wait, want, code, out, stderr)
+			t.Errorf("--wait %s: want %q, got exit %d: %s%s", tc.wait, want, code, out, stderr)
 		}
 	}
 }

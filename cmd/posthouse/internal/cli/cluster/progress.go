@@ -101,7 +101,7 @@ func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 	return lines
 }
 
-// pendingReadiness returns a line for each condition that normally ends by itself, such as a member that is still connecting.
+// pendingReadiness returns a line for each condition of the kind NotReady, such as a member that is still connecting.
 func pendingReadiness(view admin.Cluster) (lines []string) {
 	for _, c := range view.Conditions {
 		if c.Kind == admin.NotReady {
