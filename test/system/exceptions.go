@@ -320,50 +320,43 @@ func (f *facts) excessException(i interval) exception {
 func (f *facts) mayHaveAbsentConsumer(b *backlog, within period) bool {
 	// A new leader's grace time can end in the next outage, which begins another.
 	outage := within
-	isOutage := false
+	isOutage, mayHaveNewLeader := false, false
 	wasRevoked := b.flow != nil && slices.ContainsFunc(absences(f.permissionChanges(b.owner, b.flow), revoke, grant), func(p period) bool {
 		return p.extended(reattachGrace).overlaps(within)
 	})
 	for _, fault := range slices.Backward(f.faults) {
-		isFailover := fault.mayMoveLeaders() || fault.node == Router || fault.node == Edge
+		movesLeaders := fault.mayMoveLeaders()
 		aftermath := settleTime + reattachGrace
 		if slices.Contains(b.changes, deletion) || wasRevoked {
 			// A deletion or a revoked permission ends a link without a detach, so its router counts as a holder until the next
 			// attach. A new leader then waits for that router even after a planned move: away from a short disk, or back to the
 			// preferred member.
-			isFailover = isFailover || (fault.kind == ShortDisk && fault.isAtMember())
+			movesLeaders = movesLeaders || (fault.kind == ShortDisk && fault.isAtMember())
 			aftermath += leaderReturnTime
 		}
+		isFailover := movesLeaders || fault.node == Router || fault.node == Edge
 		if isFailover && fault.extended(aftermath).overlaps(outage) {
 			outage.began = min(outage.began, fault.began)
 			isOutage = true
+			mayHaveNewLeader = mayHaveNewLeader || movesLeaders
 		}
 	}
-	return isOutage && slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool { return f.holderPeriod(link).overlaps(outage) })
+	return isOutage && slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool {
+		return link.extended(transitTime).overlaps(outage) || (mayHaveNewLeader && f.remainsHolderAfterDeletion(link, outage))
+	})
 }
 
-// holderPeriod returns the period in which the shard may list the router of a link as a holder of deliveries. That period
-// normally ends with the link. But if a deletion or a revoked permission has ended the link of an exclusive subscription, no detach
-// was committed, so the router remains the holder until the subscription's next attach.
-func (f *facts) holderPeriod(link *consumerLink) period {
+// remainsHolderAfterDeletion reports whether a deletion may have ended the link of an exclusive subscription before or within a
+// period, and no later link had attached when that period began. The shard then still lists the link's router as the holder.
+func (f *facts) remainsHolderAfterDeletion(link *consumerLink, within period) bool {
 	b := link.backlog
-	held := link.extended(transitTime)
-	interruptions := absences(f.changesOf[b], deletion, restore)
-	if b.flow != nil {
-		interruptions = append(interruptions, absences(f.permissionChanges(b.owner, b.flow), revoke, grant)...)
-	}
-	endedWithoutDetach := link.ready != never && slices.ContainsFunc(interruptions, link.overlaps)
-	if !b.isExclusive() || !endedWithoutDetach {
-		return held
-	}
-	nextAttach := never
-	for _, next := range f.linksOf[b] {
-		if next.began > link.began {
-			nextAttach = min(nextAttach, next.ready)
-		}
-	}
-	held.ended = max(held.ended, nextAttach)
-	return held
+	wasDeleted := slices.ContainsFunc(f.changesOf[b], func(c *change) bool {
+		return c.kind == deletion && c.mayHaveTakenEffect() && c.began <= within.ended && link.extended(transitTime).overlaps(c.period)
+	})
+	hasSuccessor := slices.ContainsFunc(f.linksOf[b], func(next *consumerLink) bool {
+		return next.began > link.began && next.ready < within.began
+	})
+	return b.isExclusive() && link.ready != never && wasDeleted && !hasSuccessor
 }
 
 // admissionException returns why a backlog with the overflow reject may have grown beyond its limits.
