@@ -90,10 +90,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		return err
 	}
 	effect := changeEffect{change: r.change, before: view, after: result.MemberChange}
-	result.Warnings = effect.warnings()
-	for _, warning := range result.Warnings {
-		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", warning)
-	}
+	r.warn(&result, effect.warnings()...)
 	r.change.hasMoves = len(effect.moves()) > 0
 	p := command.Preview{
 		Print: func() error {
@@ -125,7 +122,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	if view, err = r.await(ctx, result.MemberChange); err != nil {
 		return err
 	}
-	result.Finished = true
+	r.finish(&result, view)
 	if r.change.placesShards() && len(view.Moves) > 0 {
 		result.NextSteps = append(result.NextSteps, "Other moves are still blocked; `posthouse cluster status` gives the reasons.")
 	}
@@ -246,22 +243,38 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
 	}
 	if m, _ := view.Member(name); m.Status != nil && m.Status.ConfigMismatch != "" {
-		result.Warnings = []string{fmt.Sprintf("%s was started with another member list; do not skip step 1", name)}
-		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", result.Warnings[0])
+		r.warn(&result, fmt.Sprintf("%s was started with another member list; do not skip step 1", name))
 	}
 	fmt.Fprint(r.cmd.ErrOrStderr(), newDiskSteps(name, result.Nodes))
-	if !r.confirm.DryRun && !r.noWait {
-		var err error
-		if view, err = r.await(ctx, result.MemberChange); err != nil {
-			return err
-		}
-		result.Finished = true
-	}
-	result.ToleratedAfter = view.FailuresTolerated
-	if !result.Finished {
+	if r.confirm.DryRun || r.noWait {
+		result.ToleratedAfter = view.FailuresTolerated
 		return r.print(result, "after step 3, run `posthouse cluster replace "+name+"` to wait for the copy")
 	}
+	view, err := r.await(ctx, result.MemberChange)
+	if err != nil {
+		return err
+	}
+	r.finish(&result, view)
 	return r.print(result, name+" is a healthy voter with all its data; "+toleranceText(view))
+}
+
+// finish records in result that the change has finished. view is the cluster's latest status, whose number of tolerated failures
+// replaces the prediction in result. If a member has arrived, finish also warns of each problem that the cluster still has, such
+// as a blocked port between two new members. Those problems explain why the number is lower than the operator expects.
+func (r *changeRun) finish(result *changeResult, view admin.Cluster) {
+	result.Finished = true
+	result.ToleratedAfter = view.FailuresTolerated
+	if len(r.change.arriving()) > 0 {
+		r.warn(result, admin.Sentences(view.Problems())...)
+	}
+}
+
+// warn prints the warnings to standard error, and adds them to result for the JSON output.
+func (r *changeRun) warn(result *changeResult, warnings ...string) {
+	result.Warnings = append(result.Warnings, warnings...)
+	for _, warning := range warnings {
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", warning)
+	}
 }
 
 func (r *changeRun) print(result changeResult, summary string) error {

@@ -177,6 +177,30 @@ func TestAddWaitsBrieflyUntilTheMembersHaveConnected(t *testing.T) {
 	}
 }
 
+func TestAddReportsTheProblemsThatRemain(t *testing.T) {
+	const problem = "node b has not connected to the router port of node c yet"
+	view := clusterOf(voter("a"), voter("b"), voter("c"))
+	view.AddConditions(admin.NotReady.Newf(problem))
+	url := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost {
+			json.NewEncoder(w).Encode(admin.MemberChange{Version: 1, Nodes: []admin.Peer{{Name: "a"}, {Name: "b"}, {Name: "c"}}, ToleratedAfter: 1})
+			return
+		}
+		json.NewEncoder(w).Encode(view)
+	})
+	code, out, stderr := posthouse.Run("cluster", "add", "b=host-b", "c=host-c", "--wait", "1ns", "--output", "json", "--api", url)
+	var result changeResult
+	if err := json.Unmarshal([]byte(out), &result); code != 0 || err != nil {
+		t.Fatalf("exit %d, %v: %s%s", code, err, out, stderr)
+	}
+	if result.ToleratedAfter != 0 {
+		t.Errorf("failuresToleratedAfter is the prediction %d, want the cluster's current value 0", result.ToleratedAfter)
+	}
+	if len(result.Warnings) != 1 || !strings.Contains(result.Warnings[0], problem) || !strings.Contains(stderr, "warning: "+result.Warnings[0]) {
+		t.Errorf("want a warning with %q in both outputs, got %s%s", problem, out, stderr)
+	}
+}
+
 func TestRemovalNeedsConfirmationAndAnotherMember(t *testing.T) {
 	for args, want := range map[string]string{
 		"remove c":           "pass --yes",
