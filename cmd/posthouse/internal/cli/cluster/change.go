@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -38,7 +39,8 @@ type changeRun struct {
 	watcher *clusterWatcher
 }
 
-// changeResult is the JSON output of a changeRun.
+// changeResult is the JSON output of a changeRun. If Finished is true, ToleratedAfter is the number of failures that the cluster
+// tolerated when the change had finished. Otherwise, it is a prediction.
 type changeResult struct {
 	admin.MemberChange
 	DryRun    bool     `json:"dryRun"`
@@ -260,7 +262,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 
 // finish records in result that the change has finished. view is the cluster's latest status, whose number of tolerated failures
 // replaces the prediction in result. If a member has arrived, finish also warns of each problem that the cluster still has, such
-// as a blocked port between two new members. Those problems explain why the number is lower than the operator expects.
+// as a blocked port between two new members. Such a problem can explain an unexpectedly low number.
 func (r *changeRun) finish(result *changeResult, view admin.Cluster) {
 	result.Finished = true
 	result.ToleratedAfter = view.FailuresTolerated
@@ -273,7 +275,7 @@ func (r *changeRun) finish(result *changeResult, view admin.Cluster) {
 func (r *changeRun) warn(result *changeResult, warnings ...string) {
 	result.Warnings = append(result.Warnings, warnings...)
 	for _, warning := range warnings {
-		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", warning)
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", human.EscapeLines(warning))
 	}
 }
 
