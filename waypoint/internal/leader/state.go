@@ -79,7 +79,7 @@ func newLeaderState(e *env) *leaderState {
 	s.wireDrops(cursors)
 	s.wireRequests()
 
-	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "feeds", len(e.machine.Feeds()))
+	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index())
 	e.metrics.SetLeading(true)
 	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
 	return s

@@ -94,6 +94,13 @@ func (m *Machine) Feeds() []Feed {
 	return list
 }
 
+// FeedIDs returns the IDs of all feeds, in no particular order. It is much cheaper than Feeds. The caller owns the slice.
+func (m *Machine) FeedIDs() []uint64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return slices.Collect(maps.Keys(m.feedsByID))
+}
+
 // readChunkSize is the number of feeds or cursors that a listing visits before releasing the lock, which bounds how long Apply
 // waits.
 const readChunkSize = 256

@@ -83,11 +83,14 @@ type trimState struct {
 	history   uint64    // If the sweep stops where a history begins, this is the ID of that history's feed. Otherwise it is 0.
 }
 
-// NewTrimmer returns a trimmer that watches all feeds, because the previous leader may have left unneeded messages.
+// NewTrimmer returns a trimmer that watches all feeds that store messages, because the previous leader may have left unneeded
+// messages. Empty feeds are omitted because every tick visits each watched feed, and a shard may have tens of thousands of them.
 func NewTrimmer(cfg TrimConfig) *Trimmer {
 	t := &Trimmer{cfg: cfg, watched: map[uint64]*trimState{}}
-	for _, feed := range cfg.Machine.Feeds() {
-		t.Watch(feed.ID)
+	for _, id := range cfg.Machine.FeedIDs() {
+		if feed, _ := cfg.Machine.Feed(id); feed.Stored.Messages > 0 {
+			t.Watch(id)
+		}
 	}
 	return t
 }

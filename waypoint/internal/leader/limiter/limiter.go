@@ -162,9 +162,7 @@ type Near struct{ DropOldest, Suspend, Reject []shard.Cursor }
 // limits.
 func New(cfg Config) *Limiter {
 	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}, mayResume: map[uint64]struct{}{}, exempted: map[uint64]struct{}{}}
-	for _, feed := range cfg.Machine.Feeds() {
-		r.recheck = append(r.recheck, feed.ID)
-	}
+	r.recheck = cfg.Machine.FeedIDs()
 	for _, sub := range cfg.Machine.Suspended() {
 		if feed, ok := cfg.Machine.FeedOf(sub); ok {
 			r.suspended[sub] = feed
