@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -24,11 +25,14 @@ const (
 	serversPerHost = 13
 	fleetPassword  = "the fleet's password"
 	fleetMemory    = "memory: 4GiB\n" // all other bounds have their defaults
+
+	// failoverTime is how long G8 allows service to pause after a node has died.
+	failoverTime = 3 * time.Second
 )
 
 // hosts starts the RPC servers of an OpenStack cloud, each with a TLS connection and the driver's seven links. It then kills
 // them all and one node, and starts them again while their old fanout subscriptions remain. It fails if a server is refused,
-// or if a node has used more than o.bound MiB.
+// except for lack of a quorum within failoverTime of the kill, or if a node has used more than o.bound MiB.
 func hosts(t testing.TB, o options) error {
 	c, trust, err := startCloud(t)
 	if err != nil {
@@ -36,11 +40,20 @@ func hosts(t testing.TB, o options) error {
 	}
 	servers := make([]*subscriber, o.hosts*serversPerHost)
 	defer abortAll(servers)
+	var failoverEnd time.Time
 	startAll := func(what string, nodes []*cluster.Node) error {
 		start, cpu := time.Now(), cpuTime(nodes)
 		err := concurrently(len(servers), func(i int) (err error) {
-			servers[i], err = startServer(nodes[i%len(nodes)], trust, i/serversPerHost, i%serversPerHost)
-			return err
+			for {
+				servers[i], err = startServer(nodes[i%len(nodes)], trust, i/serversPerHost, i%serversPerHost)
+				// A node's lease can expire while meta elects a new leader. The node then refuses the link to $quorum, and the
+				// driver tries again.
+				isFailingOver := lacksQuorum(err) && time.Now().Before(failoverEnd)
+				if !isFailingOver {
+					return err
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
 		})
 		if err != nil {
 			return fmt.Errorf("%s: %w", what, err)
@@ -54,8 +67,15 @@ func hosts(t testing.TB, o options) error {
 	const metaGroup = 0
 	down := c.Leader(metaGroup, time.Minute)
 	down.Kill()
+	failoverEnd = time.Now().Add(failoverTime)
 	abortAll(servers)
 	return startAll("restart with one node down", c.Others(down))
+}
+
+// lacksQuorum reports whether err is a node's refusal of a link to $quorum because the node cannot reach a quorum.
+func lacksQuorum(err error) bool {
+	refusal, ok := errors.AsType[*amqp.Error](err)
+	return ok && refusal.Info["reason"] == "no-quorum"
 }
 
 // startCloud starts three nodes with TLS, the users nova and neutron, and the policy for OpenStack.
