@@ -19,7 +19,7 @@ check: ## the CI gate
 # The gate installs packages and creates network namespaces and containers, so it needs root in a privileged container. It works on
 # a copy of the checkout, so that root leaves no files in yours. A volume keeps Go's caches between runs.
 # DOCKER_FLAGS passes further flags to `docker run`, for example the settings of a proxy.
-GATE_IMAGE ?= golang:1.26-bookworm
+GATE_IMAGE ?= golang:1.27-bookworm
 check-container: ## the CI gate in a Debian 12 container; needs only Docker; STEPS="lint unit" selects steps
 	@test -d .git || { echo 'run this in a clone: the container cannot reach the repository of a worktree' >&2; exit 2; }
 	docker run --rm --init --privileged --shm-size 8g --volume /var/lib/docker --volume "$(CURDIR):/checkout:ro" \

@@ -2,9 +2,8 @@ package raft
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestQuorumRange(t *testing.T) {
@@ -34,7 +33,7 @@ func TestQuorumRange(t *testing.T) {
 // A replica that ran on while the quorum was down must not bring that time back into the group, which has recorded it
 // as a jump.
 func TestElapsedClockIgnoresOtherPositions(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var isolated, restarted elapsedClock
 		isolated.applied(position{1, 1, 1000})
 		time.Sleep(time.Hour)

@@ -63,7 +63,7 @@ func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReq
 	case req.LastLogIndex <= g.snapshots.Last().Index:
 		// This replica already has that snapshot or a newer snapshot. Installing the snapshot would move Raft's indexes and
 		// configuration backwards, so only report success.
-		rpc.Respond(&hraft.InstallSnapshotResponse{RPCHeader: hraft.RPCHeader{ProtocolVersion: 3}, Term: term, Success: true}, nil)
+		rpc.Respond(&hraft.InstallSnapshotResponse{ProtocolVersion: 3, Term: term, Success: true}, nil)
 		return false
 	case !g.receiver.CanInstall(req.LastLogIndex):
 		rpc.Respond(nil, snapshot.ErrNotStaged)

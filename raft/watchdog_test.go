@@ -2,14 +2,14 @@ package raft
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestOperationWithoutProgressIsStalledAndThenHung(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var idle, busy raftstore.Operation
 		ops := []*raftstore.Operation{&idle, &busy}
 		want := func(j health) {

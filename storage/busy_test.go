@@ -4,12 +4,11 @@ import (
 	"bytes"
 	"encoding/binary"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestOnlyABusySeriesGetsTablesOfItsOwn(t *testing.T) { testenv.Synctest(t, testBusySeries) }
+func TestOnlyABusySeriesGetsTablesOfItsOwn(t *testing.T) { synctest.Test(t, testBusySeries) }
 
 func testBusySeries(t *testing.T) {
 	const group = 1

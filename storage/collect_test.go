@@ -9,6 +9,7 @@ import (
 	"path"
 	"reflect"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
@@ -144,7 +145,7 @@ func (q *queues) copyAll(from, to byte) {
 
 // One read covers the payloads between those that are asked for, but the caller must not retain their memory.
 func TestScatteredPayloadsRetainOnlyThemselves(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		defer q.close()
 		q.publish(4, "a")
@@ -166,7 +167,7 @@ func TestScatteredPayloadsRetainOnlyThemselves(t *testing.T) {
 }
 
 func TestCopiedReferencesKeepPayloadsAlive(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		q.publish(3*segmentEntries, "a")
 		q.truncate()
@@ -190,7 +191,7 @@ func TestCopiedReferencesKeepPayloadsAlive(t *testing.T) {
 
 // A backlog stays in its segments, also across a restart. They are deleted whole as the last queue releases them.
 func TestSegmentsLiveAsLongAsTheirPayloads(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		q.publish(5*segmentEntries, "ab")
 		q.truncate()
@@ -221,7 +222,7 @@ func TestSegmentsLiveAsLongAsTheirPayloads(t *testing.T) {
 
 // A stuck message pins itself and not a segment, however many queues have it.
 func TestSparseSegmentsAreMoved(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		defer q.close()
 		q.publish(5*segmentEntries, "ab")
@@ -245,7 +246,7 @@ func TestSparseSegmentsAreMoved(t *testing.T) {
 func TestPowerLossDuringCollectionLosesNoPayload(t *testing.T) {
 	for _, point := range []string{"collect.moved", "flush.before", "collect.flushed", "list.before", "list.synced"} {
 		for seed := range testenv.Seeds(2) {
-			testenv.Synctest(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				q := openQueues(t, storagetest.New())
 				q.publish(5*segmentEntries, "a")
 				q.truncate()
@@ -272,7 +273,7 @@ func TestPowerLossDuringCollectionLosesNoPayload(t *testing.T) {
 
 // The disk is full when the backlog is deleted. The collector frees the segments all the same.
 func TestCollectionOnAFullDiskNeedsOnlyALittleSpace(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		defer q.close()
 		q.publish(10*segmentEntries, "a")
@@ -293,7 +294,7 @@ func TestCollectionOnAFullDiskNeedsOnlyALittleSpace(t *testing.T) {
 
 // Half of a backlog is deleted from a nearly full disk. Moving all of the other half at once would not fit.
 func TestMovesFitIntoTheFreeSpace(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		defer q.close()
 		q.publish(20*segmentEntries, "a")
@@ -315,7 +316,7 @@ func TestMovesFitIntoTheFreeSpace(t *testing.T) {
 // A snapshot has each live payload once, wherever the sender stores it. The receiver's own segments become obsolete, and
 // are not read although they have entries with the same indexes.
 func TestSnapshotIsSelfContained(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		from, to := openQueues(t, storagetest.New()), openQueues(t, storagetest.New())
 		defer from.close()
 		defer func() { to.close() }()
@@ -429,7 +430,7 @@ func TestDamagedPayloadKeepsTheLog(t *testing.T) {
 	await(t, "a fatal error", fatal.Done())
 
 	fs := q.fs.Crash(0, 0)
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		for restart := range uint64(2) {
 			q := openQueues(t, fs)
 			l := q.s.Log(1)
@@ -462,7 +463,7 @@ func TestMissingRetiredSegmentIsDamage(t *testing.T) {
 
 // An operator who has moved the state directory away can put it back: the empty state frees no segment.
 func TestMissingStateKeepsSegments(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		q.publish(3*segmentEntries, "a")
 		q.truncate()

@@ -216,8 +216,7 @@ func TestDamagedManifestDeletesNoTables(t *testing.T) {
 					must(t, s.Close()) // an old manifest, or an unsynced part
 					continue
 				}
-				var corrupt *storage.CorruptError
-				if !errors.As(err, &corrupt) {
+				if _, ok := errors.AsType[*storage.CorruptError](err); !ok {
 					t.Errorf("%s: %v", path, err)
 				}
 				if after := fmt.Sprint(clone.Files(t, "data", class)); after != before {

@@ -5,11 +5,10 @@ import (
 	"encoding/hex"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // fixedSpace is a file system that always reports the same free space.
@@ -35,7 +34,7 @@ func TestHashPacesShortKeys(t *testing.T) {
 		{"low on space", 3 << 19, 0, time.Second},
 	} {
 		t.Run(c.disk, func(t *testing.T) {
-			testenv.Synctest(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				cfg := testConfig(fixedSpace{vfs.NewMem(), c.free}, "data")
 				cfg.ScrubRate = keysPerSecond * minKeyCost
 				if took := hashShortKeys(t, cfg, keys); took < c.least || took > c.most {

@@ -53,7 +53,7 @@ func newIdentity(cfg Config) identityFile {
 	rand.Read(id[:])
 	return identityFile{
 		Version: identityVersion, Created: time.Now().UTC().Truncate(time.Second),
-		Identity: Identity{Cluster: cfg.Cluster, Node: cfg.Node, Replica: hex.EncodeToString(id[:])},
+		Cluster: cfg.Cluster, Node: cfg.Node, Replica: hex.EncodeToString(id[:]),
 	}
 }
 

@@ -80,8 +80,7 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 // not go unnoticed, because the watermark file also records each group's term.
 func (s *Store) openVotes() (err error) {
 	s.votes, err = openVotes(s.fs, s.cfg.Dir)
-	var damage *CorruptError
-	if errors.As(err, &damage) {
+	if damage, ok := errors.AsType[*CorruptError](err); ok {
 		s.cfg.Logger.Error("the votes file is lost; replicas that had a term or vote are damaged", "file", damage.Path, errAttr(damage.Err))
 		if err := createVotes(s.fs, s.cfg.Dir); err != nil {
 			return err

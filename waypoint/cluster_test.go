@@ -22,7 +22,7 @@ func describeTestCluster(leader, members string) (c admin.Cluster) {
 	for word := range strings.FieldsSeq(members) {
 		name, condition, _ := strings.Cut(word, ":")
 		roster.Nodes = append(roster.Nodes, raft.Peer{Name: name, Drained: condition == "drained", Leaving: condition == "leaving"})
-		r := raft.Report{Member: raft.Member{Node: name, Voter: true}, Live: condition != "down", CaughtUp: true}
+		r := raft.Report{Node: name, Voter: true, Live: condition != "down", CaughtUp: true}
 		if condition == "refused" {
 			r.Live = false
 			refusals[name] = "belongs to another cluster"
@@ -39,7 +39,7 @@ func describeTestCluster(leader, members string) (c admin.Cluster) {
 			r.Damaged, r.Problem = true, "checksum mismatch"
 		case "emptied":
 			r.Live = false
-			groups[1].Reports = append(groups[1].Reports, raft.Report{Member: raft.Member{Node: name}, Live: true})
+			groups[1].Reports = append(groups[1].Reports, raft.Report{Node: name, Live: true})
 		}
 		groups[1].Reports = append(groups[1].Reports, r)
 	}
@@ -118,7 +118,7 @@ func TestDebouncer(t *testing.T) {
 	} {
 		var d debouncer
 		got := ""
-		for _, state := range strings.Split(tc.samples, "") {
+		for state := range strings.SplitSeq(tc.samples, "") {
 			if d.due(state) {
 				got += state
 			}

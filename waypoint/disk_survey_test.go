@@ -50,7 +50,7 @@ func TestG15OneShortDiskIsNotAQuorum(t *testing.T) {
 	} {
 		reports := []raft.Report{{Live: true, DiskLevel: storage.SpaceFull}} // not a voter
 		for disk := range strings.FieldsSeq(disks) {
-			reports = append(reports, raft.Report{Member: raft.Member{Voter: true}, Live: disk != "down", DiskLevel: levels[disk]})
+			reports = append(reports, raft.Report{Voter: true, Live: disk != "down", DiskLevel: levels[disk]})
 		}
 		if got := quorumSpaceOf(reports); got != want {
 			t.Errorf("disks %q: got %d, want %d", disks, got, want)

@@ -31,7 +31,7 @@ func TestG12FeatureLevelWaitsForEveryMember(t *testing.T) {
 		for g := range groups {
 			for _, n := range roster.Nodes {
 				groups[g].Reports = append(groups[g].Reports,
-					raft.Report{Member: raft.Member{Node: n.Name, Voter: true}, Live: true, CaughtUp: true, FeatureLevel: 3})
+					raft.Report{Node: n.Name, Voter: true, Live: true, CaughtUp: true, FeatureLevel: 3})
 			}
 			c.change(&groups[g].Reports[2], g)
 		}

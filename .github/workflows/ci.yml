@@ -21,7 +21,7 @@ env:
   RUN_IN_DEBIAN: >-
     docker run --rm --init --privileged --shm-size 8g --env CI --env POSTHOUSE_TEST_SEED
     --env GIT_CONFIG_COUNT=1 --env GIT_CONFIG_KEY_0=safe.directory --env GIT_CONFIG_VALUE_0=/src
-    --volume /var/lib/docker --volume ${{ github.workspace }}:/src --workdir /src golang:1.26-bookworm
+    --volume /var/lib/docker --volume ${{ github.workspace }}:/src --workdir /src golang:1.27-bookworm
 
 jobs:
   gate:
@@ -41,9 +41,9 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
-          go-version: "~1.26.10"
+          go-version: "~1.27.5"
           check-latest: true # the Go that a release would use
-      - run: CGO_ENABLED=0 go run golang.org/x/vuln/cmd/govulncheck@v1.10.0 ./cmd/posthouse ./waypoint/client
+      - run: CGO_ENABLED=0 go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/posthouse ./waypoint/client
 
   soak-steps:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

@@ -22,7 +22,7 @@ jobs:
           fetch-depth: 0 # GoReleaser reads the tags
       - uses: actions/setup-go@v5
         with:
-          go-version: "~1.26.10" # the newest 1.26.x, but never one that SECURITY.md calls vulnerable
+          go-version: "~1.27.5" # the newest 1.27.x, but never older than the version in SECURITY.md
           check-latest: true
           cache: false # a release uses nothing that another workflow has written
       - uses: sigstore/cosign-installer@v4.0.0

@@ -55,7 +55,7 @@ func TestHealthCommandProbesTheConfiguredListener(t *testing.T) {
 				t.Fatal(err)
 			}
 			t.Setenv("POSTHOUSE_CONFIG", file)
-			for _, e := range strings.Fields(ports.Replace(c.env)) {
+			for e := range strings.FieldsSeq(ports.Replace(c.env)) {
 				name, value, _ := strings.Cut(e, "=")
 				t.Setenv(name, value)
 			}

@@ -68,7 +68,7 @@ func (f *fields) filters(field string) FilterSet {
 		case Described:
 			set = append(set, Filter{Name: name, Described: v})
 		default:
-			set = append(set, Filter{Name: name, Described: Described{Value: v}})
+			set = append(set, Filter{Name: name, Value: v})
 		}
 	}
 	entries.remaining = 0

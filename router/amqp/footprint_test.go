@@ -40,7 +40,7 @@ func TestFootprintIsCloseToMeasuredHeapUsage(t *testing.T) {
 	}
 	var filters FilterSet
 	for i := range 3000 {
-		filters = append(filters, Filter{Name: Symbol(fmt.Sprint(i)), Described: Described{Descriptor: FilterSelectorCode, Value: "a"}})
+		filters = append(filters, Filter{Name: Symbol(fmt.Sprint(i)), Descriptor: FilterSelectorCode, Value: "a"})
 	}
 	for name, a := range map[string]*Attach{
 		"lists":        {Properties: properties(list(fcList0))},

@@ -1,8 +1,8 @@
 package amqp
 
 import (
-	"encoding/hex"
 	"time"
+	"uuid"
 )
 
 // Symbol is an AMQP symbol: a 7-bit ASCII string from a constrained domain.
@@ -12,16 +12,7 @@ type Symbol string
 type UUID [16]byte
 
 // String returns the canonical hyphenated form.
-func (u UUID) String() string {
-	var b [36]byte
-	hex.Encode(b[0:8], u[0:4])
-	hex.Encode(b[9:13], u[4:6])
-	hex.Encode(b[14:18], u[6:8])
-	hex.Encode(b[19:23], u[8:10])
-	hex.Encode(b[24:36], u[10:16])
-	b[8], b[13], b[18], b[23] = '-', '-', '-', '-'
-	return string(b[:])
-}
+func (u UUID) String() string { return uuid.UUID(u).String() }
 
 // Char is an AMQP char: one Unicode code point.
 type Char rune

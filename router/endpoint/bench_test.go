@@ -263,11 +263,9 @@ func benchForward(b *testing.B, size int, settled bool) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	run := func(c *Conn) {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			_ = c.Run(ctx)
-		}()
+		})
 	}
 	run(Accept(subIn, testConfig(), m))
 	run(Client(subOut, testConfig(), f))

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // exhausted returns an exhausted budget and a function that frees it.
@@ -227,26 +226,24 @@ func TestPartialMessageIsEvicted(t *testing.T) {
 }
 
 func TestBudgetWakesAllWaiters(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		b, free := exhausted()
 		done := make(chan int, 10)
 		for i := range 10 {
 			go func() {
-				b.wait(nextFrame{receiver: &Receiver{link: link{session: &Session{conn: &Conn{}}}}, last: true}, time.Now(), nil, nil)
+				b.wait(nextFrame{receiver: &Receiver{session: &Session{conn: &Conn{}}}, last: true}, time.Now(), nil, nil)
 				done <- i
 			}()
 		}
 		synctest.Wait()
 		b.Release(100) // less than the headroom
-		time.Sleep(budgetPollInterval)
-		synctest.Wait()
+		synctest.Sleep(budgetPollInterval)
 		if len(done) != 0 {
 			t.Errorf("%d waiters resumed", len(done))
 		}
 		b.Charge(100)
 		free()
-		time.Sleep(budgetPollInterval)
-		synctest.Wait()
+		synctest.Sleep(budgetPollInterval)
 		if len(done) != 10 {
 			t.Errorf("%d waiters resumed", len(done))
 		}
@@ -370,8 +367,7 @@ func TestReaderDoesNotWaitForeverForUnsettledRecords(t *testing.T) {
 		h.clearCalls()
 		settled := &amqp.Disposition{Role: amqp.RoleReceiver, Last: n - 1, Settled: true}
 		peer.writeBytes(append(frameBytes(0, transfer(0), []byte("x")), frameBytes(0, settled, nil)...))
-		time.Sleep(budgetWaitTimeout + time.Millisecond)
-		synctest.Wait()
+		synctest.Sleep(budgetWaitTimeout + time.Millisecond)
 		if len(h.outcomes) != n {
 			t.Errorf("%d outcomes", len(h.outcomes))
 		}

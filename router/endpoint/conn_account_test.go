@@ -141,8 +141,7 @@ func TestG15PublishRateIsCappedAndSharedAmongLinks(t *testing.T) {
 					}
 				}
 				h.rate.Set(account.Unlimited, 0)
-				time.Sleep(2 * time.Second)
-				synctest.Wait()
+				synctest.Sleep(2 * time.Second)
 				h.links[0].Grant(0, nil)
 				if credit := h.links[0].Credit(); credit != 1000 {
 					t.Errorf("credit is %d after the cap was lifted", credit)

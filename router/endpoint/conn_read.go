@@ -219,8 +219,7 @@ func (rd *reader) nextLocked() bool {
 }
 
 func toAMQPError(err error) *amqp.Error {
-	var d *amqp.DecodeError
-	if errors.As(err, &d) {
+	if d, ok := errors.AsType[*amqp.DecodeError](err); ok {
 		return d.AMQP()
 	}
 	return amqp.Errorf(amqp.ErrCondDecodeError, "%v", err)

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -362,7 +363,7 @@ func FuzzConversation(f *testing.F) {
 		if len(choices) > 2000 {
 			return
 		}
-		testenv.Synctest(t, func(t *testing.T) { runWithModelPeer(t, mode, choices) })
+		synctest.Test(t, func(t *testing.T) { runWithModelPeer(t, mode, choices) })
 	})
 }
 

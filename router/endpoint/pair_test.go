@@ -391,17 +391,13 @@ func TestRandomConcurrentCallsLoseNoOutcomeAndLeakNothing(t *testing.T) {
 		conns := [2]*Conn{Client(out, cfg, handlers[0]), Accept(in, cfg, handlers[1])}
 		var running, acting sync.WaitGroup
 		for _, c := range conns {
-			running.Add(1)
-			go func() {
-				defer running.Done()
+			running.Go(func() {
 				_ = c.Run(ctx)
-			}()
+			})
 		}
 		for i, h := range handlers {
 			for j := range 3 {
-				acting.Add(1)
-				go func() {
-					defer acting.Done()
+				acting.Go(func() {
 					<-h.opened
 					rng := rand.New(rand.NewPCG(uint64(round), uint64(10*i+j)))
 					for k, sent := 0, 0; sent < 600 && k < 100_000; k++ {
@@ -411,7 +407,7 @@ func TestRandomConcurrentCallsLoseNoOutcomeAndLeakNothing(t *testing.T) {
 							runtime.Gosched()
 						}
 					}
-				}()
+				})
 			}
 		}
 		acting.Wait()

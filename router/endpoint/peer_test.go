@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // testPeer is the remote end of a Conn under test. The test sends and checks frames one by one, inside a synctest
@@ -55,7 +54,7 @@ func runScriptHandler(t *testing.T, h Handler, f func(peer *testPeer)) {
 
 func runScriptWith(t *testing.T, cfg Config, isClient bool, handler Handler, h *recorder, f func(peer *testPeer)) {
 	t.Helper()
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		ours, theirs := net.Pipe()
 		peer := &testPeer{t: t, nc: theirs, h: h, ran: make(chan error, 1), max: 1 << 20}
 		if cfg.ContainerID == "" {
@@ -83,8 +82,7 @@ func runScriptWith(t *testing.T, cfg Config, isClient bool, handler Handler, h *
 				close(peer.gate)
 			}
 			peer.mu.Unlock()
-			time.Sleep(time.Minute)
-			synctest.Wait()
+			synctest.Sleep(time.Minute)
 			h.releaseHeld()
 			// A leaked goroutine would keep the bubble from ending.
 			if n := cfg.Budget.Used(); n != 0 && n != before {

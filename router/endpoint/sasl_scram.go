@@ -96,7 +96,7 @@ type scramExchange struct {
 func (x scramExchange) start(lookup func(user string) (SCRAMKeys, error)) (*scram.ServerConversation, string, error) {
 	server, err := x.hash.NewServer(func(user string) (scram.StoredCredentials, error) {
 		k, err := lookup(user)
-		return scram.StoredCredentials{KeyFactors: scram.KeyFactors{Salt: string(k.Salt), Iters: k.Iterations},
+		return scram.StoredCredentials{Salt: string(k.Salt), Iters: k.Iterations,
 			StoredKey: k.StoredKey, ServerKey: k.ServerKey}, err
 	})
 	if err != nil {

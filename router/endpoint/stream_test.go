@@ -590,8 +590,7 @@ func TestPausedReaderTimesOut(t *testing.T) {
 			t.Errorf("%d handler calls, %d bytes received", len(peer.h.calls), size)
 		}
 		peer.h.clearCalls()
-		time.Sleep(2 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(2 * time.Second)
 		if err := peer.wantRun(); !errors.Is(err, ErrDropped) {
 			t.Errorf("Run: %v", err)
 		}
@@ -940,8 +939,7 @@ func TestStreamIsEvicted(t *testing.T) {
 		}()
 		synctest.Wait()
 		peer.wantIdle()
-		time.Sleep(deadlockTimeout + time.Second)
-		synctest.Wait()
+		synctest.Sleep(deadlockTimeout + time.Second)
 		peer.h.wantCalls("streamed 10 complete false",
 			"detached in closed false err amqp:resource-limit-exceeded response false lost true",
 			"outcome 0 <nil> final true lost true sent true")

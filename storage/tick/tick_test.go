@@ -4,13 +4,12 @@ import (
 	"context"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestEveryIsAligned(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		start := time.Now() // midnight
 		time.Sleep(130 * time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), 950*time.Millisecond)
@@ -28,7 +27,7 @@ func TestEveryIsAligned(t *testing.T) {
 }
 
 func TestPollSlowsDownOnlyWhileIdle(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		start := time.Now() // midnight
 		ctx, cancel := context.WithTimeout(t.Context(), 1250*time.Millisecond)
 		defer cancel()

@@ -49,7 +49,7 @@ func newOutage(t *testing.T, victim string) *outage {
 	o := &outage{Scenario: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
-	policy := admin.PolicyDocument{Policy: model.Policy{Rules: []model.Rule{{Pattern: o.queue, Type: model.Queue}}}}
+	policy := admin.PolicyDocument{Rules: []model.Rule{{Pattern: o.queue, Type: model.Queue}}}
 	if _, err := a.API().SetPolicy(t.Context(), admin.SetPolicyRequest{Policy: policy}); err != nil {
 		t.Fatal(err)
 	}

@@ -55,8 +55,7 @@ func logFromNow(n *cluster.Node) func() string {
 
 // exitCode returns the exit code in the error of a finished process.
 func exitCode(err error) int {
-	var exit *exec.ExitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		return exit.ExitCode()
 	}
 	return 0

@@ -183,7 +183,7 @@ func (s *script) show(ctx context.Context, n *cluster.Node, name string, fields 
 
 // peek prints the state of each message in a backlog.
 func (s *script) peek(ctx context.Context, name string) error {
-	page, err := s.node().API().Peek(ctx, admin.PeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}})
+	page, err := s.node().API().Peek(ctx, admin.PeekRequest{Name: name})
 	for _, m := range page.Messages {
 		s.println(fmt.Sprintf("%s failures=%d expires=%t", m.State, m.Failures, m.Expires != nil))
 	}
@@ -192,7 +192,7 @@ func (s *script) peek(ctx context.Context, name string) error {
 
 // ttl prints the lifetime of each message in a backlog that has one. Unlike receive, it works however old the data is.
 func (s *script) ttl(ctx context.Context, name string) error {
-	page, err := s.node().API().Peek(ctx, admin.PeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}})
+	page, err := s.node().API().Peek(ctx, admin.PeekRequest{Name: name})
 	for _, m := range page.Messages {
 		if m.Expires != nil {
 			s.println(m.Expires.Sub(m.Stored))
@@ -203,7 +203,7 @@ func (s *script) ttl(ctx context.Context, name string) error {
 
 // export prints the bodies in a backlog. It also reaches delayed messages, which no AMQP client can see.
 func (s *script) export(ctx context.Context, name string) error {
-	page, err := s.node().API().Export(ctx, admin.ExportRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}})
+	page, err := s.node().API().Export(ctx, admin.ExportRequest{Name: name})
 	if err != nil {
 		return err
 	}

@@ -257,8 +257,7 @@ func findSubscription(t *testing.T, n *cluster.Node, name string) *admin.Subscri
 	t.Helper()
 	var all []admin.Subscription
 	if err := n.Get(admin.PathSubscriptions, &all); err != nil {
-		var apiErr *admin.Error
-		if !errors.As(err, &apiErr) {
+		if _, ok := errors.AsType[*admin.Error](err); !ok {
 			t.Fatal(err)
 		}
 		return nil

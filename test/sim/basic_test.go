@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -38,7 +39,7 @@ func random(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 7)) }
 func bubble(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
 	t.Parallel()
-	testenv.Synctest(t, f)
+	synctest.Test(t, f)
 }
 
 // shortLog limits the log, so that snapshots, truncation and transfers are frequent.

@@ -39,7 +39,7 @@ func (c deadLetterCluster) attach(name, pattern string) *queueLink {
 	request := admin.CreateSubscriptionRequest{Name: name, Address: pattern, Limits: limits}
 	s, err := c.Node("a").Admin().CreateSubscription(c.T.Context(), anonymous, request)
 	c.must(err)
-	l := &queueLink{attachProbe: attachProbe{result: make(chan bool, 1)}, deliveries: make(chan store.Delivery, 2*fullBacklog)}
+	l := &queueLink{result: make(chan bool, 1), deliveries: make(chan store.Delivery, 2*fullBacklog)}
 	l.sub = c.Node("a").Waypoint().Store().Subscribe(store.SubscribeRequest{
 		Owner: s.Owner, ContainerID: "c", LinkName: name, Properties: map[amqp.Symbol]any{"posthouse:subscription": name},
 		Source: &amqp.Source{Address: pattern, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
@@ -107,7 +107,7 @@ func TestFullSubscriptionDoesNotRefuseARequeueForAnother(t *testing.T) {
 		worker.settleBacklog(amqp.Rejected{})
 		c.awaitBacklog("audit", fullBacklog) // its copies of the dead letters
 
-		request := admin.RequeueRequest{SubscriptionRef: admin.SubscriptionRef{Name: "dead"}}
+		request := admin.RequeueRequest{Name: "dead"}
 		_, err := c.Node("a").Admin().Requeue(t.Context(), anonymous, request)
 		c.must(err)
 		c.awaitBacklog("worker", fullBacklog)

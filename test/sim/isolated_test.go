@@ -29,7 +29,7 @@ func TestG08IsolatedNodeTransfersLeadership(t *testing.T) {
 				setFault := func(on bool) {
 					for _, node := range c.Names() {
 						var stalls []raft.Stall
-						for _, pair := range strings.Fields(x.noRoute) {
+						for pair := range strings.FieldsSeq(x.noRoute) {
 							if on && pair[:1] == node {
 								stalls = append(stalls, raft.Stall{Node: pair[1:], Group: raft.AllGroups, NoRoute: true})
 							}

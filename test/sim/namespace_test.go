@@ -31,7 +31,7 @@ func (c *stallCluster) movingAddress() string {
 // setRule makes r the only rule of the policy, for the addresses that begin with topic.
 func (c *stallCluster) setRule(r model.Rule) error {
 	r.Pattern = c.topic + ".#"
-	policy := admin.PolicyDocument{Policy: model.Policy{Rules: []model.Rule{r}}}
+	policy := admin.PolicyDocument{Rules: []model.Rule{r}}
 	return setPolicy(c.t.Context(), c.Node("a").Admin(), policy)
 }
 
@@ -43,7 +43,7 @@ func setPolicy(ctx context.Context, operator *waypoint.Admin, policy admin.Polic
 
 func (c *stallCluster) remove(name string) {
 	c.t.Helper()
-	req := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Now: true}
+	req := admin.DeleteSubscriptionRequest{Name: name, Now: true}
 	if _, err := c.Node("a").Admin().DeleteSubscription(c.t.Context(), req); err != nil {
 		c.t.Fatal(err)
 	}

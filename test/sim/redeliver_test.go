@@ -53,7 +53,7 @@ func (r *occasionalReader) drain() {
 		Source:     &amqp.Source{Address: r.address, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 		Properties: map[amqp.Symbol]any{"posthouse:subscription": r.ref.Name},
 	}
-	l := &drainingLink{reader: r, attachProbe: attachProbe{result: make(chan bool, 1)}}
+	l := &drainingLink{reader: r, result: make(chan bool, 1)}
 	l.sub = r.c.Node("a").Waypoint().Store().Subscribe(request, l)
 	l.sub.Credit(0, 1<<20, false)
 	if !await(r.c.T, "the attach of "+r.ref.Name, l.result) {

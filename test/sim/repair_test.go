@@ -358,12 +358,12 @@ func (w *skewWorkload) checkService() {
 	deleted, err := operator.Subscriptions(ctx, admin.ListSubscriptionsRequest{Deleted: true})
 	w.must(err)
 	for _, s := range deleted {
-		_, err := operator.Undelete(ctx, admin.UndeleteRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.ID}, As: fmt.Sprint("u", s.ID)})
+		_, err := operator.Undelete(ctx, admin.UndeleteRequest{ID: s.ID, As: fmt.Sprint("u", s.ID)})
 		w.must(err)
 		w.subscription(s.ID)
 	}
 	for _, s := range append(list, deleted...) {
-		_, err := operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.ID}, Now: true})
+		_, err := operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{ID: s.ID, Now: true})
 		w.must(err)
 	}
 	w.must(setPolicy(ctx, operator, w.randomPolicy()))

@@ -108,7 +108,7 @@ type queueLink struct {
 }
 
 func attachQueue(w *waypoint.Waypoint, address string, credit int) *queueLink {
-	l := &queueLink{attachProbe: attachProbe{result: make(chan bool, 1)}, deliveries: make(chan store.Delivery, credit)}
+	l := &queueLink{result: make(chan bool, 1), deliveries: make(chan store.Delivery, credit)}
 	l.sub = w.Store().Subscribe(store.SubscribeRequest{Queue: true, Source: &amqp.Source{Address: address}}, l)
 	return l
 }

@@ -63,7 +63,7 @@ func (c volumeCluster) subscribe(name string) {
 
 func (c volumeCluster) unsubscribe(name string) {
 	c.T.Helper()
-	request := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Now: true}
+	request := admin.DeleteSubscriptionRequest{Name: name, Now: true}
 	if _, err := c.Node("a").Admin().DeleteSubscription(c.T.Context(), request); err != nil {
 		c.T.Fatal(err)
 	}

@@ -291,7 +291,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		pause := admin.PauseRequest{SubscriptionRef: admin.SubscriptionRef{ID: subs[len(subs)-1].ID}}
+		pause := admin.PauseRequest{ID: subs[len(subs)-1].ID}
 		if _, err := operator.Pause(t.Context(), pause); err != nil {
 			t.Fatal(err)
 		}
@@ -309,7 +309,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 			c.Node(name).Store().PollSpace()
 		}
 		c.Await("the disks are full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level.String() == "full" })
-		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: full.ID}, Now: true}
+		remove := admin.DeleteSubscriptionRequest{ID: full.ID, Now: true}
 		if _, err := operator.DeleteSubscription(t.Context(), remove); err != nil {
 			t.Fatal(err)
 		}

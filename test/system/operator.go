@@ -224,7 +224,7 @@ func (b *backlog) redeliverRequest(leaveRoom bool) adminRequest {
 // changePermissions takes a flow away from a user for a while, again and again.
 func (a actor) changePermissions(user string) {
 	allow := func(patterns []string) adminRequest {
-		return ignoring((*admin.Client).UpdateRole, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &patterns})
+		return ignoring((*admin.Client).UpdateRole, admin.UpdateRoleRequest{Name: user, Receive: &patterns})
 	}
 	for sleep(a.calm, a.between(time.Second, 20*time.Second)) {
 		f := pick(a.random, a.plan.flows)

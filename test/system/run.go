@@ -255,7 +255,7 @@ func (a actor) setUp() {
 		// The sender changes the bindings of the owners' queues, whose own permissions come and go.
 		roles := []string{p.sender(), "operator"}
 		a.must("make the sender an operator",
-			ignoring((*admin.Client).UpdateUser, admin.UpdateUserRequest{NameRef: admin.NameRef{Name: p.sender()}, Roles: &roles}))
+			ignoring((*admin.Client).UpdateUser, admin.UpdateUserRequest{Name: p.sender(), Roles: &roles}))
 	}
 	for _, b := range p.backlogs {
 		if b.creation == atStart && !b.holdsDeadLetters() {
@@ -446,7 +446,7 @@ func (a actor) deleteUsers() {
 func deleteAllBacklogs(ctx context.Context, api *admin.Client) error {
 	all, err := api.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
 	for _, s := range all {
-		request := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: s.Name, ID: s.ID}, Now: true}
+		request := admin.DeleteSubscriptionRequest{Name: s.Name, ID: s.ID, Now: true}
 		if _, deleteErr := api.DeleteSubscription(ctx, request); !errors.Is(deleteErr, admin.ErrNotFound) {
 			err = errors.Join(err, deleteErr)
 		}

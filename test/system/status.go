@@ -86,7 +86,7 @@ func (a actor) auditStatus(oracle Oracle) {
 		if a.history.now() < unchangedSince+auditDelay {
 			continue
 		}
-		record := &audit{period: period{began: a.history.now()}, reality: oracle.Reality()}
+		record := &audit{began: a.history.now(), reality: oracle.Reality()}
 		var failures []error
 		for _, member := range record.reality.Running {
 			if report, err := a.askMember(member); err != nil {

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -129,7 +130,7 @@ func inVirtualTime(t *testing.T, log *logBuffer, f func(*testing.T)) {
 			panic(failure)
 		}
 	}()
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		go func() {
 			for sleep(t.Context(), time.Second) {
 				seconds.Add(1)

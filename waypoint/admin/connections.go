@@ -25,9 +25,9 @@ type ConnectionRef struct {
 
 // ParseConnectionID parses a connection ID of the form NODE/NUMBER. It fails with [ErrInvalid] if id has another form.
 func ParseConnectionID(id string) (ConnectionRef, error) {
-	if i := strings.LastIndexByte(id, '/'); i > 0 {
-		if number, err := strconv.ParseUint(id[i+1:], 10, 64); err == nil {
-			return ConnectionRef{id[:i], number}, nil
+	if node, digits, ok := strings.CutLast(id, "/"); ok && node != "" {
+		if number, err := strconv.ParseUint(digits, 10, 64); err == nil {
+			return ConnectionRef{node, number}, nil
 		}
 	}
 	return ConnectionRef{}, Errorf(ErrInvalid, "invalid connection ID %q: want NODE/NUMBER", id)

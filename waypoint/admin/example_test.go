@@ -19,7 +19,7 @@ func ExampleClient() {
 
 	client := &admin.Client{URL: node.URL, Timeout: 30 * time.Second}
 	for _, name := range []string{"billing", "audit"} {
-		s, err := client.Pause(context.Background(), admin.PauseRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, For: "30m"})
+		s, err := client.Pause(context.Background(), admin.PauseRequest{Name: name, For: "30m"})
 		switch {
 		case errors.Is(err, admin.ErrNotFound):
 			fmt.Println(name, "does not exist")

@@ -39,7 +39,7 @@ func scriptedClient(t *testing.T, script ...exchange) *Client {
 
 func TestG17RedeliveryKeepsItsSelectionAndCountAcrossAFailover(t *testing.T) {
 	page := func(messages, total, next uint64) RedeliverPage {
-		return RedeliverPage{Amount: Amount{Messages: messages}, Total: total, Next: next, ID: 7, Through: 50, Since: "noon"}
+		return RedeliverPage{Messages: messages, Total: total, Next: next, ID: 7, Through: 50, Since: "noon"}
 	}
 	const fixed = "id=7&since=noon&through=50"
 	c := scriptedClient(t,
@@ -50,7 +50,7 @@ func TestG17RedeliveryKeepsItsSelectionAndCountAcrossAFailover(t *testing.T) {
 		exchange{"from=21&" + fixed, page(0, 120, 31)},
 		exchange{"from=31&" + fixed, page(10, 130, 0)},
 	)
-	got, err := c.RedeliverAll(t.Context(), RedeliverRequest{DropFilter: DropFilter{Since: "2h"}}, nil)
+	got, err := c.RedeliverAll(t.Context(), RedeliverRequest{Since: "2h"}, nil)
 	if want := (Redelivery{Through: 50, Selected: Amount{Messages: 30}, Redelivered: 30}); err != nil || got != want {
 		t.Errorf("got %+v, %v; want %+v", got, err, want)
 	}
@@ -58,7 +58,7 @@ func TestG17RedeliveryKeepsItsSelectionAndCountAcrossAFailover(t *testing.T) {
 
 func TestG18RedeliveryPreviewStopsWhereTheBacklogIsFull(t *testing.T) {
 	page := func(fitting, next uint64, full string) RedeliverPage {
-		return RedeliverPage{Amount: Amount{Messages: 10, Bytes: 100}, Fitting: fitting, Next: next, Full: full, ID: 7, Through: 50}
+		return RedeliverPage{Messages: 10, Bytes: 100, Fitting: fitting, Next: next, Full: full, ID: 7, Through: 50}
 	}
 	c := scriptedClient(t,
 		exchange{"dry-run=true", page(10, 11, "")},

@@ -137,10 +137,10 @@ func TestGapOfADirectSubscriberIsNeverARepeat(t *testing.T) {
 }
 
 func TestGapHasTheRangesOfItsMessages(t *testing.T) {
-	report := store.GapReport{Gap: model.Gap{Messages: 8, Ranges: []model.GapRange{
+	report := store.GapReport{Messages: 8, Ranges: []model.GapRange{
 		{From: 1, Through: 5, Messages: 5, Cause: model.CauseMaxAge},
 		{From: 10, Through: 20, Messages: 3, Cause: model.CauseExpired},
-	}}}
+	}}
 	annotations := amqp.Map{{Key: amqp.Symbol(annotationGap), Value: report.Annotation()}}
 	m, err := Decode((&amqp.Message{MessageAnnotations: annotations}).Append(nil))
 	if err != nil {

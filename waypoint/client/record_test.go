@@ -11,7 +11,7 @@ import (
 func TestRunHandlerReportsWhatTheHandlerDid(t *testing.T) {
 	later := RetryAfter(time.Minute, io.EOF)
 	reply := Message{Body: []byte("pong")}
-	d := &Delivery{Message: Message{ReplyTo: "caller"}}
+	d := &Delivery{ReplyTo: "caller"}
 	for name, c := range map[string]struct {
 		handler func(*Delivery) error
 		want    HandlerResult

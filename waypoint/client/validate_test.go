@@ -131,7 +131,7 @@ func callAll(ctx context.Context, receiver any) map[string]error {
 
 // An application's test makes its own Delivery.
 func TestDeliveryThatWasNotReceivedFails(t *testing.T) {
-	for _, receiver := range []*Delivery{{Message: Message{ReplyTo: "a"}}, nil} {
+	for _, receiver := range []*Delivery{{ReplyTo: "a"}, nil} {
 		for method, err := range callAll(t.Context(), receiver) {
 			wantNamed(t, fmt.Sprintf("%T.%s", receiver, method), err, "is nil")
 		}

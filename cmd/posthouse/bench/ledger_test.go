@@ -6,14 +6,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		start := time.Now()
@@ -38,7 +38,7 @@ func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
 }
 
 func TestAStallCountsForEveryMessageThatWasDue(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l := NewLedger(1)
 		pace := schedule{start: time.Now()}
 		for i := range 5 {
@@ -62,7 +62,7 @@ func TestAStallCountsForEveryMessageThatWasDue(t *testing.T) {
 }
 
 func TestAShortRunDoesNotReportMoreThanItsRate(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l := NewLedger(1)
 		e, _ := l.admit(t.Context(), 0, time.Time{})
 		time.Sleep(time.Millisecond)
@@ -90,7 +90,7 @@ func TestLedgerFindsBrokenGuarantees(t *testing.T) {
 			e, _ := l.admit(t.Context(), 0, time.Time{})
 			l.settle(e, outcome)
 		}
-		for _, subject := range strings.Fields(test.delivered) {
+		for subject := range strings.FieldsSeq(test.delivered) {
 			l.Deliver(subject)
 		}
 		want := test.want

@@ -25,10 +25,8 @@ func ServerID(self string, generation uint32) string { return fmt.Sprintf("%s.%d
 
 // DirectoryOf returns the "name/directory ID" in a server ID.
 func DirectoryOf(server string) string {
-	if i := strings.LastIndexByte(server, '.'); i >= 0 {
-		return server[:i]
-	}
-	return server
+	directory, _, _ := strings.CutLast(server, ".")
+	return directory
 }
 
 // ValidName reports whether s is a valid node name. In particular, a name cannot contain the "/" of a server ID.

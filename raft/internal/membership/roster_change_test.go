@@ -12,7 +12,7 @@ import (
 // testStatuses returns the statuses of the live nodes of a healthy cluster with groups 0 and 1. The first node leads.
 func testStatuses(voters, live string) (nodes []*NodeStatus) {
 	var ids []string
-	for _, name := range strings.Split(voters, "") {
+	for name := range strings.SplitSeq(voters, "") {
 		ids = append(ids, name+"/1.0")
 	}
 	for i, name := range strings.Split(live, "") {

@@ -10,7 +10,7 @@ import (
 // reached only suspectTimeout.
 func parseStalls(pairs string) StallReports {
 	r := StallReports{}
-	for _, p := range strings.Fields(pairs) {
+	for p := range strings.FieldsSeq(pairs) {
 		s := Stall{Node: p[1:2], For: StallTimeout, NoRoute: true}
 		if strings.HasSuffix(p, "?") {
 			s.For = suspectTimeout

@@ -8,7 +8,7 @@ import (
 // testRoster parses members such as "a b- c~ x!", where - is leaving, ~ is drained and ! is removed.
 func testRoster(spec string) Roster {
 	r := Roster{Version: 5, FeatureLevel: 2}
-	for _, s := range strings.Fields(spec) {
+	for s := range strings.FieldsSeq(spec) {
 		if name := s[:1]; s[1:] == "!" {
 			r.Removed = append(r.Removed, name)
 		} else {
@@ -78,7 +78,7 @@ func TestNextStep(t *testing.T) {
 		for i, node := range strings.Split(tc.voters+tc.nonvoters, "") {
 			v.Members = append(v.Members, Member{Replica: node + "/1.0", Node: node, Voter: i < len(tc.voters), Self: node == "a"})
 		}
-		for _, s := range strings.Fields(tc.live) {
+		for s := range strings.FieldsSeq(tc.live) {
 			node, state, ok := strings.Cut(s, ":")
 			c := Candidate{Server: node + "/1.0", Last: 500, Running: true, Intact: true, Current: true}
 			if ok {

@@ -2,10 +2,10 @@ package peerset
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const liveTimeout = time.Second
@@ -27,7 +27,7 @@ func respond(set *Set, name string) {
 }
 
 func TestMemberIsLiveOnlyWhileItsResponseIsRecent(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		set := newSet(t, []membership.Peer{b}, nil)
 		if set.Get("b").Live {
 			t.Error("b is live before it has responded")
@@ -66,7 +66,7 @@ func TestMovedMemberStartsWithoutState(t *testing.T) {
 }
 
 func TestRefreshOmitsLiveMemberThatNoLongerResponds(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		set := newSet(t, []membership.Peer{b, c}, nil)
 		respond(set, "b")
 		respond(set, "c")

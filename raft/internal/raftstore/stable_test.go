@@ -4,11 +4,11 @@ import (
 	"errors"
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // hashicorp/raft panics on any error from storing the term. A closed store refuses the write just as a failed one does.
@@ -18,7 +18,7 @@ func TestFailureToStoreTheTermNeverReachesRaft(t *testing.T) {
 	if err := store.Close(); err != nil {
 		t.Fatal(err)
 	}
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var fatal error
 		stable := NewStable(log, followerWrites(), func(_ string, err error) {
 			fatal = err

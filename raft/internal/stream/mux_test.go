@@ -6,12 +6,12 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/storage/protocol"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // muxOn returns a mux that sends accepted connections to a channel.
@@ -37,7 +37,7 @@ func dialMux(t *testing.T, network *rafttest.Network) net.Conn {
 
 // A silent connection delays no other, and is closed at the handshake timeout.
 func TestSilentConnectionDelaysNoOtherAndTimesOut(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, accepted := muxOn(network)
 		defer m.Close()
@@ -73,7 +73,7 @@ func TestSilentConnectionDelaysNoOtherAndTimesOut(t *testing.T) {
 }
 
 func TestMuxRefusesAnUnknownGroup(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, accepted := muxOn(network)
 		defer m.Close()
@@ -89,7 +89,7 @@ func TestMuxRefusesAnUnknownGroup(t *testing.T) {
 }
 
 func TestMuxAcceptsTheNextReleaseAndRefusesALaterOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, _ := muxOn(network)
 		defer m.Close()
@@ -113,7 +113,7 @@ func TestMuxAcceptsTheNextReleaseAndRefusesALaterOne(t *testing.T) {
 
 // close ends pending handshakes without waiting for their timeout.
 func TestMuxCloseEndsPendingHandshakesAtOnce(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, _ := muxOn(network)
 		c := dialMux(t, network)

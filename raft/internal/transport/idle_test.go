@@ -4,13 +4,12 @@ import (
 	"io"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG07IdleConnectionsToARemovedReplicaAreClosed(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		transport := New(t.Context(), nil, Config{HeartbeatTimeout: time.Second})
 		near, far := net.Pipe()
 		transport.noteResponse("removed")

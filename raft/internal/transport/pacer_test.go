@@ -3,11 +3,10 @@ package transport
 import (
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // Each request is made 70 ms after a follower has acknowledged a heartbeat and commit index 7. The event follows 10 ms
@@ -43,7 +42,7 @@ func TestPacerDelaysOnlyIdleRequestsUntilThereIsWork(t *testing.T) {
 		{"new commit index", &request{Term: 2, PrevLogEntry: 8, LeaderCommitIndex: 8}, nil, 0},
 		{"entries", &request{Term: 2, PrevLogEntry: 6, LeaderCommitIndex: 7, Entries: []*hraft.Log{{}}}, nil, 0},
 	} {
-		testenv.Synctest(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			last.Store(max(c.args.LeaderCommitIndex, 7))
 			p := newIdlePacer(200*ms, last.Load)
 			p.record("f", heartbeat, time.Now(), true)

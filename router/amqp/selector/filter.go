@@ -31,7 +31,7 @@ func ResponseFilters(requested amqp.FilterSet, text string) (set amqp.FilterSet)
 	add := func(code uint64, symbol, name amqp.Symbol, value any) {
 		f, ok := requested.Find(code, symbol)
 		if !ok {
-			f = amqp.Filter{Name: name, Described: amqp.Described{Descriptor: code, Value: value}}
+			f = amqp.Filter{Name: name, Descriptor: code, Value: value}
 		}
 		set = append(set, f)
 	}

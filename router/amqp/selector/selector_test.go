@@ -58,7 +58,7 @@ func sample() *amqp.Message {
 // (unknown, where neither the selector nor its negation matches).
 func TestSelectorsEvaluateAsJMSSpecifies(t *testing.T) {
 	m := scan(t, sample())
-	for _, c := range strings.Split(strings.TrimSpace(selected), "\n") {
+	for c := range strings.SplitSeq(strings.TrimSpace(selected), "\n") {
 		want, text, ok := strings.Cut(strings.TrimSpace(c), " ")
 		if !ok {
 			continue
@@ -395,7 +395,7 @@ func FuzzSelector(f *testing.F) {
 		f.Add("amqp.message_id = 'x' OR JMSMessageID = 'x'", costly)
 	}
 	payload := sample().Append(nil)
-	for _, c := range strings.Split(selected, "\n") {
+	for c := range strings.SplitSeq(selected, "\n") {
 		if _, text, ok := strings.Cut(c, " "); ok {
 			f.Add(text, payload)
 		}

@@ -7,10 +7,10 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/loglimit"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func guardWith(t testing.TB, cfg Config, edit func(*State)) *Guard {
@@ -221,7 +221,7 @@ func TestG13TrustFollowsTheMembers(t *testing.T) {
 
 // A login that outlives its request, such as a console session, ends when its token expires.
 func TestLoginExpiresWithItsToken(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		token, secret := NewToken()
 		token.Expires = time.Now().Add(time.Hour)
 		l := guardWith(t, Config{Required: true}, func(s *State) { s.Users["a"] = &User{Tokens: []Token{token}} }).Login(ViaAdmin, "")

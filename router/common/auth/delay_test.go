@@ -8,8 +8,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const failingHost = "[2001:db8::1]:1"
@@ -36,7 +34,7 @@ func attempt(ctx context.Context, g *Guard, remote, user string, result error) (
 }
 
 func TestG15FailingSourceIsDelayedEqually(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := guardWithFailures(t)
 		expect := func(remote string, result error, want time.Duration) {
 			t.Helper()
@@ -54,7 +52,7 @@ func TestG15FailingSourceIsDelayedEqually(t *testing.T) {
 }
 
 func TestG15FailuresLockNoOneOut(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := guardWithFailures(t)
 		var flood sync.WaitGroup
 		defer flood.Wait()
@@ -71,7 +69,7 @@ func TestG15FailuresLockNoOneOut(t *testing.T) {
 
 // A right guess that finds the waiting list full is not revealed, even if its exchange began before the first failure.
 func TestRightGuessIsNotRevealedWhenTheWaitingListIsFull(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := guardWith(t, Config{}, func(s *State) { s.Users["bob"] = &User{} })
 		right := g.Login(ViaAMQP, failingHost)
 		right.begin("bob")
@@ -88,7 +86,7 @@ func TestRightGuessIsNotRevealedWhenTheWaitingListIsFull(t *testing.T) {
 }
 
 func TestG15HangingUpFreesNoSlot(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := guardWithFailures(t)
 		gone, hangUp := context.WithCancel(t.Context())
 		hangUp()
@@ -114,7 +112,7 @@ func TestG15FailingSourcesAreBounded(t *testing.T) {
 }
 
 func TestG15SourceIsDelayedOnlyIfManyNamesFail(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := guardWithFailures(t)
 		for i := range allowedNames {
 			if took, err := attempt(t.Context(), g, failingHost, "alice", nil); err != nil || took != 0 {
@@ -134,7 +132,7 @@ func TestG15SourceIsDelayedOnlyIfManyNamesFail(t *testing.T) {
 func TestG13ParallelGuessesStaySlow(t *testing.T) {
 	const seconds = 30
 	for _, names := range []int{1, allowedNames, 200} {
-		testenv.Synctest(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			g := guardWith(t, Config{}, func(*State) {})
 			ctx, cancel := context.WithTimeout(t.Context(), seconds*time.Second)
 			defer cancel()

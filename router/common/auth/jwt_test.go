@@ -160,7 +160,7 @@ func TestG13IDTokenMustAnswerTheConsolesRequest(t *testing.T) {
 }
 
 func TestStaleTokensAndNewKeysAreNoGuesses(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		corp := issuer.New(t)
 		g := guardWith(t, Config{}, trusting(t, corp))
 		var asked []string
@@ -181,7 +181,7 @@ func TestStaleTokensAndNewKeysAreNoGuesses(t *testing.T) {
 }
 
 func TestG13LongRequestEndsWithItsJWT(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		corp := issuer.New(t)
 		l, err := logInWithJWT(guardWith(t, Config{}, trusting(t, corp)), "", corp.Sign(issuer.Claims{"sub": "pod"}))
 		if err != nil {
@@ -244,7 +244,7 @@ func TestG13LogoutTokenIsRefused(t *testing.T) {
 }
 
 func TestForgedTokensDoNotStarveValidOnes(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		corp := issuer.New(t)
 		g := guardWith(t, Config{}, trusting(t, corp))
 		valid := corp.Sign(issuer.Claims{"sub": "pod"})

@@ -3,9 +3,8 @@ package auth
 import (
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // stateWithAdmin returns the encoded State of a cluster whose first administrator has been created.
@@ -41,7 +40,7 @@ func TestLoginWaitsForTheUsersOfAStartingNode(t *testing.T) {
 			return g
 		}
 		t.Run(name+", users arrive", func(t *testing.T) {
-			testenv.Synctest(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				g := start(t)
 				time.AfterFunc(time.Second, func() { g.Update(stateWithAdmin(), false) })
 				if err := g.Login(ViaAdmin, "").Certificate("admin", "01"); err != nil {
@@ -50,7 +49,7 @@ func TestLoginWaitsForTheUsersOfAStartingNode(t *testing.T) {
 			})
 		})
 		t.Run(name+", no quorum", func(t *testing.T) {
-			testenv.Synctest(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				g, began := start(t), time.Now()
 				err := g.Login(ViaAdmin, "").Certificate("admin", "01")
 				if waited := time.Since(began); waited != test.wait || err == nil || errors.Is(err, ErrNoState) == test.judges {

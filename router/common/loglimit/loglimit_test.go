@@ -6,13 +6,10 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG15FloodHidesNoOtherLines(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
 		log := slog.New(New(slog.NewTextHandler(&out, nil)))
 		for i := range 1000 {
@@ -21,8 +18,7 @@ func TestG15FloodHidesNoOtherLines(t *testing.T) {
 			log.InfoContext(Keep(), "dropped")
 		}
 		log.Warn("denied", "user", "alice")
-		time.Sleep(reportDelay)
-		synctest.Wait()
+		synctest.Sleep(reportDelay)
 		for text, want := range map[string]int{
 			"msg=denied user=mallory":                  userBurst,
 			"message=denied lines=900 users=[mallory]": 1,

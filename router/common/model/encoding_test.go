@@ -13,8 +13,8 @@ import (
 
 // fill sets every member of a struct to a distinct valid value.
 func fill(v reflect.Value, next *uint64) {
-	for i := range v.NumField() {
-		switch f := v.Field(i); f.Kind() {
+	for _, field := range v.Fields() {
+		switch f := field; f.Kind() {
 		case reflect.Struct:
 			fill(f, next)
 		case reflect.Uint64:
@@ -34,7 +34,7 @@ func fill(v reflect.Value, next *uint64) {
 
 // fullPolicy sets every member of Rule and UserRule, so that a member missing from a field table fails a round trip.
 func fullPolicy() *Policy {
-	p := &Policy{Rules: make([]Rule, 1), UserPolicy: UserPolicy{Users: make([]UserRule, 1)}}
+	p := &Policy{Rules: make([]Rule, 1), Users: make([]UserRule, 1)}
 	var n uint64
 	for _, v := range []any{&p.Rules[0], &p.Default, &p.Users[0], &p.DefaultUser} {
 		fill(reflect.ValueOf(v).Elem(), &n)

@@ -78,8 +78,8 @@ var units = []struct {
 func ParseSize(s string) (int64, error) {
 	number, factor := strings.ToLower(strings.TrimSpace(s)), int64(1)
 	for _, u := range units {
-		if strings.HasSuffix(number, u.suffix) {
-			number, factor = strings.TrimSpace(strings.TrimSuffix(number, u.suffix)), u.bytes
+		if before, ok := strings.CutSuffix(number, u.suffix); ok {
+			number, factor = strings.TrimSpace(before), u.bytes
 			break
 		}
 	}

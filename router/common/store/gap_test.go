@@ -12,7 +12,7 @@ import (
 // After `dlq requeue`, a subscriber of the dead-letter queue was once told "cause-13".
 func TestGapAnnotationNamesEveryCause(t *testing.T) {
 	annotation := func(c model.Cause) string {
-		g := GapReport{Gap: model.Gap{Messages: 2, Total: 5, Ranges: []model.GapRange{{From: 1, Through: 2, Messages: 2, Cause: c}}}}
+		g := GapReport{Messages: 2, Total: 5, Ranges: []model.GapRange{{From: 1, Through: 2, Messages: 2, Cause: c}}}
 		g.Causes[c] = 2
 		return fmt.Sprint(g.Annotation())
 	}

@@ -52,7 +52,7 @@ func Queue(address string) amqp.Attach {
 // WithSelector returns a copy of the given attach, with a JMS selector on the source.
 func WithSelector(a amqp.Attach, selector string) amqp.Attach {
 	source := *a.Source
-	source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
+	source.Filter = amqp.FilterSet{{Name: "selector", Descriptor: amqp.FilterSelectorCode, Value: selector}}
 	a.Source = &source
 	return a
 }

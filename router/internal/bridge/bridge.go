@@ -317,7 +317,7 @@ func (b *bridge) routerAttach(f *forwarder) amqp.Attach {
 }
 
 func selectorFilter(selector string) amqp.FilterSet {
-	return amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
+	return amqp.FilterSet{{Name: "selector", Descriptor: amqp.FilterSelectorCode, Value: selector}}
 }
 
 // connections holds a relay's two connections.

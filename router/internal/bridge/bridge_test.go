@@ -4,11 +4,11 @@ import (
 	"log/slog"
 	"net"
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // subscriptionBroker records what decides the lifetime of a subscription.
@@ -36,7 +36,7 @@ func TestSubscriptionAtTheBrokerOutlastsTheRulesConnection(t *testing.T) {
 		{"Posthouse", "topic", amqp.ExpireNever, false},
 		{"Posthouse", "", amqp.ExpireSessionEnd, false}, // the address is a queue
 	} {
-		testenv.Synctest(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			cfg := &Config{Limits: endpoint.Config{Budget: endpoint.NewBudget(64 << 20)}, Logger: slog.New(slog.DiscardHandler)}
 			rule := model.BrokerRule{Name: "news", Mode: model.BrokerIn, Address: "news", BrokerAddress: "/topic/news", BrokerCapability: c.capability}
 			b := newBridge(cfg, model.Bridge{Rule: rule, Direction: model.BrokerIn, Broker: new(model.Broker)})

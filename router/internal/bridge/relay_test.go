@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // storingRouter is a Router whose store wants every message. The relay needs none of its other methods.
@@ -97,7 +96,7 @@ func startRelay(t *testing.T, mode model.BrokerMode, budget *endpoint.Budget) (*
 // the memory is in use. A waypoint rule's messages wait only for consumers, and are not limited in that way.
 func TestG15InRuleTakesOneMessageAtATimeWhileMemoryIsShort(t *testing.T) {
 	for mode, isLimited := range map[model.BrokerMode]bool{model.BrokerIn: true, model.BrokerWaypoint: false} {
-		testenv.Synctest(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			budget := endpoint.NewBudget(64 << 20)
 			_, store := startRelay(t, mode, budget)
 			inFlightAfter := func(rounds int) (n int) {
@@ -124,7 +123,7 @@ func TestG15InRuleTakesOneMessageAtATimeWhileMemoryIsShort(t *testing.T) {
 }
 
 func TestRuleThatGetsNoOutcomesSaysWhyItWaits(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r, _ := startRelay(t, model.BrokerIn, endpoint.NewBudget(64<<20))
 		for range 20 { // the window fills first
 			time.Sleep(time.Second)

@@ -35,7 +35,7 @@ func TestDirectTerminusKeepsOnlySupportedFeatures(t *testing.T) {
 		t.Errorf("default-outcome %v", got.DefaultOutcome)
 	}
 	selector := func(v any) amqp.FilterSet {
-		return amqp.FilterSet{{Name: "other"}, {Name: "mine", Described: amqp.Described{Descriptor: amqp.FilterSelectorName, Value: v}}}
+		return amqp.FilterSet{{Name: "other"}, {Name: "mine", Descriptor: amqp.FilterSelectorName, Value: v}}
 	}
 	source.Filter = selector("a = 1")
 	if got, filter, err := clients.DirectSource(&source); err != nil || filter.String() != "a = 1" ||

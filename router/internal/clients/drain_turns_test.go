@@ -7,8 +7,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // noWork is the finisher of an idle connection.
@@ -36,7 +34,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 		"few in a short period": {10, 100 * time.Millisecond, 72 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
-			testenv.Synctest(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				g := newDrainer("a")
 				began := time.Now()
 				var mu sync.Mutex
@@ -80,7 +78,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 
 // Connections that close by themselves take no drain time, and skip ends the wait.
 func TestDrainEndsEarly(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := newDrainer("a")
 		for range 100 {
 			_, done, _ := g.add(t.Context(), noWork{})
@@ -92,7 +90,7 @@ func TestDrainEndsEarly(t *testing.T) {
 			t.Errorf("drain took %v, want about 1s", elapsed)
 		}
 	})
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := newDrainer("a")
 		for range 100 {
 			g.add(t.Context(), noWork{})
@@ -109,7 +107,7 @@ func TestDrainEndsEarly(t *testing.T) {
 
 // Resuming ends a drain that is under way.
 func TestDrainResumes(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := newDrainer("a")
 		for range 100 {
 			ctx, done, _ := g.add(t.Context(), noWork{})

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -42,7 +41,7 @@ func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
 		credit := func() string { return fmt.Sprint(sub.LinkCredit, " after ", sub.DeliveryCount) }
 		sub.Has(t, "credit", "10 after 0", credit)
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1"),
-			Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})
+			Gap: &store.GapReport{Messages: 1, Address: "jobs"}})
 		if got := sub.Get(func() string { return fmt.Sprint(sub.Outcomes) }); got != "[1 exceeds 100]" {
 			t.Fatalf("outcomes %s, want the message returned", got)
 		}

@@ -62,7 +62,7 @@ func TestG11NoLocalIsLeftOutOnQueues(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		r := Start(t, WithJobs(store.Balanced))[0]
 		w := ConnectJMS(t, r, "", "app")
-		filter := amqp.FilterSet{{Name: "no-local", Described: amqp.Described{Descriptor: amqp.FilterNoLocalCode, Value: "NoLocalFilter{}"}}}
+		filter := amqp.FilterSet{{Name: "no-local", Descriptor: amqp.FilterNoLocalCode, Value: "NoLocalFilter{}"}}
 		handle := uint32(2)
 		for address, want := range map[string]int{
 			"jobs": 0, createTemporary(w, 0, clients.CapabilityTemporaryQueue): 0, "news": 1,

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
@@ -30,7 +29,7 @@ func TestModifiedAnnotationsAreMerged(t *testing.T) {
 			amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: annotations}), nil},
 		"no existing annotations": {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
 		"with a gap": {old, append(merged[:4:4], annotation(annotationGap, nil)),
-			amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
+			amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), &store.GapReport{Messages: 1}},
 		"none":            {old, old, nil, nil},
 		"duplicate key":   {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
 		"other outcome":   {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},

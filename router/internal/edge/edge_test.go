@@ -168,8 +168,8 @@ func TestEdgeRejectsBeforeLocalDelivery(t *testing.T) {
 // During a failover, an edge withholds messages that could still be rejected and delivers all others at once.
 func TestEdgeWithholdsMessagesDuringFailover(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		st := &SelectiveStore{FakeStore: FakeStore{Distributions: map[string]store.Distribution{},
-			OnPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+		st := &SelectiveStore{Distributions: map[string]store.Distribution{},
+			OnPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 		a := Start(t, func(c *router.Config) { c.Store = st })[0]
 		c := NewCutter()
 		e := BuildEdge(t, "e", c, a)
@@ -416,8 +416,8 @@ func TestLargeMessagesPassThroughEdges(t *testing.T) {
 // policy. After reconnecting it reports the messages that bypassed the store.
 func TestDisconnectedEdgeDeliversHoldsOrRejectsByAddress(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		st := &SelectiveStore{FakeStore: FakeStore{Distributions: map[string]store.Distribution{},
-			OnPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+		st := &SelectiveStore{Distributions: map[string]store.Distribution{},
+			OnPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 		a := Start(t, func(c *router.Config) { c.Store = st })[0]
 		c := NewCutter()
 		e, state := BuildEdge(t, "e", c, a), NewFakeEdgeState()

@@ -24,11 +24,11 @@ import (
 func TestEdgeClientsCannotUseControlLinks(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		subscribed := make(chan store.SubscribeRequest, 1)
-		st := &SelectiveStore{FakeStore: FakeStore{OnSubscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+		st := &SelectiveStore{OnSubscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 			subscribed <- r
 			go c.Attached(store.SubscriptionInfo{Source: *r.Source})
 			return &FakeSubscription{Consumer: c}
-		}}}
+		}}
 		a := Build(t, func(c *router.Config) { c.Store = st })[0]
 		a.Network().Receive(func(from string, body []byte) { t.Errorf("%s sent %s to the waypoint", from, body) })
 		Run(t, []*Router{a})

@@ -57,7 +57,7 @@ func TestG06EdgeFailoverRepeatsNoGap(t *testing.T) {
 		var first PendingSub
 		r := first.Attach(t, Session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
 		first.Sub.Has(t, "credit", "1", func() string { return fmt.Sprint(first.Sub.LinkCredit) })
-		mark := store.GapMark{Subscription: 7, GapSpan: store.GapSpan{After: 3, Through: 9}, Partitioned: 2}
+		mark := store.GapMark{Subscription: 7, After: 3, Through: 9, Partitioned: 2}
 		first.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1"), Gap: &store.GapReport{Mark: mark}})
 		Receive(t, r)
 		c.Set(e, routers[0], true)

@@ -8,7 +8,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
@@ -53,7 +52,7 @@ func TestWrappedFormatsUnwrapToTheOriginalBytes(t *testing.T) {
 			t.Errorf("payload has %d bytes, size() = %d", len(d.Content.ForStore()), d.Content.Size())
 		}
 		head, tail, format, err := content.StoredHead(nil,
-			&store.Delivery{Payload: d.Content.ForStore(), Redelivered: true, Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}})
+			&store.Delivery{Payload: d.Content.ForStore(), Redelivered: true, Gap: &store.GapReport{Messages: 1}})
 		if err != nil || len(head) > 0 || string(tail) != text || format != d.Content.Format() {
 			t.Errorf("StoredHead = %q, %q, format %#x, %v", head, tail, format, err)
 		}
@@ -121,7 +120,7 @@ func FuzzHead(f *testing.F) {
 		}
 		annotations := amqp.AppendState(nil, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"a": "b", "x-opt-a": nil}})
 		front, tail, _, err := content.StoredHead(nil, &store.Delivery{Payload: d.Content.ForStore(), Redelivered: true,
-			DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}, Annotations: annotations})
+			DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.GapReport{Messages: 1}, Annotations: annotations})
 		if err != nil {
 			t.Fatalf("StoredHead of an accepted message: %v", err)
 		}

@@ -56,7 +56,7 @@ func (s *countingStore) CountPartitioned(string) bool {
 
 func TestG01PartitionedTopicNeedsLiveSubscriber(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		st := &countingStore{FakeStore: FakeStore{Admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}}
+		st := &countingStore{Admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}
 		a := Start(t, func(c *router.Config) { c.Store = st })[0]
 		e := StartEdge(t, "e", nil, a)
 		for _, at := range []*Router{a, e} {
@@ -94,8 +94,8 @@ func TestG01RejectedWithoutQuorumIsNotDelivered(t *testing.T) {
 
 func TestG01EdgeRestartsDisconnected(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		st := &SelectiveStore{FakeStore: FakeStore{Distributions: map[string]store.Distribution{"jobs": store.Queue},
-			OnPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+		st := &SelectiveStore{Distributions: map[string]store.Distribution{"jobs": store.Queue},
+			OnPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 		a := Start(t, func(c *router.Config) { c.Store = st })[0]
 		build := func(state router.EdgeState) *Router {
 			e := BuildEdge(t, "e", nil, a)

@@ -246,8 +246,8 @@ func TestDurableLinkCarriesCreditDeliveriesGapsAndOutcomes(t *testing.T) {
 		Eventually(t, "the store has the credit", func() bool { return sub.Get(func() string { return fmt.Sprint(sub.LinkCredit) }) == "5" })
 
 		gap := &store.GapReport{PendingNodes: 2, Address: "a",
-			Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
-				Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
+			Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
+			Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: Payload("one")})
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: Payload("two"),
 			Redelivered: true, Gap: gap})

@@ -312,7 +312,7 @@ func TestWildcardSubscribersDecideOutcomes(t *testing.T) {
 
 func TestG01PartitionedTopicCountsWildcardSubscribers(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		st := &countingStore{FakeStore: FakeStore{Admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}}
+		st := &countingStore{Admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}
 		a := Start(t, func(c *router.Config) { c.Store = st })[0]
 		for _, at := range []*Router{a, StartEdge(t, "e", nil, a)} {
 			s := Sender(t, at, at.Config.Node+".news", nil)

@@ -30,7 +30,7 @@ func (w *withoutQuorum) Get(ctx context.Context, _ store.QueueRequest) (store.Qu
 }
 
 func TestG15OneUsersRequestsAreBoundedAndEndInAnOutage(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		queues := new(withoutQuorum)
 		s := NewService(Config{Queues: queues, Timeout: time.Second, Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler)})
 		get := amqp.Message{Properties: &amqp.Properties{Subject: "GET", To: "/queues/q"}}
@@ -76,7 +76,7 @@ func (oneMessageEach) Purge(_ context.Context, q store.QueueRequest) (uint64, *a
 }
 
 func TestG13FloodOfPurgesIsRecordedAndSlowed(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		guard := auth.NewGuard(auth.Config{Required: true, Audit: slog.New(loglimit.New(slog.NewTextHandler(&log, nil)))})
 		state := auth.NewState()

@@ -7,14 +7,14 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestConnectorLogsARefusalThatFollowsAnOutage(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		ps := &Peers{local: &wire.Local{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
 		peerStarts := time.Now().Add(time.Minute)

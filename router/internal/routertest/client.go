@@ -143,8 +143,7 @@ func StartWorker(t *testing.T, rcv *goamqp.Receiver, each time.Duration) *JobWor
 
 // RemoteError returns the error with which the node closed the connection.
 func RemoteError(err error) *goamqp.Error {
-	var e *goamqp.ConnError
-	if errors.As(err, &e) {
+	if e, ok := errors.AsType[*goamqp.ConnError](err); ok {
 		return e.RemoteErr
 	}
 	return nil

@@ -7,13 +7,13 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // Listen returns a listener on loopback, or in memory if the test is simulated.
@@ -41,8 +41,8 @@ var (
 // Computation takes no virtual time, so a test that measures a cost must not use Simulate. The clock also stands still while a
 // goroutine spins or waits for a mutex.
 func Simulate(t *testing.T, test func(*testing.T)) {
-	testenv.Synctest(t, func(t *testing.T) {
-		leakChecked.Store(t, true) // Synctest finds goroutine leaks itself, so Build must not add its own check.
+	synctest.Test(t, func(t *testing.T) {
+		leakChecked.Store(t, true) // synctest.Test finds goroutine leaks itself, so Build must not add its own check.
 		defer leakChecked.Delete(t)
 		simulatedTests.Store(t, true)
 		defer simulatedTests.Delete(t)

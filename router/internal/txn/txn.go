@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/rand"
 	"encoding/binary"
+	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -200,8 +201,6 @@ func rollbackError(cause *amqp.Error) *amqp.Error {
 	}
 	err := amqp.Errorf(amqp.ErrCondTransactionRollback, "the transaction was rolled back: %s", cause.Description)
 	err.Info = map[amqp.Symbol]any{"cause": cause.Condition}
-	for key, value := range cause.Info {
-		err.Info[key] = value
-	}
+	maps.Copy(err.Info, cause.Info)
 	return err
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // packetSender owns a PacketQueue, as a router's outbound connection does.
@@ -73,7 +72,7 @@ func (p *packetReceiver) Delivered(_ *endpoint.Receiver, d *endpoint.Delivery) {
 
 // withPacketQueue connects a PacketQueue to r, and checks afterwards that all memory is released.
 func withPacketQueue(t *testing.T, r *packetReceiver, test func(t *testing.T, s *packetSender)) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		local := &Local{Node: "a", IdleTimeout: time.Minute, Budget: endpoint.NewBudget(1 << 30),
 			Logger: slog.New(slog.DiscardHandler)}
 		s := &packetSender{local: local}

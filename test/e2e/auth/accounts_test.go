@@ -47,7 +47,7 @@ func TestG15EveryWayToCreateAQueueIsCharged(t *testing.T) {
 		declared := unique("site/declared") + "/"
 		change := changePolicy(t, c, func(p *model.Policy) {
 			p.Rules = append(p.Rules, model.Rule{Pattern: declared + "#", Type: model.Queue})
-			p.Users = append(p.Users, model.UserRule{Name: user, UserCaps: model.UserCaps{MaxQueues: 4}}, model.UserRule{Name: user + "-typo"})
+			p.Users = append(p.Users, model.UserRule{Name: user, MaxQueues: 4}, model.UserRule{Name: user + "-typo"})
 		})
 		if !slices.Contains(change.UnknownUsers, user+"-typo") || slices.Contains(change.UnknownUsers, user) {
 			t.Errorf("the unknown users are %q", change.UnknownUsers)

@@ -85,7 +85,7 @@ func TestG13ConsoleNeedsAValidSession(t *testing.T) {
 
 	v := visit(t, n)
 	v.get("download").want(http.StatusOK, loginForm)
-	for _, path := range strings.Fields("subscriptions subscription queues new-queue messages dead-letters connections links network " +
+	for path := range strings.FieldsSeq("subscriptions subscription queues new-queue messages dead-letters connections links network " +
 		"policy users publish") {
 		v.get(path).want(http.StatusOK, loginForm).post(path).want(http.StatusOK, loginForm)
 	}
@@ -106,7 +106,7 @@ func TestG13ConsoleNeedsAValidSession(t *testing.T) {
 	v.post("logout").want(http.StatusOK, loginForm)
 	v.client.Jar.SetCookies(v.response.Request.URL, []*http.Cookie{cookie})
 	v.get("").want(http.StatusOK, loginForm).logIn(user)
-	must(api.UpdateUser(deadline(t), admin.UpdateUserRequest{NameRef: admin.NameRef{Name: user}, Password: new("another one")}))(t)
+	must(api.UpdateUser(deadline(t), admin.UpdateUserRequest{Name: user, Password: new("another one")}))(t)
 	v.get("").want(http.StatusOK, loginForm)
 	token := must(api.CreateToken(deadline(t), admin.CreateTokenRequest{User: user}))(t)
 	v.post("login", "token", token.Secret).want(http.StatusOK, "Failures tolerated")

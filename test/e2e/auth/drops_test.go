@@ -40,10 +40,10 @@ func TestG17OwnerRedeliversWithinItsPermissions(t *testing.T) {
 		must(n.API().CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: name, Address: name, Owner: reader}))(t)
 	}
 	redeliver := func(user, name string) (admin.Redelivery, error) {
-		return apiAs(n, user).RedeliverAll(ctx, admin.RedeliverRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}}, nil)
+		return apiAs(n, user).RedeliverAll(ctx, admin.RedeliverRequest{Name: name}, nil)
 	}
 	list := func(name string) (admin.Drops, error) {
-		return apiAs(n, reader).Drops(ctx, admin.DropsRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}})
+		return apiAs(n, reader).Drops(ctx, admin.DropsRequest{Name: name})
 	}
 	for what, err := range map[string]error{
 		"list without receive":                     errorOf(list(unreadable)),
@@ -77,7 +77,7 @@ func TestG17ConsoleLetsAnOwnerBrowseAndRedeliverDrops(t *testing.T) {
 	create.Limits.MaxMessages = 2
 	must(n.API().CreateSubscription(deadline(t), create))(t)
 	s := dropBodies(t, n, name, "first body", "second body", "third body")
-	kept := must(n.API().Peek(deadline(t), admin.PeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Dropped: true}))(t)
+	kept := must(n.API().Peek(deadline(t), admin.PeekRequest{Name: name, Dropped: true}))(t)
 	first := fmt.Sprint(kept.Messages[0].Seq)
 	page := "subscription?name=" + name
 	dropped := "?dropped=true&name=" + name

@@ -41,7 +41,7 @@ func TestG13EditedSubscriptionNeedsPermissionOnItsRealAddresses(t *testing.T) {
 			t.Errorf("removing an address whose backlog the caller may not read: %v", err)
 		}
 
-		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &[]string{old}}))(t)
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{Name: user, Receive: &[]string{old}}))(t)
 		for err = nil; err == nil; {
 			_, err = restarted.Receive(ctx, nil) // the takeover may have repeated the message
 		}
@@ -61,7 +61,7 @@ func TestG13AttachByNameAloneNeedsPermissionOnTheAddress(t *testing.T) {
 		must(0, connect(t, c.Nodes[2], "bob").send(orders, text("hello")))(t)
 		receive(t, running)
 
-		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &[]string{other}}))(t)
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{Name: user, Receive: &[]string{other}}))(t)
 		wantUnauthorized(t, "an attached link", errorOf(running.Receive(ctx, nil)))
 		wantUnauthorized(t, "a new link", errorOf(conn.receiver("", durable("s"))))
 	})
@@ -73,7 +73,7 @@ func TestG13RemovingAnAddressDoesNotRevealItsBacklog(t *testing.T) {
 	public, secret := unique("site/public"), unique("site/secret")
 	ref := admin.SubscriptionRef{Name: "s", Owner: addUser(t, c, "site-user", everything(public, secret))}
 	allow := func(addresses ...string) {
-		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: ref.Owner}, Receive: &addresses}))(t)
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{Name: ref.Owner, Receive: &addresses}))(t)
 	}
 	must(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: ref.Name, Owner: ref.Owner, Address: public + "," + secret}))(t)
 	allow(public)

@@ -31,7 +31,7 @@ func TestG17OwnerFindsAMessageOnlyInItsOwnSubscriptions(t *testing.T) {
 	}
 	order, job := publish(topic), publish(queue)
 	publish(topic)
-	must(n.API().Purge(ctx, admin.PurgeRequest{SubscriptionRef: admin.SubscriptionRef{Name: own}}))(t)
+	must(n.API().Purge(ctx, admin.PurgeRequest{Name: own}))(t)
 
 	wantFound := func(user string, req admin.FindRequest, want ...string) {
 		t.Helper()
@@ -51,7 +51,7 @@ func TestG17OwnerFindsAMessageOnlyInItsOwnSubscriptions(t *testing.T) {
 			t.Errorf("%s may not receive: got %v, want a denial", user, err)
 		}
 	}
-	peek := admin.PeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: foreign}, MessageID: order.MessageID}
+	peek := admin.PeekRequest{Name: foreign, MessageID: order.MessageID}
 	if page := must(n.API().Peek(ctx, peek))(t); len(page.Messages) != 1 {
 		t.Errorf("a peek by ID got %d messages, want 1", len(page.Messages))
 	}

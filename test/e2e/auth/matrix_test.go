@@ -277,7 +277,7 @@ func TestG13RoutersAreNotAdministrators(t *testing.T) {
 			"list users":         errorOf(api.Users(ctx)),
 			"add a user":         errorOf(api.CreateUser(ctx, admin.CreateUserRequest{Name: "mallory"})),
 			"close a connection": errorOf(api.CloseConnection(ctx,
-				admin.CloseConnectionRequest{ConnectionRef: admin.ConnectionRef{Node: "a", Number: 1}})),
+				admin.CloseConnectionRequest{Node: "a", Number: 1})),
 		} {
 			if !errors.Is(err, admin.ErrForbidden) && (what != "close a connection" || !errors.Is(err, admin.ErrNotFound)) {
 				t.Errorf("%s at %s: got %v, want a denial", what, n.Name, err)

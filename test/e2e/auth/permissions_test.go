@@ -315,7 +315,7 @@ func TestG13AuditLogHasActionsAndDenialsButNoSecrets(t *testing.T) {
 	ctx, n, secret := deadline(t), c.Nodes[0], unique("correct horse ")
 	api, user := n.API(), unique("audited")
 	must(api.CreateUser(ctx, admin.CreateUserRequest{Name: user, Password: secret}))(t)
-	must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: admin.NameRef{Name: user}, Password: new(password)}))(t)
+	must(api.UpdateUser(ctx, admin.UpdateUserRequest{Name: user, Password: new(password)}))(t)
 	token := must(api.CreateToken(ctx, admin.CreateTokenRequest{User: user}))(t)
 	_, mistake := api.DeleteToken(ctx, admin.DeleteTokenRequest{ID: token.Secret})
 	_, _ = apiAs(n, user).Users(ctx)
@@ -418,7 +418,7 @@ func TestLostAdministratorPasswordCanBeReplaced(t *testing.T) {
 		must(0, n.Terminate())(t)
 		n.Restart()
 		c.WaitReady(actor.Timeout)
-		change := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: user}, Password: new("remembered")}
+		change := admin.UpdateUserRequest{Name: user, Password: new("remembered")}
 		must(apiAs(n, "").UpdateUser(deadline(t), change))(t)
 	})
 	must(0, n.Terminate())(t) // the next test starts it again
@@ -453,7 +453,7 @@ func TestG13StatusRevealsNoContent(t *testing.T) {
 	replyTo := must(bob.receiver("", &goamqp.ReceiverOptions{DynamicAddress: true}))(t).Address()
 	must(bob.sender(replyTo, &goamqp.SenderOptions{Name: "to " + replyTo}))(t)
 	links := must(operator.Links(deadline(t), admin.ListLinksRequest{
-		ListConnectionsRequest: admin.ListConnectionsRequest{Node: c.Nodes[0].Name, Address: replyTo}}))(t)
+		Node: c.Nodes[0].Name, Address: replyTo}))(t)
 	if len(links.Links) != 2 || strings.Contains(fmt.Sprint(links), replyTo) {
 		t.Errorf("want two links, without the full name %s: %+v", replyTo, links)
 	}

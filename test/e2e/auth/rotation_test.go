@@ -91,7 +91,7 @@ func TestG13RetiringAPasswordClosesOnlyItsConnections(t *testing.T) {
 			return conns
 		}
 		add := func(password string) error {
-			request := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: name}, Password: &password, KeepOldPassword: true}
+			request := admin.UpdateUserRequest{Name: name, Password: &password, KeepOldPassword: true}
 			return errorOf(member.API().UpdateUser(deadline(t), request))
 		}
 

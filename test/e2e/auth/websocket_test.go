@@ -182,8 +182,7 @@ func TestProtonExchangesMessagesOverWebSocket(t *testing.T) {
 			"alice", "open sesame", "websocket."+size, size)
 		out, err := cmd.Output()
 		if err != nil {
-			var failed *exec.ExitError
-			if errors.As(err, &failed) {
+			if failed, ok := errors.AsType[*exec.ExitError](err); ok {
 				out = failed.Stderr
 			}
 			t.Fatalf("%v: %s", err, out)

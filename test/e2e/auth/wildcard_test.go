@@ -33,7 +33,7 @@ func TestG13PatternNeedsPermissionOnAllItsMatches(t *testing.T) {
 
 		keeps, loses := must(conn.receiver(root+"/eu/*", nil))(t), must(conn.receiver(root+"/*/orders", nil))(t)
 		only := &[]string{root + "/eu/#"}
-		must(c.Nodes[2].API().UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: only}))(t)
+		must(c.Nodes[2].API().UpdateRole(ctx, admin.UpdateRoleRequest{Name: user, Receive: only}))(t)
 		wantUnauthorized(t, "a pattern that is no longer covered", errorOf(loses.Receive(ctx, nil)))
 		publisher := connect(t, c.Nodes[2], "bob")
 		awaitReceivers(t, c.Nodes[2], root+"/eu/orders")
@@ -70,7 +70,7 @@ func TestG13ListNeedsPermissionOnEachElement(t *testing.T) {
 		must(0, connect(t, c.Nodes[2], "bob").send(root+"/b", text("hello")))(t)
 		receive(t, r)
 
-		revoke := admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &[]string{root + "/a/#"}}
+		revoke := admin.UpdateRoleRequest{Name: user, Receive: &[]string{root + "/a/#"}}
 		must(c.Nodes[2].API().UpdateRole(deadline(t), revoke))(t)
 		wantUnauthorized(t, "a receiver that has lost one element", errorOf(r.Receive(deadline(t), nil)))
 	})

@@ -1,7 +1,7 @@
 // The tests of the web console in Chromium. They have their own module so that they add nothing to Posthouse's dependencies.
 module github.com/posthouse/posthouse/test/e2e/console
 
-go 1.26.0
+go 1.27.0
 
 replace github.com/posthouse/posthouse => ../../..
 
@@ -19,7 +19,7 @@ require (
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
 	github.com/libp2p/go-buffer-pool v0.1.0 // indirect
 	github.com/munnerz/goautoneg v0.0.0-20191010083416-a7dc8b61c822 // indirect
-	github.com/pandatix/go-abnf v0.5.5 // indirect
+	github.com/pandatix/go-abnf v0.6.0 // indirect
 	github.com/prometheus/client_golang v1.25.0 // indirect
 	github.com/prometheus/client_model v0.6.3 // indirect
 	github.com/prometheus/common v0.75.0 // indirect

@@ -54,7 +54,7 @@ func browserAttach(address, selector string) amqp.Attach {
 		Address: address, DistributionMode: amqp.DistributionCopy, ExpiryPolicy: amqp.ExpireLinkDetach, Capabilities: []amqp.Symbol{"queue"},
 	}
 	if selector != "" {
-		source.Filter = amqp.FilterSet{{Name: "jms-selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
+		source.Filter = amqp.FilterSet{{Name: "jms-selector", Descriptor: amqp.FilterSelectorCode, Value: selector}}
 	}
 	return amqp.Attach{Name: "browser", Source: source, Target: &amqp.Target{}, SndSettleMode: amqp.SenderSettled}
 }

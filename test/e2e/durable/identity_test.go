@@ -341,8 +341,7 @@ func wantAttachError(t *testing.T, n *cluster.Node, u actor.User, name, address 
 	defer cancel()
 	_, err = plainamqp.Subscribe(ctx, conn, plainamqp.Subscription{Address: address, Durable: name})
 	var e *goamqp.Error
-	var l *goamqp.LinkError
-	if errors.As(err, &l) {
+	if l, ok := errors.AsType[*goamqp.LinkError](err); ok {
 		e = l.RemoteErr
 	} else {
 		errors.As(err, &e)

@@ -170,7 +170,7 @@ func TestSubscriptionsOfAUserShareItsCap(t *testing.T) {
 		}
 	}
 	next := before
-	next.UserPolicy.Users = []model.UserRule{{Name: "carol", UserCaps: model.UserCaps{MaxBytes: 10 << 20}}}
+	next.UserPolicy.Users = []model.UserRule{{Name: "carol", MaxBytes: 10 << 20}}
 	apply(next)
 	defer apply(before)
 	carol, bob := actor.User{Name: "carol", Password: "secret-c"}, actor.User{Name: "bob", Password: "secret-b"}

@@ -5,6 +5,7 @@ package durable
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -44,9 +45,7 @@ func (r *raw) lookupGlobal(name string) *rawLink {
 func (r *raw) sharedByProperty(name, address string, credit uint32, more map[amqp.Symbol]any) (*rawLink, *amqp.Attach) {
 	r.t.Helper()
 	properties := map[amqp.Symbol]any{plainamqp.PropSubscription: name, plainamqp.PropShared: true}
-	for key, value := range more {
-		properties[key] = value
-	}
+	maps.Copy(properties, more)
 	l := r.attach(amqp.Attach{Name: name, Source: &amqp.Source{Address: address}, Target: &amqp.Target{}, Properties: properties}, credit)
 	return l, l.wantAttached()
 }
@@ -254,7 +253,7 @@ func testGroups(t *testing.T, s *actor.Scenario, orders string, nodes []*cluster
 	a, _ := dialRaw(t, nodes[0], "a").sharedByProperty(name, orders, 100, nil)
 	b, _ := dialRaw(t, nodes[1], "b").sharedByProperty(name, orders, 100, nil)
 	for _, groups := range []string{"uvwxyz", "zxvywu"} {
-		for _, group := range strings.Split(groups, "") {
+		for group := range strings.SplitSeq(groups, "") {
 			if out, err := nodes[0].Command("pub", orders, "m", "--group-id", group); err != nil {
 				t.Fatal(out, err)
 			}

@@ -25,7 +25,7 @@ func TestG02EditSurvivesAFailover(t *testing.T) {
 	edited := make(chan error, 1)
 	go func() {
 		_, err := survivor.API().EditSubscription(t.Context(), admin.EditSubscriptionRequest{
-			SubscriptionRef: admin.SubscriptionRef{Name: sub.Name()}, AddAddresses: []string{"orders.refunded"}, Shared: new(true),
+			Name: sub.Name(), AddAddresses: []string{"orders.refunded"}, Shared: new(true),
 		})
 		edited <- err
 	}()

@@ -306,7 +306,7 @@ func sender(address string, capabilities ...amqp.Symbol) amqp.Attach {
 func subscriber(address, selector string) amqp.Attach {
 	source := &amqp.Source{Address: address}
 	if selector != "" {
-		source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorName, Value: selector}}}
+		source.Filter = amqp.FilterSet{{Name: "selector", Descriptor: amqp.FilterSelectorName, Value: selector}}
 	}
 	return amqp.Attach{Role: amqp.RoleReceiver, SndSettleMode: amqp.SenderMixed, Source: source, Target: &amqp.Target{}}
 }

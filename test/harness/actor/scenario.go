@@ -3,6 +3,7 @@ package actor
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -73,8 +74,8 @@ func (s *Scenario) stop() {
 	all := s.stops
 	s.stops = nil
 	s.mu.Unlock()
-	for i := len(all) - 1; i >= 0; i-- {
-		all[i]()
+	for _, a := range slices.Backward(all) {
+		a()
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -338,9 +339,7 @@ func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
 	if s.Queue {
 		o = &goamqp.ReceiverOptions{Credit: s.Credit}
 	}
-	for k, v := range s.Limits {
-		o.Properties[k] = v
-	}
+	maps.Copy(o.Properties, s.Limits)
 	if s.Second {
 		o.SettlementMode = goamqp.ReceiverSettleModeSecond.Ptr()
 	}

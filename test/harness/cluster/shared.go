@@ -3,6 +3,7 @@ package cluster
 import (
 	"flag"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -120,8 +121,8 @@ func (s *Shared) End() {
 	if s.tb == nil {
 		return
 	}
-	for i := len(s.tb.cleanups) - 1; i >= 0; i-- {
-		s.tb.cleanups[i]()
+	for _, v := range slices.Backward(s.tb.cleanups) {
+		v()
 	}
 	s.tb, s.cluster = nil, nil
 }

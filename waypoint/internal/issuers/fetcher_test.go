@@ -12,11 +12,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestWhenKeysAreFetched(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var commits atomic.Int64
 		var down atomic.Bool
 		guard := auth.NewGuard(auth.Config{})
@@ -45,8 +44,7 @@ func TestWhenKeysAreFetched(t *testing.T) {
 		}
 		expect := func(when string, wait time.Duration, want int64) {
 			t.Helper()
-			time.Sleep(wait)
-			synctest.Wait()
+			synctest.Sleep(wait)
 			if got := commits.Swap(0); got != want {
 				t.Fatalf("%s: got %d commits, want %d", when, got, want)
 			}

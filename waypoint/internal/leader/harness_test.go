@@ -21,7 +21,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -104,7 +103,7 @@ func withShard(t *testing.T, configure func(*Config), test func(t *testing.T, ts
 }
 
 func withShardOn(t *testing.T, configureStore func(*storage.Config), configure func(*Config), test func(t *testing.T, ts *testShard)) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		ts := newTestShard(t, configureStore, configure)
 		defer ts.close()
 		test(t, ts)

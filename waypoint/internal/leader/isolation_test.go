@@ -428,7 +428,7 @@ func (m *stuckMover) Move(ctx context.Context, list []move.Message) []error {
 }
 
 func TestG15DeadLettersOfOneUserDelayNoOthers(t *testing.T) {
-	mover := &stuckMover{fakeMover: fakeMover{to: "dead"}, user: "me"}
+	mover := &stuckMover{to: "dead", user: "me"}
 	withShard(t, func(c *Config) { c.Mover = mover }, func(t *testing.T, ts *testShard) {
 		var subs []uint64
 		for range 2 * maxMoveJobs {

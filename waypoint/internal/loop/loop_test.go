@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -34,7 +33,7 @@ func (s *testState) End(reason string)   { s.h.record("end: %s", reason) }
 
 // runLeading runs test with a loop whose replica is the leader in term 1.
 func runLeading(t *testing.T, test func(h *harness)) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		h := &harness{t: t}
 		h.loop = New(Config{
 			Raft: h,

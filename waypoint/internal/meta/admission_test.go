@@ -33,7 +33,7 @@ func TestG15QueuesCountAgainstTheirCreator(t *testing.T) {
 				{Pattern: "named", Type: model.Queue},
 				{Pattern: "failed.#", Type: model.Queue},
 			},
-			UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxQueues: 1, MaxBytes: 8 * mib}},
+			DefaultUser: model.UserCaps{MaxQueues: 1, MaxBytes: 8 * mib},
 		})
 		open := func(user, address string) (maxBytes uint64, err error) {
 			out, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: address, AutoCreate: true, User: user})

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -253,7 +254,7 @@ func (s *sim) checkSettled(w *observer, routers []*simRouter) {
 func TestG02NoPublishBypassesAnAcknowledgedSubscription(t *testing.T) {
 	for seed := range testenv.Seeds(6) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			testenv.Synctest(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				w := runG02Simulation(t, seed, nil)
 				for _, v := range append(w.violations, w.unreported...) {
 					t.Error(v)
@@ -269,7 +270,7 @@ func TestG02NoPublishBypassesAnAcknowledgedSubscription(t *testing.T) {
 
 // TestG02FailsWithoutLeases shows that the simulation detects the failure that leases prevent.
 func TestG02FailsWithoutLeases(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		w := runG02Simulation(t, 1, func(c *Config) { c.Unsafe.IgnoreLeases = true })
 		if len(w.violations) == 0 {
 			t.Error("no publish bypassed a subscription although leases were ignored, so the simulation proves nothing")

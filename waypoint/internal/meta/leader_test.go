@@ -30,7 +30,7 @@ type cluster struct {
 }
 
 func inCluster(t *testing.T, routers int, config func(*Config), test func(*testing.T, *cluster)) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		s := newSim(t, 1, config)
 		c := &cluster{sim: s, client: s.hub("client")}
 		c.meta = adminClient{c.client}

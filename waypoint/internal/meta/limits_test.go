@@ -40,8 +40,8 @@ func TestG18LoweredRequestIsLoggedOnce(t *testing.T) {
 	inCluster(t, 1, config, func(t *testing.T, c *cluster) {
 		setCap := func(maxMessages uint64) {
 			c.setPolicy(model.Policy{
-				Default:    model.Rule{Caps: model.Limits{MaxMessages: maxMessages}},
-				UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxBytes: 2 << 30}},
+				Default:     model.Rule{Caps: model.Limits{MaxMessages: maxMessages}},
+				DefaultUser: model.UserCaps{MaxBytes: 2 << 30},
 			})
 		}
 		attach := func(requested model.Limits) (id uint64) {

@@ -26,7 +26,7 @@ func (c *cluster) capUsers(u model.UserPolicy) {
 // and no reservation leaks.
 func TestUserCapsHoldUnderConcurrentRequests(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		c.capUsers(model.UserPolicy{Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
+		c.capUsers(model.UserPolicy{Users: []model.UserRule{{Name: "anna", MaxSubscriptions: 20, MaxBytes: 100 * mib}}})
 		c.mu.Lock()
 		c.after = func(m *Machine) {
 			if u := m.usageOf("anna"); u.subs > 20 || u.high > 0 || u.low > 100*mib {
@@ -70,7 +70,7 @@ func TestUserCapsHoldUnderConcurrentRequests(t *testing.T) {
 // request, and a replacement inherits the quota of the subscription that it replaces.
 func TestUserCapsReduceLimits(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		rule := model.UserRule{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}
+		rule := model.UserRule{Name: "anna", MaxBytes: 10 * mib}
 		c.capUsers(model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}})
 		open := func(name, address string, mibs uint64) (uint64, error) {
 			in := attachRequest(name, address, c.routers[0])
@@ -103,7 +103,7 @@ func TestUserCapsReduceLimits(t *testing.T) {
 		// A lower cap shrinks no subscription. A higher one grants what was requested.
 		for _, step := range []struct{ cap, one, two uint64 }{{1, 6, 4}, {20, 6, 5}} {
 			rule.MaxBytes = step.cap * mib
-			next := model.Policy{UserPolicy: model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}}}
+			next := model.Policy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}}
 			list, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)

@@ -14,8 +14,8 @@ import (
 // UsageOf and the metrics report the same usage.
 func TestUsageOfAndTheMetricsReportTheSameUsage(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		policy := model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 4},
-			Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: model.UserCaps{MaxSubscriptions: model.Unlimited}}}}}
+		policy := model.Policy{DefaultUser: model.UserCaps{MaxSubscriptions: 4},
+			Users: []model.UserRule{{Name: "anna", MaxBytes: 10 * mib}, {Name: "idle"}, {Name: "free", MaxSubscriptions: model.Unlimited}}}
 		c.capUsers(policy.UserPolicy)
 		for i, owner := range []string{"anna", "anna", "anna", "bela", "free"} {
 			if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: model.Limits{MaxBytes: 3 * mib}.Encode()}); err != nil {
@@ -45,7 +45,7 @@ func TestUsageOfAndTheMetricsReportTheSameUsage(t *testing.T) {
 
 // The number of series is bounded, and no user name can break a scrape.
 func TestUserSeriesAreBounded(t *testing.T) {
-	m := &Machine{policy: &model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}}
+	m := &Machine{policy: &model.Policy{DefaultUser: model.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}
 	m.accounts.charge(Operator, usage{subs: 5000})
 	for i := range 1000 {
 		m.accounts.byUser[fmt.Sprintf("u%03d", i)] = usage{subs: uint64(i), low: 5}

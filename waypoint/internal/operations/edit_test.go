@@ -63,7 +63,7 @@ func TestG11EditChecksTheOwnersCurrentPermissions(t *testing.T) {
 	leaders := metaWithSubscription{access, &pb.SubscriptionInfo{Name: "s", Owner: "anna", Address: "o.a"}}
 	a := New(Config{Leaders: leaders, Guard: stale}, nil)
 	edit := func(address string) error {
-		req := admin.EditSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: "s"}, Address: &address}
+		req := admin.EditSubscriptionRequest{Name: "s", Address: &address}
 		_, err := a.EditSubscription(t.Context(), stale.User(auth.Anonymous), req)
 		return err
 	}

@@ -4,12 +4,12 @@ import (
 	"context"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -23,7 +23,7 @@ func (m *slowMeta) CallLeader(ctx context.Context, group uint32, req proto.Messa
 
 // Concurrent lists of all subscriptions would take more memory than the node has.
 func TestG07ListsTakeTurns(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		const requests = 16
 		a := New(Config{Leaders: new(slowMeta)}, nil)
 		start := time.Now()

@@ -165,7 +165,7 @@ func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (adm
 func (v OwnerView) refusals(ctx context.Context, source string) (visible []admin.Refusal) {
 	for _, r := range v.admin.nodes.Refusals(ctx, source) {
 		if r.User != v.user.User {
-			r = admin.Refusal{Address: r.Address, UnroutedSource: admin.UnroutedSource{Messages: r.Messages, Last: r.Last}}
+			r = admin.Refusal{Address: r.Address, Messages: r.Messages, Last: r.Last}
 		}
 		if v.user.Check(auth.Receive, r.Address) == nil {
 			visible = append(visible, r)

@@ -236,7 +236,7 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 	if reason := c.whyNotDeletable(s, q.User); reason != "" {
 		return 0, errNeedsOperator("deleting", q.Address, reason)
 	}
-	deleted, err := c.admin.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.Id}, Now: true})
+	deleted, err := c.admin.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{ID: s.Id, Now: true})
 	return deleted.Messages, c.toAMQP(ctx, err)
 }
 

@@ -67,7 +67,7 @@ func TestEachEditHasItsOwnID(t *testing.T) {
 func TestDeleteSucceedsIfItsRetryFindsNothing(t *testing.T) {
 	for condition, want := range map[amqp.Symbol]error{amqp.ErrCondNotFound: nil, amqp.ErrCondPreconditionFailed: admin.ErrConflict} {
 		a := New(Config{Leaders: &fakeMeta{deleteError: rpc.Errorf(condition, "refused")}}, nil)
-		req := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: "billing"}, Now: true}
+		req := admin.DeleteSubscriptionRequest{Name: "billing", Now: true}
 		if _, err := a.DeleteSubscription(t.Context(), req); !errors.Is(err, want) {
 			t.Errorf("meta responds with %s: got %v, want %v", condition, err, want)
 		}

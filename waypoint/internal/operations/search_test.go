@@ -10,7 +10,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -31,7 +30,7 @@ func TestRiskOrderPutsTheMostUrgentSubscriptionsFirst(t *testing.T) {
 }
 
 func TestOnlyALargeIndexIsCachedAndRefreshed(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var x subscriptionIndex
 		var scans, size atomic.Int64
 		errScan := errors.New("no quorum")

@@ -66,7 +66,7 @@ func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (
 	now := time.Now().UnixMilli()
 	for _, x := range append(resp.Samples, &pb.BacklogSample{Messages: s.Messages, Bytes: s.Bytes}) {
 		samples = append(samples, admin.BacklogSample{
-			Time: time.UnixMilli(now - int64(x.AgeMs)).UTC(), Amount: admin.Amount{Messages: x.Messages, Bytes: x.Bytes},
+			Time: time.UnixMilli(now - int64(x.AgeMs)).UTC(), Messages: x.Messages, Bytes: x.Bytes,
 		})
 	}
 	return samples, nil

@@ -307,7 +307,7 @@ func responsePacket(hd header, result proto.Message, err error) []byte {
 	case errors.As(err, &notLeader):
 		resp = &pb.Response{NotLeader: &pb.NotLeader{Leader: notLeader.Leader}}
 	case err != nil:
-		resp = &pb.Response{Unavailable: proto.String(strings.ToValidUTF8(err.Error(), "\uFFFD"))}
+		resp = &pb.Response{Unavailable: new(strings.ToValidUTF8(err.Error(), "\uFFFD"))}
 	}
 	packet, err := newPacket(hd, resp)
 	if err != nil {

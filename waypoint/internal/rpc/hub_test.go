@@ -15,7 +15,6 @@ import (
 	"go.uber.org/goleak"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpctest"
@@ -30,7 +29,7 @@ var query = &pb.NodeQueryRequest{Op: "op"}
 // withNetwork runs f with an in-memory network under synctest.
 func withNetwork(t *testing.T, f func(t *testing.T, w *testNetwork)) {
 	t.Helper()
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		w := &testNetwork{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}}
 		defer func() {
 			for _, h := range w.hubs {
@@ -175,8 +174,7 @@ func TestSessionCarriesMessages(t *testing.T) {
 		expectEvents(t, "client", cl.drain(), "ack 6")
 
 		// An idle session stays open.
-		time.Sleep(time.Minute)
-		synctest.Wait()
+		synctest.Sleep(time.Minute)
 		expectEvents(t, "server", sv.drain())
 		expectEvents(t, "client", cl.drain())
 	})
@@ -189,8 +187,7 @@ func TestSessionWithinOneNodeOpensAndStaysOpen(t *testing.T) {
 		w.hub("a").Dial(rpc.MetaGroup, cl)
 		synctest.Wait()
 		expectEvents(t, "client", cl.drain(), "welcome by a term 1 stream 7 last 3")
-		time.Sleep(10 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(10 * time.Second)
 		expectEvents(t, "client", cl.drain())
 		expectEvents(t, "server", sv.drain(), "opened by a")
 	})
@@ -251,15 +248,13 @@ func TestStaleTermIsRejected(t *testing.T) {
 		synctest.Wait()
 		expectEvents(t, "client", cl.drain(), "welcome by c term 4 stream 7 last 3")
 		w.fabric.Partition("a", "c")
-		time.Sleep(5 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(5 * time.Second)
 		expectEvents(t, "client", cl.drain(), "closed: "+rpc.ErrMoved.Error())
 		if len(old.drain()) == 0 {
 			t.Fatal("the stale leader was never dialed, so the test is ineffective")
 		}
 		w.fabric.Heal("a", "c")
-		time.Sleep(2 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(2 * time.Second)
 		expectEvents(t, "client", cl.drain(), "welcome by c term 4 stream 7 last 3")
 	})
 }
@@ -321,8 +316,7 @@ func TestPacketLossEndsSession(t *testing.T) {
 				} else {
 					time.Sleep(2 * time.Second)
 				}
-				time.Sleep(100 * time.Millisecond)
-				synctest.Wait()
+				synctest.Sleep(100 * time.Millisecond)
 				gap, reset := "closed: "+rpc.ErrPacketLost.Error(), "closed: "+rpc.ErrReset.Error()
 				again := "welcome by b term 3 stream 7 last 3"
 				if test.up {
@@ -346,8 +340,7 @@ func TestSilentSessionTimesOutAndReopens(t *testing.T) {
 		sv.drain()
 		cl.drain()
 		w.fabric.Blackhole("a", "b")
-		time.Sleep(5 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(5 * time.Second)
 		silent := "closed: " + rpc.ErrTimeout.Error()
 		expectEvents(t, "server", sv.drain(), silent)
 		expectEvents(t, "client", cl.drain(), silent)
@@ -369,8 +362,7 @@ func TestCloseDoesNotCallOwner(t *testing.T) {
 		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3", "welcome by b term 3 stream 7 last 3")
 		expectEvents(t, "server", sv.drain(), "opened by a", "closed: "+rpc.ErrReset.Error(), "opened by a")
 		d.Close()
-		time.Sleep(10 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(10 * time.Second)
 		expectEvents(t, "client", cl.drain())
 		expectEvents(t, "server", sv.drain(), "closed: "+rpc.ErrReset.Error())
 	})

@@ -216,14 +216,14 @@ func TestInvalidMessagesAreNotEncoded(t *testing.T) {
 }
 
 func TestForgedCountDoesNotAllocate(t *testing.T) {
-	r := reader{Reader: codec.Reader{Buf: append(codec.AppendUints(nil, 1<<40), make([]byte, 100)...)}}
+	r := reader{Buf: append(codec.AppendUints(nil, 1<<40), make([]byte, 100)...)}
 	if list := makeList[[1 << 20]byte](&r, 1); list != nil || !errors.Is(r.Err, codec.ErrBadCount) {
 		t.Errorf("got %d items, %v; want codec.ErrBadCount", len(list), r.Err)
 	}
 	data := bytes.Repeat(codec.AppendUints(nil, 1<<20), 10)
 	for _, m := range []framed{new(PublishBatch), new(PublishAck), new(Outcome), new(OutcomeAck)} {
 		allocs := testing.AllocsPerRun(10, func() {
-			r = reader{Reader: codec.Reader{Buf: data}}
+			r = reader{Buf: data}
 			m.decode(&r)
 		})
 		if allocs > 0 || !errors.Is(r.Err, codec.ErrBadCount) {

@@ -29,7 +29,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	}
 	feed := ac.ensureFeed(x.view())
 	c := &cursor{sub: x.Sub, feed: feed, owner: x.Owner, name: x.Name, limits: x.Limits, start: feed.head,
-		progress: progress{floor: feed.head}, settledTotals: feed.head.Totals, definition: x.Definition}
+		floor: feed.head, settledTotals: feed.head.Totals, definition: x.Definition}
 	c.readDefinition()
 	m.cursors[x.Sub] = c
 	feed.addCursor(c)

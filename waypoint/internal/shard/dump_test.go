@@ -46,7 +46,7 @@ func (m *Machine) formatRecord(kind keyKind, second uint64, value []byte) (strin
 	case keyGap:
 		r = &gap{}
 	case keyDropExtent:
-		r = &DropExtent{Range: Range{From: second}}
+		r = &DropExtent{From: second}
 	case keyDropSums:
 		r = &dropSums{}
 	case keyProgress:

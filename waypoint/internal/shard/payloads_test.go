@@ -7,12 +7,12 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // randomBytes returns n bytes that depend only on n, and that do not compress.
@@ -33,7 +33,7 @@ type collectedReplica struct {
 const testCollectInterval = time.Second
 
 func withCollectedReplica(t *testing.T, test func(t *testing.T, r collectedReplica)) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		fs := storagetest.New()
 		s := openStoreWith(t, storage.Config{Dir: "data", FS: fs.Handle(), SegmentBytes: 256 << 10,
 			CollectInterval: testCollectInterval})

@@ -51,7 +51,7 @@ func handRecords() []handRecord {
 		}},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
 		&messageRecord{time: 1, after: totals(5, 1000), copy: Copy{Sub: 2, Seq: 3, Age: 4}},
-		&DropExtent{Range: Range{From: 1, Through: 9, Before: totals(1, 100), After: totals(5, 500)}, First: 6, Last: 7,
+		&DropExtent{From: 1, Through: 9, Before: totals(1, 100), After: totals(5, 500), First: 6, Last: 7,
 			Cause: model.CauseRejected, State: DropMoved},
 		&dropSums{}, &dropSums{DropLog{Redelivered: 9, Folded: []FoldedDrops{
 			{From: 1, Through: 20, First: 3, Last: 4, Cause: model.CauseMaxBytes, Totals: totals(15, 1500), Redelivered: 6, Moved: 7},
@@ -61,7 +61,7 @@ func handRecords() []handRecord {
 
 func emptyRecord(r handRecord) handRecord {
 	if extent, ok := r.(*DropExtent); ok {
-		return &DropExtent{Range: Range{From: extent.From}} // it is in the key
+		return &DropExtent{From: extent.From} // it is in the key
 	}
 	return reflect.New(reflect.TypeOf(r).Elem()).Interface().(handRecord)
 }

@@ -279,7 +279,7 @@ func (r *restorer) loss(c *cursor, _ uint64, value []byte) error {
 }
 
 func (r *restorer) dropExtent(c *cursor, from uint64, value []byte) error {
-	extent := DropExtent{Range: Range{From: from}}
+	extent := DropExtent{From: from}
 	err := extent.decode(value)
 	r.m.ensureDropLog(c).insert(extent)
 	c.noteDrop(extent.Cause, extent.Last)

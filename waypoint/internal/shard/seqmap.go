@@ -8,6 +8,9 @@ import (
 
 // seqMap is a map that is ordered by seq. The zero value is empty. An empty map takes only one word, which matters because a
 // shard may have 100,000 cursors, each with several maps. Most cursors settle messages in order, which leaves their maps empty.
+//
+// The map uses version 1 of the package btree, because its nodes grow on demand. Version 2 allocates each node at its full size,
+// so a map with one Range would take 4 KiB instead of 224 bytes, far more than the memory budget counts (see spanBytes).
 type seqMap[V any] struct {
 	tree *btree.Map[uint64, V] // nil while empty
 }

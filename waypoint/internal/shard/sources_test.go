@@ -155,7 +155,7 @@ func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
 	const maxBytes = 512 << 10
 	for name, attack := range map[string]func(i uint64) *model.Origin{
 		"sources": func(i uint64) *model.Origin {
-			return &model.Origin{Stamp: model.Stamp{Number: 1}, Source: digest(strconv.FormatUint(i, 10))}
+			return &model.Origin{Number: 1, Source: digest(strconv.FormatUint(i, 10))}
 		},
 		"scattered numbers": func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 3}) },
 		"a new generation":  func(i uint64) *model.Origin { return originOf(model.Stamp{Generation: 1, Number: 2*i + 3}) },
@@ -178,7 +178,7 @@ func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
 				})
 			}
 			honest := func(i uint64) *model.Origin {
-				return &model.Origin{Stamp: model.Stamp{Number: i + 1}, Source: digest("other")}
+				return &model.Origin{Number: i + 1, Source: digest("other")}
 			}
 			if stored := r.offer(stream, "other", maxBytes, 100, honest); stored != 100 {
 				t.Errorf("another user has stored %d messages, want 100", stored)

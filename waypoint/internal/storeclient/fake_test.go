@@ -10,7 +10,6 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
@@ -32,7 +31,7 @@ type harness struct {
 
 func run(t *testing.T, cfg Config, f func(t *testing.T, w *harness)) {
 	t.Helper()
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		w := &harness{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, start: time.Now()}
 		w.meta = &fakeMeta{w: w, lease: 1500, epoch: 1, durable: map[string]bool{}, sent: map[*rpc.Session]uint64{}, policy: model.Policy{}}
 		w.shard = &fakeShard{w: w, streams: map[uint64]*fakeStream{}, cursors: map[uint64]*fakeCursor{},
@@ -87,6 +86,5 @@ func (w *harness) wait(what string, ok func() bool) {
 
 // advance advances time and waits until all goroutines are idle.
 func advance(d time.Duration) {
-	time.Sleep(d)
-	synctest.Wait()
+	synctest.Sleep(d)
 }

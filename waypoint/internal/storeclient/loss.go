@@ -260,8 +260,7 @@ func (t *lossTracker) send(report *pb.ReportLossRequest) bool {
 		}
 	}
 	_, err := t.cfg.Hub.CallLeader(t.ctx, rpc.MetaGroup, r)
-	var refused *rpc.Error
-	if errors.As(err, &refused) {
+	if _, ok := errors.AsType[*rpc.Error](err); ok {
 		t.cfg.Logger.Error("meta refused a partition report", "period", r.Period, "error", err)
 		return true
 	}

@@ -14,7 +14,7 @@ import (
 func TestDestructiveCommandsAskFirst(t *testing.T) {
 	billing := admin.Subscription{ID: 7, Name: "billing", Owner: "bob", Address: "orders", Messages: 500, LastSeq: 500,
 		Limits: model.Limits{MaxMessages: 500}}
-	rule := admin.BrokerRuleChange{BrokerRule: model.BrokerRule{Name: "legacy", Address: "orders"},
+	rule := admin.BrokerRuleChange{Name: "legacy", Address: "orders",
 		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}}
 	rule.DiscardUnmatched = true
 	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}

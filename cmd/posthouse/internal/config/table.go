@@ -56,13 +56,13 @@ type table struct {
 
 // value declares a setting with a single value.
 func (t *table) value(key, def, usage string, v value) *setting {
-	return t.put(&setting{Setting: Setting{Key: key, Type: v.typeName, Default: def, Usage: usage}, set: v.set})
+	return t.put(&setting{Key: key, Type: v.typeName, Default: def, Usage: usage, set: v.set})
 }
 
 // list declares a setting that is a list of records. A source (the file, a variable or a flag) replaces the whole list: it calls
 // reset, and then calls add for each record.
 func (t *table) list(key string, fields []string, usage string, reset func(), add func(map[string]string) error) *setting {
-	s := &setting{Setting: Setting{Key: key, Fields: fields, Usage: usage}, reset: reset, add: add}
+	s := &setting{Key: key, Fields: fields, Usage: usage, reset: reset, add: add}
 	s.Type = strings.Join(fields[:min(3, len(fields))], "=,") + "="
 	if len(fields) > 3 {
 		s.Type = fields[0] + "=,FIELD=,..."
@@ -236,7 +236,7 @@ func (s *setting) apply(texts []string) error {
 			continue
 		}
 		record := map[string]string{}
-		for _, part := range strings.Split(text, ",") {
+		for part := range strings.SplitSeq(text, ",") {
 			field, value, ok := strings.Cut(strings.TrimSpace(part), "=")
 			if !ok {
 				return fmt.Errorf("%q is not FIELD=VALUE; for example %s", part, s.example())

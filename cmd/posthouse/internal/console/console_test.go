@@ -61,8 +61,8 @@ func lines(c *chart) map[string]string {
 func TestBacklogChart(t *testing.T) {
 	now := time.Now()
 	samples := []admin.BacklogSample{
-		{Time: now.Add(-2 * time.Minute), Amount: admin.Amount{Messages: 0}},
-		{Time: now, Amount: admin.Amount{Messages: 600, Bytes: 768 << 10}},
+		{Time: now.Add(-2 * time.Minute), Messages: 0},
+		{Time: now, Messages: 600, Bytes: 768 << 10},
 	}
 	growing := &admin.Forecast{In: admin.Rate{Messages: 15}, Out: admin.Rate{Messages: 10}, Limit: "max-messages", TimeToLimit: "1m0s"}
 	draining := &admin.Forecast{Out: admin.Rate{Messages: 40}}

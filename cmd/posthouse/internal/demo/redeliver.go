@@ -23,7 +23,7 @@ func (d *demo) redeliver(ctx context.Context) error {
 	var result atomic.Pointer[admin.Redelivery] // nil until the redelivery ends
 	ended := make(chan error, 1)
 	go func() {
-		req := admin.RedeliverRequest{SubscriptionRef: admin.SubscriptionRef{Name: limited}, LeaveRoom: true}
+		req := admin.RedeliverRequest{Name: limited, LeaveRoom: true}
 		r, err := n.client().RedeliverAll(ctx, req, nil)
 		result.Store(&r)
 		ended <- err

@@ -13,7 +13,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -24,7 +23,7 @@ func TestG15OneUserLeavesRequestSlots(t *testing.T) {
 }
 
 func testRequestFlood(t *testing.T, level auth.Level, path string, wantRunning int64) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		a := newAdmission(Config{ProtectedRequests: maxRequests, Protect: func(context.Context) func() { return func() {} }})
 		a.levelOf = func(string) auth.Level { return level }
 		request := func(user string, work func()) int {

@@ -3,13 +3,12 @@ package inspect
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestFrozenNodesDoNotHideTheOthers(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		const rounds = 4
 		nodes := append(slices.Repeat([]string{"frozen"}, rounds*maxNodeQueries), "healthy")
 		start := time.Now()

@@ -4,10 +4,10 @@ import (
 	"errors"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/rpctest"
@@ -34,7 +34,7 @@ func openWaypoint(t *testing.T, network waypoint.Network) *waypoint.Waypoint {
 }
 
 func TestEdgeWaitsForAnElectionToDescribeTheCluster(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		fabric := rpctest.NewFabric()
 		t.Cleanup(fabric.Close)
 		var leaderError error

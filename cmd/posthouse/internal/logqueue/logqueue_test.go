@@ -10,8 +10,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // sink is an output that can block or fail.
@@ -34,7 +32,7 @@ func errorsOnly(w io.Writer) slog.Handler {
 }
 
 func TestBlockedOutputDropsOldestLines(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		out := &sink{open: make(chan struct{})}
 		q := New(out)
 		log := q.Logger(errorsOnly)

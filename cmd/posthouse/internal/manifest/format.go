@@ -135,7 +135,7 @@ func usersOf(m *admin.Manifest) (users []user) {
 		if i, hasLogin := index[rule.Name]; hasLogin {
 			users[i].caps = rule.UserCaps
 		} else {
-			users = append(users, user{ManifestUser: admin.ManifestUser{Name: rule.Name}, caps: rule.UserCaps})
+			users = append(users, user{Name: rule.Name, caps: rule.UserCaps})
 		}
 	}
 	return users

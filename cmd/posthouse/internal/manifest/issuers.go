@@ -83,7 +83,7 @@ func writeLogins(w *writer, from *user) string {
 	for _, stored := range from.Logins {
 		l := login{Login: stored}
 		if stored.Claim == "sub" {
-			l = login{Login: admin.Login{Issuer: stored.Issuer}, sub: stored.Value}
+			l = login{Issuer: stored.Issuer, sub: stored.Value}
 		}
 		items = append(items, "{"+strings.Join(fieldLines(w, loginFields, &l), ", ")+"}")
 	}

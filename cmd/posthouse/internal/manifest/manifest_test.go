@@ -77,7 +77,7 @@ func everything() admin.Manifest {
 	m.Policy.Rules = []model.Rule{{Pattern: "#", AllowReject: true, DeadLetterAddress: "1"}}
 	m.Policy.DefaultUser.MaxLinks = 3
 	m.Policy.Users = []model.UserRule{
-		{Name: "a.b", UserCaps: model.UserCaps{MaxBytes: 1 << 30}}, {Name: "anonymous", UserCaps: model.UserCaps{MaxQueues: 1}},
+		{Name: "a.b", MaxBytes: 1 << 30}, {Name: "anonymous", MaxQueues: 1},
 	}
 	return m
 }

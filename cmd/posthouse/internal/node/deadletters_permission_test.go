@@ -52,7 +52,7 @@ func TestG13DeadLettersFollowThePermission(t *testing.T) {
 		{"the same, without any permission", []string{}, "own.bound", false},
 		{"a queue that bob has only used first", []string{"failed.#"}, "jobs.declared", true},
 	} {
-		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: "bob"}, Receive: &step.receive}))
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{Name: "bob", Receive: &step.receive}))
 		target := step.address
 		if step.address == "own.bound" {
 			target = "exchanges/amq.direct/key"
@@ -60,7 +60,7 @@ func TestG13DeadLettersFollowThePermission(t *testing.T) {
 		must(api.Publish(ctx, admin.PublishRequest{Address: target, Text: step.name}))
 		before := drops[step.address]
 		waitFor(t, "the message is in the drop log", func() bool {
-			log, err := api.Drops(ctx, admin.DropsRequest{SubscriptionRef: admin.SubscriptionRef{Name: step.address}})
+			log, err := api.Drops(ctx, admin.DropsRequest{Name: step.address})
 			drops[step.address] = log.Total
 			return err == nil && log.Total.Messages > before.Messages
 		})

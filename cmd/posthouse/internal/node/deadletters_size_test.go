@@ -250,7 +250,7 @@ func TestSeekNamesTheDeadLettersThatBlockIt(t *testing.T) {
 	lab.reject()
 	lab.awaitMove()
 
-	_, err := lab.node.client().Seek(lab.ctx, admin.SeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: "jobs"}, To: "latest"})
+	_, err := lab.node.client().Seek(lab.ctx, admin.SeekRequest{Name: "jobs", To: "latest"})
 	if !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), "--max-bytes") {
 		t.Fatalf("got %v, want a conflict that says how to make room for the dead letter", err)
 	}

@@ -181,7 +181,7 @@ func TestG15FloodEvictsNoDeadLettersOfOthers(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Fatalf("got %q, %v; want %q", got, err, want)
 	}
-	if _, err := n.client().Requeue(ctx, admin.RequeueRequest{SubscriptionRef: admin.SubscriptionRef{Name: "failed.ann.lee"}, Count: 1}); err != nil {
+	if _, err := n.client().Requeue(ctx, admin.RequeueRequest{Name: "failed.ann.lee", Count: 1}); err != nil {
 		t.Fatal(err)
 	}
 	victim.expect(billing, "orders.eu")

@@ -268,7 +268,7 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 	m.unbind("jobs", "work", "a")
 	m.want("POST /bindings", binding("news", "work", "a"), "400", refusal)
 	dropOldest := admin.SetLimitsRequest{
-		SubscriptionRef: admin.SubscriptionRef{Name: "work"}, Limits: model.Limits{Overflow: model.OverflowDropOldest},
+		Name: "work", Limits: model.Limits{Overflow: model.OverflowDropOldest},
 	}
 	if _, err := n.client().SetLimits(t.Context(), dropOldest); err != nil {
 		t.Fatal(err)
@@ -288,11 +288,11 @@ func TestG01BoundQueueExpiresWithMessagesOnlyIfItsOwnLimitSaysSo(t *testing.T) {
 	for _, name := range []string{"clients", "operators", "ruled", "filled"} {
 		m.route("amq.direct", name, true)
 	}
-	if _, err := n.client().Pause(t.Context(), admin.PauseRequest{SubscriptionRef: admin.SubscriptionRef{Name: "paused"}}); err != nil {
+	if _, err := n.client().Pause(t.Context(), admin.PauseRequest{Name: "paused"}); err != nil {
 		t.Fatal(err)
 	}
 
-	request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "operators"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	request := admin.SetLimitsRequest{Name: "operators", Limits: model.Limits{ExpiresAfterMS: 1}}
 	waitFor(t, "a preview of the expiry", func() bool {
 		preview, err := n.client().PreviewLimits(t.Context(), request)
 		return err == nil && preview.Drops["expires-after"].Messages == 1
@@ -345,7 +345,7 @@ func TestG13FirstBindingNeedsTheRightToDeleteTheQueue(t *testing.T) {
 	shop.want("PUT /queues/app.expiring", argument("x-expires", time.Hour.Milliseconds()), "201", "")
 	shop.want("POST /bindings", binding("amq.fanout", "app.expiring", ""), "204", "")
 	shop.route("amq.fanout", "", true)
-	expire := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "app.expiring"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	expire := admin.SetLimitsRequest{Name: "app.expiring", Limits: model.Limits{ExpiresAfterMS: 1}}
 	_, _ = n.client().SetLimits(t.Context(), expire) // the queue may expire before the response describes it
 	shop.send(shop.sender("/queues/app.used"), message("job"))
 	rival.want("POST /bindings", binding("amq.direct", "app.used", "a"), "403", "it has been used; bind a new queue")
@@ -397,7 +397,7 @@ func TestG18PreviewRemovesNoQueueWithMessages(t *testing.T) {
 		n.call(http.MethodGet, subscriptionURL("jobs"), "", &s)
 		return time.Since(s.Created) > 50*time.Millisecond
 	})
-	request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "jobs"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	request := admin.SetLimitsRequest{Name: "jobs", Limits: model.Limits{ExpiresAfterMS: 1}}
 	if preview, err := n.client().PreviewLimits(t.Context(), request); err != nil || preview.Expires {
 		t.Errorf("got %+v and %v, want no expiry", preview, err)
 	}

@@ -49,7 +49,7 @@ func metricRows(t *testing.T, r *prometheus.Registry) []string {
 			continue // a metric of the runtime or the process
 		}
 		var labels []string
-		for _, l := range strings.Split(m[3]+","+m[4], ",") {
+		for l := range strings.SplitSeq(m[3]+","+m[4], ",") {
 			if name, _, _ := strings.Cut(l, "="); name != "" {
 				labels = append(labels, "`"+name+"`")
 			}

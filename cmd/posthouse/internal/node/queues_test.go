@@ -300,7 +300,7 @@ func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
 	t.Parallel()
 	remove := func(t *testing.T, interior *testNode, address string, now bool) {
 		t.Helper()
-		request := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: address}, Now: now}
+		request := admin.DeleteSubscriptionRequest{Name: address, Now: now}
 		if _, err := interior.client().DeleteSubscription(t.Context(), request); err != nil {
 			t.Fatal(err)
 		}

@@ -156,8 +156,8 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 
 func (r Recovery) config(store *storage.Store) waypoint.RecoveryConfig {
 	return waypoint.RecoveryConfig{
-		RecoveryConfig: raft.RecoveryConfig{Store: store, Peers: Peers(r.Config),
-			Progress: r.Applying, Clock: storage.Now, Logger: r.Log, Fatal: r.Fatal},
+		Store: store, Peers: Peers(r.Config),
+		Progress: r.Applying, Clock: storage.Now, Logger: r.Log, Fatal: r.Fatal,
 		Shards: uint32(r.Config.Cluster.Shards), Policy: r.Config.InitialPolicy(),
 	}
 }

@@ -9,13 +9,12 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG08DialsOutlastTheNameServer(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		type response struct {
 			delay time.Duration
 			addr  string // empty: the lookup fails
@@ -92,7 +91,7 @@ func TestListenWaitsForItsOwnName(t *testing.T) {
 		{"wrong IP address", "10.0.0.1:7100", syscall.EADDRNOTAVAIL, time.Second, "does not belong to this machine"},
 		{"privileged port", "a.example:80", syscall.EACCES, time.Second, "CAP_NET_BIND_SERVICE"},
 	} {
-		testenv.Synctest(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			start := time.Now()
 			_, err := listenTCP(t.Context(), slog.New(slog.DiscardHandler), "amqp.listen", c.address,
 				func(context.Context, string, string) (net.Listener, error) {

@@ -82,8 +82,8 @@ func Restore(ctx context.Context, cfg *config.Config, r *backup.Reader, progress
 	}
 	if err = r.Import(ctx, store, progress); err == nil {
 		report, err = waypoint.Recover(ctx, waypoint.RecoveryConfig{
-			RecoveryConfig: raft.RecoveryConfig{Store: store, Peers: Peers(cfg), Restored: true, Source: r.Header.Formation,
-				FeatureLevel: r.Header.FeatureLevel, Clock: storage.Now, Logger: log, Fatal: fatal},
+			Store: store, Peers: Peers(cfg), Restored: true, Source: r.Header.Formation,
+			FeatureLevel: r.Header.FeatureLevel, Clock: storage.Now, Logger: log, Fatal: fatal,
 			Shards: r.Header.Shards, Policy: cfg.InitialPolicy(),
 		})
 	}

@@ -61,7 +61,7 @@ func TestAPIPublishesMessagesAndSearchesBacklogs(t *testing.T) {
 	}
 
 	if _, err := c.SetLimits(ctx, admin.SetLimitsRequest{
-		SubscriptionRef: admin.SubscriptionRef{Name: "Billing"}, Limits: model.Limits{MaxMessages: 3},
+		Name: "Billing", Limits: model.Limits{MaxMessages: 3},
 	}); err != nil {
 		t.Fatal(err)
 	}

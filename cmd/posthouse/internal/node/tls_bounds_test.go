@@ -198,7 +198,7 @@ func TestG07EveryTLSListenerBoundsItsHandshakes(t *testing.T) {
 }
 
 func TestG07LongChainsTakeTurns(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		turns := make(chan struct{}, 1)
 		begin := func() (chain *pendingChain, fail, evict func()) {
 			handshake, fail := context.WithCancel(t.Context())

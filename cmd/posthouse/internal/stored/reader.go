@@ -37,7 +37,7 @@ type Reader struct {
 // Open starts to read the message with sequence number seq from the backlog or, if dropped is set, from the recoverable drops.
 // Open and Read fail with admin.ErrNotFound if the message is not there, or has been removed meanwhile. ctx also applies to Read.
 func Open(ctx context.Context, api *admin.Client, ref admin.SubscriptionRef, seq uint64, dropped bool) (*Reader, error) {
-	r := &Reader{Info: Info{Seq: seq}, ctx: ctx, api: api, ref: ref, dropped: dropped}
+	r := &Reader{Seq: seq, ctx: ctx, api: api, ref: ref, dropped: dropped}
 	if err := r.fetch(); err != nil {
 		return nil, err
 	}

@@ -3,13 +3,13 @@ package buffer
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var window = Window{Copies: 8, Bytes: 400, Timeout: 10 * time.Second}
@@ -85,7 +85,7 @@ func TestG07NothingIsBufferedWithoutMemory(t *testing.T) {
 }
 
 func TestPacedCopyExpiresOnlyWhenTheBufferStalls(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		q := newFixture()
 		defer q.close(t)
 		q.offer(Copy{})

@@ -2,13 +2,12 @@ package delivery
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var c CallCounter
 		callFor := func(d time.Duration) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
@@ -29,7 +28,7 @@ func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {
 }
 
 func TestCallsThatAlwaysOverlapAreAwaited(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		const inProgress, interval = 10, 3 * time.Second
 		var c CallCounter
 		for range inProgress {

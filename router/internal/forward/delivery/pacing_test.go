@@ -2,11 +2,11 @@ package delivery_test
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // waitForSubscriber distributes m as if an active subscriber had no credit for it, and returns it.
@@ -21,7 +21,7 @@ func waitForSubscriber(m *forwardtest.Message, pacer *delivery.Pacer) *forwardte
 
 // The message has used one credit already, so it must not also absorb the credit that another message returns.
 func TestPacedMessageWithoutAnOutcomeWithholdsNoFurtherCredit(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		s := r.NewSender("news")
 		m := r.NewMessage("x", 0)
@@ -36,7 +36,7 @@ func TestPacedMessageWithoutAnOutcomeWithholdsNoFurtherCredit(t *testing.T) {
 }
 
 func TestG07PacerDefersOutcomesAndThenClosesTheWindow(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		link := r.NewSender("news").AtRouter
 		pacer := &delivery.Pacer{Link: link, Limit: 1000, MayThrottle: true}
@@ -56,7 +56,7 @@ func TestG07PacerDefersOutcomesAndThenClosesTheWindow(t *testing.T) {
 }
 
 func TestThrottleIgnoresAMessageThatFitsTheStreamBuffer(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		session := r.NewSender("news").AtRouter.Session()
 		m := r.NewMessage("x", delivery.StreamBuffer-100)
@@ -67,7 +67,7 @@ func TestThrottleIgnoresAMessageThatFitsTheStreamBuffer(t *testing.T) {
 }
 
 func TestG07ThrottleLastsWhileAnEndToEndCopyWaits(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		session := r.NewSender("news").AtRouter.Session()
 		c := r.Subscribe("news", 0)
@@ -81,7 +81,7 @@ func TestG07ThrottleLastsWhileAnEndToEndCopyWaits(t *testing.T) {
 }
 
 func TestG09ThrottleLastsForTheStoreButNotForAnIdleSubscriber(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		session := r.NewSender("news").AtRouter.Session()
 		c := r.Subscribe("news", 0)
@@ -97,7 +97,7 @@ func TestG09ThrottleLastsForTheStoreButNotForAnIdleSubscriber(t *testing.T) {
 }
 
 func TestG07ThrottleLastsWhileTheOutcomeIsDeferred(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		link := r.NewSender("news").AtRouter
 		m := r.NewMessage("x", delivery.StreamBuffer)
@@ -110,7 +110,7 @@ func TestG07ThrottleLastsWhileTheOutcomeIsDeferred(t *testing.T) {
 }
 
 func TestThrottleEndsWithARefusal(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		session := r.NewSender("news").AtRouter.Session()
 		m := r.NewMessage("x", delivery.StreamBuffer)

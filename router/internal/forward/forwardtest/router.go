@@ -82,8 +82,7 @@ func New(t *testing.T) *Router {
 // Tick advances the time by n ticks, and applies the timeouts after each.
 func (r *Router) Tick(n int) {
 	for range n {
-		time.Sleep(forward.TickInterval)
-		synctest.Wait()
+		synctest.Sleep(forward.TickInterval)
 		r.Forwarder.Tick(time.Now())
 		synctest.Wait()
 	}

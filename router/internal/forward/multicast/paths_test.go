@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -16,7 +17,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // throughB connects the neighbors b and c, and sends the first message to a subscriber at d, which is behind b.
@@ -45,7 +45,7 @@ func arrive(r *forwardtest.Router, name, path string) *forwardtest.Message {
 }
 
 func TestG05NeighborGetsOneCopyForItsWholeSubtree(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b, c := r.NewNeighbor("b").Open(), r.NewNeighbor("c").Open()
 		r.SetTopology("a-b", "a-c", "b-d", "c-d", "b-e")
@@ -59,7 +59,7 @@ func TestG05NeighborGetsOneCopyForItsWholeSubtree(t *testing.T) {
 }
 
 func TestMessageForAnUnreachableRouterIsReleased(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		r.Table.SetRemoteInterest("d", "news", 1)
 		r.Publish("news", "x")[0].WantResults(delivery.Released)
@@ -68,7 +68,7 @@ func TestMessageForAnUnreachableRouterIsReleased(t *testing.T) {
 }
 
 func TestG03NewPathWaitsUntilTheOldOneIsFlushed(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b, c := throughB(r)
 		marker := switchToC(r, b)
@@ -86,7 +86,7 @@ func TestG03NewPathWaitsUntilTheOldOneIsFlushed(t *testing.T) {
 }
 
 func TestSwitchWaitsOnlyWhileTheOldPathMakesProgress(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const timeoutTicks = int(multicast.FlushTimeout / forward.TickInterval)
 		b, c := throughB(r)
@@ -101,7 +101,7 @@ func TestSwitchWaitsOnlyWhileTheOldPathMakesProgress(t *testing.T) {
 }
 
 func TestG07SwitchHoldsOneWindow(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b, c := throughB(r)
 		switchToC(r, b)
@@ -115,7 +115,7 @@ func TestG07SwitchHoldsOneWindow(t *testing.T) {
 }
 
 func TestG05TransitRouterFollowsThePathOfTheCopy(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		local := r.Subscribe("news", 10)
 		b, c := r.NewNeighbor("b").Open(), r.NewNeighbor("c").Open()
@@ -132,7 +132,7 @@ func TestG05TransitRouterFollowsThePathOfTheCopy(t *testing.T) {
 }
 
 func TestG03OvertakenCopyIsDropped(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 10)
 		arrive(r, "new path", "z/x/2")
@@ -145,7 +145,7 @@ func TestG03OvertakenCopyIsDropped(t *testing.T) {
 }
 
 func TestG07CacheOfPathsIsBounded(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const path = "z/x/1 a nobody / /"
 		cached := r.Paths.Transit(path)
@@ -166,7 +166,7 @@ func (f originFunc) Settle(delivery.Result, *endpoint.Batch) { f() }
 
 // The holder of a link's lock may be waiting for a publisher, which may be waiting for the table. This test fails by deadlock.
 func TestMarkerThatWaitsForALinkBlocksNeitherTheTableNorLocalCopies(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b, _ := throughB(r)
 		local := r.Subscribe("local", 1)

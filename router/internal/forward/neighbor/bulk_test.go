@@ -3,13 +3,13 @@ package neighbor_test
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const (
@@ -21,7 +21,7 @@ const (
 func bulk(number int) string { return fmt.Sprint(wire.LinkStream, ".", number) }
 
 func TestG03SmallCopyDoesNotOvertakeALargeOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		b.Offer(r.NewMessage("large", large))
@@ -43,7 +43,7 @@ func TestG03SmallCopyDoesNotOvertakeALargeOne(t *testing.T) {
 }
 
 func TestG03LargeCopyDoesNotOvertakeSmallOnes(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		b.Offer(r.NewMessage("before", 0))
@@ -60,7 +60,7 @@ func TestG03LargeCopyDoesNotOvertakeSmallOnes(t *testing.T) {
 }
 
 func TestG03LargeCopyDoesNotOvertakeAFullSharedLane(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		backlog := forwardtest.Numbers(1, forwardtest.WindowCopies)
@@ -78,7 +78,7 @@ func TestG03LargeCopyDoesNotOvertakeAFullSharedLane(t *testing.T) {
 }
 
 func TestG03LargeCopyDoesNotOvertakeASlowSharedLane(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		backlog := forwardtest.Numbers(1, 2*forwardtest.TimeoutTicks)
@@ -100,7 +100,7 @@ func TestG03LargeCopyDoesNotOvertakeASlowSharedLane(t *testing.T) {
 }
 
 func TestLargeCopyContinuesWhenTheSmallOnesHaveExpired(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		small := b.Offer(r.NewMessage("small", 0))
@@ -115,7 +115,7 @@ func TestLargeCopyContinuesWhenTheSmallOnesHaveExpired(t *testing.T) {
 }
 
 func TestG15LargeCopyDelaysNoOtherRoute(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		b.Offer(r.NewMessage("large", large))
@@ -134,7 +134,7 @@ func TestG15LargeCopyDelaysNoOtherRoute(t *testing.T) {
 }
 
 func TestIdleBulkLaneIsReused(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		b.Offer(r.NewMessage("first", large))
@@ -148,7 +148,7 @@ func TestIdleBulkLaneIsReused(t *testing.T) {
 }
 
 func TestG15BulkLanesAreBoundedAndKeptForOtherUsers(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const commonLanes, maxLanes = 8, 32
 		b := r.NewNeighbor("b")
@@ -189,7 +189,7 @@ func TestG15BulkLanesAreBoundedAndKeptForOtherUsers(t *testing.T) {
 }
 
 func TestDetachedBulkLaneLosesOnlyItsOwnCopies(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		first := b.Offer(r.NewMessage("large", large))
@@ -208,7 +208,7 @@ func TestDetachedBulkLaneLosesOnlyItsOwnCopies(t *testing.T) {
 }
 
 func TestRouteLeavesABulkLaneWhoseCopiesHaveExpired(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		m := b.Offer(r.NewMessage("large", large))
@@ -223,7 +223,7 @@ func TestRouteLeavesABulkLaneWhoseCopiesHaveExpired(t *testing.T) {
 }
 
 func TestG03LargeCopyWaitsForSmallOnesThatWereHandedOver(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		old := r.NewNeighbor("b")
 		old.Offer(r.NewMessage("small", 0))

@@ -8,11 +8,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestOlderRouterGetsTheMessagesOfABundleOneByOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		old := r.NewNeighborWithVersion("b", wire.BundlesVersion-1).Open()
 		bundle := old.Offer(r.NewBundle("1", "2").Paced())
@@ -26,7 +25,7 @@ func TestOlderRouterGetsTheMessagesOfABundleOneByOne(t *testing.T) {
 }
 
 func TestMessagesOfABundleAreNotPacedOnceThatIsTaken(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		old := r.NewNeighborWithVersion("b", wire.BundlesVersion-1).Open()
 		bundle := old.Offer(r.NewBundle("1", "2").Paced())
@@ -38,7 +37,7 @@ func TestMessagesOfABundleAreNotPacedOnceThatIsTaken(t *testing.T) {
 }
 
 func TestDroppedBundleCountsItsMessages(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		n := r.NewNeighbor("b")
 		n.Offer(r.NewBundle("1", "2", "3").Paced())

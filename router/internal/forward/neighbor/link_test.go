@@ -3,17 +3,17 @@ package neighbor_test
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestLabelCarriesTheEnvelope(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		m := r.NewMessage("x", 0)
@@ -28,7 +28,7 @@ func TestLabelCarriesTheEnvelope(t *testing.T) {
 }
 
 func TestClassWithoutCreditDelaysNoOther(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		b.Grant(shared, 10)
@@ -42,7 +42,7 @@ func TestClassWithoutCreditDelaysNoOther(t *testing.T) {
 }
 
 func TestNeighborsAnswerDecidesTheResult(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		for _, test := range []struct {
@@ -67,7 +67,7 @@ func TestNeighborsAnswerDecidesTheResult(t *testing.T) {
 }
 
 func TestCopyThatIsQueuedAtTheNeighborIsAcceptedAndStaysPaced(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		m := b.Offer(r.NewMessage("x", 0).Paced())
@@ -81,7 +81,7 @@ func TestCopyThatIsQueuedAtTheNeighborIsAcceptedAndStaysPaced(t *testing.T) {
 }
 
 func TestLostConnectionReleasesOnlyWhatWasNotSent(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		b.Grant(shared, 1)
@@ -95,7 +95,7 @@ func TestLostConnectionReleasesOnlyWhatWasNotSent(t *testing.T) {
 
 // The publisher of a presettled message learns of the loss only from the metric.
 func TestClosedLinkCountsItsCopiesAsDropped(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b")
 		small := b.Offer(r.NewMessage("small", 0))
@@ -109,7 +109,7 @@ func TestClosedLinkCountsItsCopiesAsDropped(t *testing.T) {
 }
 
 func TestPausedLaneKeepsItsCopiesBeyondTheTimeout(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b := r.NewNeighbor("b").Open()
 		b.Link.Pause(endpoint.PriorityNormal)
@@ -122,7 +122,7 @@ func TestPausedLaneKeepsItsCopiesBeyondTheTimeout(t *testing.T) {
 }
 
 func TestG03SuccessorSendsWaitingCopiesFirst(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		old := r.NewNeighbor("b")
 		old.Offer(r.NewMessage("waiting", 0))

@@ -2,6 +2,7 @@ package publisher_test
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
@@ -10,7 +11,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // hubStore has one subscription, and leaves the results of its publishes to the test.
@@ -64,7 +64,7 @@ func forwarded(address, name string, size int) *endpoint.Outgoing {
 }
 
 func TestG03ForwardedStreamDoesNotOvertakeAMessageThatAwaitsTheStore(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		st := newHubStore(r, "news")
 		c, rule := r.Subscribe("news", 10), attachRule(r, nil)
@@ -87,7 +87,7 @@ func TestRuleWaitsForASubscriptionThatItMaySendTo(t *testing.T) {
 		t.Fatal(err)
 	}
 	for subscribed, want := range map[string]string{"site2.alarm": "rejected", "site1.alarm": "accepted"} {
-		testenv.Synctest(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			r := forwardtest.New(t)
 			newHubStore(r, subscribed)
 			r.Subscribe("site1.temperature", 10)

@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -12,7 +13,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG13OnlyMessagingUsersMayReplyWithoutAPermission(t *testing.T) {
@@ -60,7 +60,7 @@ func TestG13UserIDIsCheckedInEveryFormat(t *testing.T) {
 }
 
 func TestDenialsAreAuditedOncePerSecond(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var audit strings.Builder
 		guard := auth.NewGuard(auth.Config{Audit: slog.New(slog.NewTextHandler(&audit, nil))})
 		var denials DenialLog

@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const credit = forwardtest.LinkCredit
@@ -50,7 +49,7 @@ func withProperties(p *amqp.Properties) []byte {
 }
 
 func TestG03MessagesWaitForAdmissionInOrder(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		st := newStore(r, store.Admission{Kind: store.Wait})
 		c, s := r.Subscribe("news", 10), r.NewSender("news")
@@ -70,7 +69,7 @@ func TestG03MessagesWaitForAdmissionInOrder(t *testing.T) {
 }
 
 func TestRejectedMessageReachesNoOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		newStore(r, store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 		c, s := r.Subscribe("news", 10), r.NewSender("news")
@@ -82,7 +81,7 @@ func TestRejectedMessageReachesNoOne(t *testing.T) {
 }
 
 func TestOnlyPresettledMessagesOutliveALostLink(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		st := newStore(r, store.Admission{Kind: store.Wait})
 		c, s := r.Subscribe("news", 10), r.NewSender("news")
@@ -97,7 +96,7 @@ func TestOnlyPresettledMessagesOutliveALostLink(t *testing.T) {
 }
 
 func TestAcceptedMessageKeepsItsCreditUntilItIsTaken(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c, s := r.Subscribe("news", 1), r.NewSender("news")
 		s.Send("1", "2", "3")
@@ -111,7 +110,7 @@ func TestAcceptedMessageKeepsItsCreditUntilItIsTaken(t *testing.T) {
 }
 
 func TestG13ForgedUserIDReachesNoOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 10)
 		s := r.NewSenderWith("news", forwardtest.SenderOptions{Permissions: &auth.Permissions{User: "bob"}})
@@ -128,7 +127,7 @@ func TestG13ForgedUserIDReachesNoOne(t *testing.T) {
 }
 
 func TestModeSecondUsesWindowUntilSettled(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		s := r.NewSenderWith("news", forwardtest.SenderOptions{SettleMode: amqp.ReceiverSecond})
 		ref := s.Transfer(&endpoint.Outgoing{Tail: forwardtest.Encode("x", 0), HoldSettle: true})
@@ -140,7 +139,7 @@ func TestModeSecondUsesWindowUntilSettled(t *testing.T) {
 }
 
 func TestG07RelayEvictsAddresses(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const maxRoutes = 256
 		s := r.NewSender("")
@@ -156,7 +155,7 @@ func TestG07RelayEvictsAddresses(t *testing.T) {
 }
 
 func TestMemoryIsPolledFasterOnceIdlenessEnds(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const interval, idleInterval = 100 * time.Millisecond, 200 * time.Millisecond
 		time.Sleep(time.Second + time.Millisecond) // just after a poll
@@ -173,7 +172,7 @@ func TestMemoryIsPolledFasterOnceIdlenessEnds(t *testing.T) {
 
 // A stream that the router still tracked would look stalled, and its link would be detached.
 func TestG07CompleteStreamIsForgotten(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c, s := r.Subscribe("news", 1), r.NewSender("news")
 		s.Transfer(&endpoint.Outgoing{Tail: forwardtest.Encode("film", forwardtest.ReadAhead+1<<20)})
@@ -185,7 +184,7 @@ func TestG07CompleteStreamIsForgotten(t *testing.T) {
 }
 
 func TestG07AbortedStreamIsForgotten(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c, s := r.Subscribe("news", 0), r.NewSender("news")
 		ref := s.Transfer(&endpoint.Outgoing{Tail: forwardtest.Encode("film", 2*forwardtest.ReadAhead)})

@@ -4,15 +4,15 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG11MalformedPresettledMessagesAreCountedAndLoggedOncePerLink(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		amqpValueSection := []byte{0x00, 0x53, 0x77, 0x40}
 		twoBodies := append(withProperties(&amqp.Properties{To: "jobs"}), amqpValueSection...)
 		r := forwardtest.New(t)
@@ -36,7 +36,7 @@ func TestG11MalformedPresettledMessagesAreCountedAndLoggedOncePerLink(t *testing
 }
 
 func TestG11MessageThatEndsItsLinkIsRecorded(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		s := r.NewSender("jobs")
 		amqpValueSection := []byte{0x00, 0x53, 0x77, 0x40}

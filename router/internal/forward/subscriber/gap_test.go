@@ -2,13 +2,13 @@ package subscriber_test
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG06SlowSubscriberIsToldOfEachDropOnce(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		slow := r.Subscribe("news", 0)
 		r.Publish("news", forwardtest.Numbers(1, window+3)...)
@@ -27,7 +27,7 @@ func TestG06SlowSubscriberIsToldOfEachDropOnce(t *testing.T) {
 }
 
 func TestG06GapWaitsForAMessageThatHasRoomForIt(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Credit: 10, MaxMessageSize: 1000})
 		r.Distribute("news", r.NewMessage("too large", 2000).Paced())
@@ -42,7 +42,7 @@ func TestG06GapWaitsForAMessageThatHasRoomForIt(t *testing.T) {
 
 // The worker does not evaluate the selector of a message that it drops.
 func TestG06WorkersDropsAreAnUpperBound(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Credit: 10, Selector: "name = 'wanted'"})
 		r.Budget.Charge(r.Budget.Limit())

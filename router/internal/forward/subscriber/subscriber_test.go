@@ -3,12 +3,12 @@ package subscriber_test
 import (
 	"strconv"
 	"testing"
+	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const window = forwardtest.WindowCopies
@@ -25,7 +25,7 @@ func activate(r *forwardtest.Router, receivers ...*forwardtest.Receiver) {
 }
 
 func TestFastestSubscriberLosesNothing(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		fast, slow := r.Subscribe("news", 0), r.Subscribe("news", 0)
 		activate(r, fast, slow)
@@ -44,7 +44,7 @@ func TestFastestSubscriberLosesNothing(t *testing.T) {
 }
 
 func TestG09SubscriberThatStopsReleasesThePublisher(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		activate(r, r.Subscribe("news", 0))
 		all := r.Publish("news", forwardtest.Numbers(1, window+1)...)
@@ -57,7 +57,7 @@ func TestG09SubscriberThatStopsReleasesThePublisher(t *testing.T) {
 }
 
 func TestObserverHasNoPartInPacing(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		observer, c := r.Subscribe("#", 0), r.Subscribe("news", 0)
 		activate(r, observer, c)
@@ -70,7 +70,7 @@ func TestObserverHasNoPartInPacing(t *testing.T) {
 
 // A subscriber that settles nothing gets a bounded number of copies, and one more for each that it settles.
 func TestG07UnsettledCopiesAreBounded(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const maxUnsettled = 16384
 		lazy := r.Subscribe("news", 2*maxUnsettled)
@@ -86,7 +86,7 @@ func TestG07UnsettledCopiesAreBounded(t *testing.T) {
 }
 
 func TestEndToEndCopyIsReleasedOnlyIfTheClientCannotHaveIt(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 1)
 		sent := r.Distribute("news", r.NewMessage("sent", 0))
@@ -103,7 +103,7 @@ func TestEndToEndCopyIsReleasedOnlyIfTheClientCannotHaveIt(t *testing.T) {
 }
 
 func TestCanceledMessageIsSettledOrNeverSent(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 1)
 		r.Distribute("news", r.NewMessage("sent", 0)).Abandon(delivery.Canceled, nil)
@@ -115,7 +115,7 @@ func TestCanceledMessageIsSettledOrNeverSent(t *testing.T) {
 }
 
 func TestOversizedCopyIsRejectedAndTheLinkContinues(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Credit: 10, MaxMessageSize: 100})
 		r.Distribute("news", r.NewMessage("large", 1000)).WantResults(delivery.Rejected)
@@ -126,7 +126,7 @@ func TestOversizedCopyIsRejectedAndTheLinkContinues(t *testing.T) {
 }
 
 func TestRedeliveryEndsAfterTenFailures(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 100)
 		c.Subscriber.EnableRedelivery()

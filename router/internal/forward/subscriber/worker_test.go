@@ -3,13 +3,13 @@ package subscriber_test
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // audience is a group to which the test distributes messages itself.
@@ -42,7 +42,7 @@ func (a audience) offerAfter(spent time.Duration, m *forwardtest.Message) *forwa
 
 // Subscribers that are served by their user's worker lose nothing, keep their order, and still pace the publisher.
 func TestG15WorkerKeepsOrderAndPace(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Selector: "colour IS NULL"})
 		a := audienceOf(c)
@@ -64,7 +64,7 @@ func TestG15WorkerKeepsOrderAndPace(t *testing.T) {
 }
 
 func TestG15WorkerReportsEndToEndOutcomes(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Credit: 10, Selector: "name = 'wanted'"})
 		a := audienceOf(c)
@@ -79,7 +79,7 @@ func TestG15WorkerReportsEndToEndOutcomes(t *testing.T) {
 
 // The publisher does not wait for the worker, so it cannot learn that no selector has matched.
 func TestG15MessageIsAcceptedWhenTheWorkerHasIt(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Credit: 10, Selector: "name = 'wanted'"})
 		a := audienceOf(c)
@@ -92,7 +92,7 @@ func TestG15MessageIsAcceptedWhenTheWorkerHasIt(t *testing.T) {
 }
 
 func TestG07WorkerTakesNothingWithoutMemory(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 10)
 		r.Budget.Charge(r.Budget.Limit())

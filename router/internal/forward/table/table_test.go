@@ -3,6 +3,7 @@ package table_test
 import (
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"weak"
 
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
@@ -10,11 +11,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestInterestFollowsTheFirstSubscriberAndTheLast(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		first, second := r.Subscribe("news", 0), r.Subscribe("news", 0)
 		first.Disconnect()
@@ -28,7 +28,7 @@ func TestInterestFollowsTheFirstSubscriberAndTheLast(t *testing.T) {
 }
 
 func TestG07AddressEndsWithItsLastUse(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		edge := r.NewNeighbor("e").Link
 		a := r.Table.Acquire("news")
@@ -48,7 +48,7 @@ func TestG07AddressEndsWithItsLastUse(t *testing.T) {
 }
 
 func TestPublisherSeesPatternsComeAndGo(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		a := r.Table.Acquire("orders.eu")
 		r.Subscribe("invoices.*", 0)
@@ -62,7 +62,7 @@ func TestPublisherSeesPatternsComeAndGo(t *testing.T) {
 }
 
 func TestG07IdleAddressKeepsNoFormerPattern(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		r.Table.Acquire("orders.eu")
 		r.Table.SetEdgeInterest(r.NewNeighbor("e").Link, "orders.*", true)
@@ -77,7 +77,7 @@ func TestG07IdleAddressKeepsNoFormerPattern(t *testing.T) {
 }
 
 func TestG07IdleAddressKeepsNoAudienceOfAFormerPattern(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		a := r.Table.Acquire("orders.eu")
 		r.Table.SetRemoteInterest("b", "orders.*", 1)
@@ -91,7 +91,7 @@ func TestG07IdleAddressKeepsNoAudienceOfAFormerPattern(t *testing.T) {
 }
 
 func TestG05RoutersAndEdgesGetOneCopyForAllTheirPatterns(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b, edge := r.NewNeighbor("b").Open(), r.NewNeighbor("e").Open()
 		for _, name := range []string{"orders.eu", "orders.*", "#"} {
@@ -106,7 +106,7 @@ func TestG05RoutersAndEdgesGetOneCopyForAllTheirPatterns(t *testing.T) {
 }
 
 func TestOnlyPatternsGetCopiesOfAQueuesMessage(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		exact, wildcard := r.Subscribe("jobs", 10), r.Subscribe("#", 10)
 		b := r.NewNeighbor("b").Open()
@@ -121,7 +121,7 @@ func TestOnlyPatternsGetCopiesOfAQueuesMessage(t *testing.T) {
 }
 
 func TestG05AnycastCopyIsNotMulticast(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("news", 10)
 		m := r.NewMessage("x", 0)
@@ -132,7 +132,7 @@ func TestG05AnycastCopyIsNotMulticast(t *testing.T) {
 }
 
 func TestRepliesFollowAnEdgeToItsLatestParent(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		b, c := r.NewNeighbor("b").Open(), r.NewNeighbor("c").Open()
 		address := r.Table.Acquire(naming.NewTemporary("e", false)).Name

@@ -2,6 +2,7 @@ package temporary_test
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -9,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // capacity is how many messages a queue buffers.
@@ -30,7 +30,7 @@ func activeConsumer(r *forwardtest.Router) *forwardtest.Receiver {
 }
 
 func TestG14MessagesGoToTheConsumerWithCredit(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		idle := r.Subscribe("", 0)
 		reader := r.Subscribe(idle.Address, 2)
@@ -48,7 +48,7 @@ func TestG14MessagesGoToTheConsumerWithCredit(t *testing.T) {
 }
 
 func TestConsumersTakeTurns(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		first := r.Subscribe("", 10)
 		second := r.Subscribe(first.Address, 10)
@@ -61,7 +61,7 @@ func TestConsumersTakeTurns(t *testing.T) {
 }
 
 func TestConsumersWithSelectorsTakeTurns(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		opts := forwardtest.ReceiverOptions{Credit: 10, Selector: "name = 'x'"}
 		first := r.SubscribeWith("", opts)
@@ -75,7 +75,7 @@ func TestConsumersWithSelectorsTakeTurns(t *testing.T) {
 }
 
 func TestSkippedMessagesWaitForAnotherConsumer(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		red := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 10, Selector: "name LIKE 'red%'"})
 		r.Publish(red.Address, "blue 1", "red 1", "blue 2", "red 2")
@@ -85,7 +85,7 @@ func TestSkippedMessagesWaitForAnotherConsumer(t *testing.T) {
 }
 
 func TestConsumerSkipsAMessageThatIsTooLargeForIt(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		limited := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 10, MaxMessageSize: 100})
 		r.Distribute(limited.Address, r.NewMessage("large", 1000).Paced())
@@ -96,7 +96,7 @@ func TestConsumerSkipsAMessageThatIsTooLargeForIt(t *testing.T) {
 }
 
 func TestG15SelectorsAreEvaluatedInTheBackground(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: capacity, Selector: "colour IS NULL"})
 		q := r.Temporaries.Queue(c.Address)
@@ -119,7 +119,7 @@ func TestG15SelectorsAreEvaluatedInTheBackground(t *testing.T) {
 }
 
 func TestDrainEndsAfterTheSelectedMessages(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		for text, want := range map[string][]string{"": {"1", "2", "3"}, "name = '3'": {"3"}, "name = 'none'": nil} {
 			c := r.SubscribeWith("", forwardtest.ReceiverOptions{Selector: text})
@@ -136,7 +136,7 @@ func TestDrainEndsAfterTheSelectedMessages(t *testing.T) {
 }
 
 func TestG03ReturnedMessagesKeepTheirPlace(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("", 3)
 		r.Publish(c.Address, "1", "2", "3", "4")
@@ -153,7 +153,7 @@ func TestG03ReturnedMessagesKeepTheirPlace(t *testing.T) {
 }
 
 func TestMessagesOfALostConsumerGoToOneThatHasPassedThem(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		stays := r.SubscribeWith("", forwardtest.ReceiverOptions{Selector: "colour IS NULL"})
 		leaves := r.Subscribe(stays.Address, 1)
@@ -168,7 +168,7 @@ func TestMessagesOfALostConsumerGoToOneThatHasPassedThem(t *testing.T) {
 }
 
 func TestMessageThatKeepsReturningWaitsForTheNextTick(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		const promptReturns = 5
 		c := r.Subscribe("", 0)
@@ -187,7 +187,7 @@ func TestMessageThatKeepsReturningWaitsForTheNextTick(t *testing.T) {
 }
 
 func TestRefusedMessagesDoNotReturn(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("", 10)
 		r.Publish(c.Address, "1", "2")
@@ -201,7 +201,7 @@ func TestRefusedMessagesDoNotReturn(t *testing.T) {
 }
 
 func TestUnmatchedMessagesMakeRoomForAWantedOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 1, Selector: "name = 'wanted'"})
 		r.Publish(c.Address, forwardtest.Numbers(1, capacity)...)
@@ -215,7 +215,7 @@ func TestUnmatchedMessagesMakeRoomForAWantedOne(t *testing.T) {
 }
 
 func TestActiveConsumerPacesPublishersOnceTheQueueIsHalfFull(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := activeConsumer(r)
 		names := forwardtest.Numbers(1, 2*capacity)
@@ -234,7 +234,7 @@ func TestActiveConsumerPacesPublishersOnceTheQueueIsHalfFull(t *testing.T) {
 }
 
 func TestPublishersWaitWhileAConsumerIsReplaced(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, _ := create(t, r, amqp.CodeDeleteOnClose)
 		first := r.Subscribe(address, 1)
@@ -248,7 +248,7 @@ func TestPublishersWaitWhileAConsumerIsReplaced(t *testing.T) {
 }
 
 func TestG09IdleConsumerHoldsUpNoPublisher(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := activeConsumer(r)
 		all := r.Publish(c.Address, forwardtest.Numbers(1, capacity+5)...)
@@ -265,7 +265,7 @@ func TestG09IdleConsumerHoldsUpNoPublisher(t *testing.T) {
 }
 
 func TestRemoteConsumerGetsTheWaitingMessagesFirst(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, _ := create(t, r, amqp.CodeDeleteOnClose)
 		r.Publish(address, "1", "2")
@@ -278,7 +278,7 @@ func TestRemoteConsumerGetsTheWaitingMessagesFirst(t *testing.T) {
 }
 
 func TestRemoteConsumerGetsTheWaitingMessagesAtTheNextTick(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, _ := create(t, r, amqp.CodeDeleteOnClose)
 		r.Publish(address, "1")
@@ -290,7 +290,7 @@ func TestRemoteConsumerGetsTheWaitingMessagesAtTheNextTick(t *testing.T) {
 }
 
 func TestRemoteConsumerTakesNothingFromALocalOne(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		local := r.Subscribe("", 0)
 		b := r.NewNeighbor("b").Open()
@@ -304,7 +304,7 @@ func TestRemoteConsumerTakesNothingFromALocalOne(t *testing.T) {
 }
 
 func TestG07DeletedQueueFreesItsMessages(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.Subscribe("", 1)
 		r.Publish(c.Address, "unsettled", "waiting")
@@ -317,7 +317,7 @@ func TestG07DeletedQueueFreesItsMessages(t *testing.T) {
 }
 
 func TestEachMessageIsHeldBackForTheConsumersDelay(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 10, HoldBack: 5 * time.Millisecond})
 		r.Publish(c.Address, "first")

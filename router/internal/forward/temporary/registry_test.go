@@ -3,6 +3,7 @@ package temporary_test
 import (
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 	"weak"
 
@@ -11,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/router/internal/naming"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // create returns a new address without consumers, and the link that has created it.
@@ -25,7 +25,7 @@ func create(t *testing.T, r *forwardtest.Router, lifetime uint64, capabilities .
 }
 
 func TestG07RegistryForgetsADeletedAddress(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, creator := create(t, r, amqp.CodeDeleteOnClose)
 		queue := weak.Make(r.Temporaries.Queue(address))
@@ -43,7 +43,7 @@ func TestG07RegistryForgetsADeletedAddress(t *testing.T) {
 }
 
 func TestAddressLastsUntilItsLastLinkIfAsked(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, creator := create(t, r, amqp.CodeDeleteOnNoLinks)
 		c := r.Subscribe(address, 0)
@@ -55,7 +55,7 @@ func TestAddressLastsUntilItsLastLinkIfAsked(t *testing.T) {
 }
 
 func TestUnreachableRouterKeepsAnAddressForTenSeconds(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, creator := create(t, r, amqp.CodeDeleteOnNoLinks)
 		r.Temporaries.SetRemoteLinked("b", address, true)
@@ -69,7 +69,7 @@ func TestUnreachableRouterKeepsAnAddressForTenSeconds(t *testing.T) {
 }
 
 func TestOwnerHearsOfTheFirstLinkAndOfTheLast(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address := naming.NewTemporary("b", false)
 		first, second := r.NewSender("").AtRouter, r.NewSender("").AtRouter
@@ -84,7 +84,7 @@ func TestOwnerHearsOfTheFirstLinkAndOfTheLast(t *testing.T) {
 }
 
 func TestTemporaryTopicKeepsNothingAndCopiesToAll(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		address, _ := create(t, r, amqp.CodeDeleteOnClose, "temporary-topic")
 		r.Publish(address, "early")[0].WantResults(delivery.Accepted)

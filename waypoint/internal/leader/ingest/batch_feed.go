@@ -119,7 +119,7 @@ func (in *Ingest) unfilteredFeed(feeds batchFeeds, address string) *batchFeed {
 func (in *Ingest) addFeed(feeds batchFeeds, stored *shard.Feed) *batchFeed {
 	t := feeds[stored.View]
 	if t == nil {
-		t = &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: stored.View, cursors: stored.Cursors}
+		t = &batchFeed{ID: stored.ID, Head: stored.Head, view: stored.View, cursors: stored.Cursors}
 		t.largestMessage = stored.LargestMessage
 		feeds[stored.View] = t
 		in.proposedFeeds = append(in.proposedFeeds, t)

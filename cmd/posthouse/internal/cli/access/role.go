@@ -97,7 +97,7 @@ unchanged. Links that are no longer permitted are detached.`,
 		Args: cobra.ExactArgs(1),
 	}
 	cmd.RunE = command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Role, error) {
-		request := admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: args[0]}, Send: command.Replacement(cmd, "send", r.Send),
+		request := admin.UpdateRoleRequest{Name: args[0], Send: command.Replacement(cmd, "send", r.Send),
 			Receive: command.Replacement(cmd, "receive", r.Receive), Create: command.Replacement(cmd, "create", r.Create),
 			CreateQueue: command.Replacement(cmd, "create-queue", r.CreateQueue), Forward: command.Replacement(cmd, "forward", r.Forward)}
 		if request.Send == nil && request.Receive == nil && request.Create == nil && request.CreateQueue == nil && request.Forward == nil {

@@ -223,7 +223,7 @@ func newUserSet(env *command.Env) *cobra.Command {
   posthouse user set alice --role ''   # no roles`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			request := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, Roles: command.Replacement(cmd, "role", roles)}
+			request := admin.UpdateUserRequest{Name: args[0], Roles: command.Replacement(cmd, "role", roles)}
 			if request.Roles == nil {
 				return exit.Usagef("nothing to change; pass --role, or use `posthouse user passwd`")
 			}
@@ -264,7 +264,7 @@ context.`,
 			if err != nil {
 				return err
 			}
-			request := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, Password: &password, KeepOldPassword: keepOld}
+			request := admin.UpdateUserRequest{Name: args[0], Password: &password, KeepOldPassword: keepOld}
 			if ok, err := confirm.Proceed(previewUserUpdate(cmd.Context(), env, request)); !ok {
 				return err
 			}

@@ -98,7 +98,7 @@ the command asks for confirmation, and then closes them. The user's other connec
 	}
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		request := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, RetireOldPassword: true}
+		request := admin.UpdateUserRequest{Name: args[0], RetireOldPassword: true}
 		if ok, err := confirm.Proceed(previewUserUpdate(cmd.Context(), env, request)); !ok {
 			return err
 		}

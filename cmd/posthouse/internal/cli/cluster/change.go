@@ -137,7 +137,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 // addFirst is the first step of replacing a cluster's only member: it adds the new node, and waits until that node is ready. The
 // watcher can then poll the new node when the old node is removed and exits.
 func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error) {
-	add := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: r.change.Add}}
+	add := memberChange{Add: r.change.Add}
 	change, err := r.watcher.client().ChangeMembers(ctx, add.ChangeMembersRequest)
 	if err == nil {
 		view, err = r.watcher.watch(ctx, r.wait, change.Version, add.pending)
@@ -240,7 +240,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 		return err
 	}
 	result := changeResult{DryRun: r.confirm.DryRun,
-		MemberChange: admin.MemberChange{Version: view.Version, Replicas: view.Replicas, ToleratedBefore: view.FailuresTolerated}}
+		Version: view.Version, Replicas: view.Replicas, ToleratedBefore: view.FailuresTolerated}
 	for _, m := range view.Nodes {
 		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
 	}

@@ -286,7 +286,7 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 }
 
 func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
-	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
+	change := memberChange{Remove: []string{"a"}}
 	for _, finished := range []bool{false, true} {
 		steps := strings.Join(change.nextSteps(nil, finished), "\n")
 		if strings.Contains(steps, "you can delete") != finished || strings.Contains(steps, "Do not stop a") == finished {
@@ -296,7 +296,7 @@ func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
 }
 
 func TestChangeWarnings(t *testing.T) {
-	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
+	change := memberChange{Remove: []string{"a"}}
 	for want, nodes := range map[string][]admin.Member{
 		"":                     {{Name: "a"}, {Name: "b"}},
 		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
@@ -308,7 +308,7 @@ func TestChangeWarnings(t *testing.T) {
 }
 
 func TestReplacementWaitsForAnEarlierRemoval(t *testing.T) {
-	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: []admin.Peer{{Name: "c"}}, Remove: []string{"b"}}}
+	change := memberChange{Add: []admin.Peer{{Name: "c"}}, Remove: []string{"b"}}
 	lines, err := change.pending(admin.Cluster{Nodes: []admin.Member{
 		{Name: "a", State: admin.MemberLeaving}, {Name: "c", Live: true, Status: &admin.Node{Ready: true}},
 	}})

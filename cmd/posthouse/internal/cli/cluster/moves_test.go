@@ -57,7 +57,7 @@ func TestDrainDoesNotWaitForAShardWhoseMembersAreAllDrained(t *testing.T) {
 	view.Groups[0].Placement = view.Groups[0].Voters
 	view.Nodes[0].LeaderCount = 1
 	view.Nodes[1].Drained = true
-	drain := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Drain: []string{"a"}}}
+	drain := memberChange{Drain: []string{"a"}}
 	if drain.handoversLeft(view, view.Nodes[0]) != 1 {
 		t.Error("the command does not wait although c can lead")
 	}

@@ -13,9 +13,9 @@ import (
 
 func TestRecoveryRefusesStaleCopy(t *testing.T) {
 	n := offline.Node{Config: &config.Config{}}
-	p := node.RecoveryPreview{Assessment: raft.Assessment{Members: []raft.MemberAssessment{
+	p := node.RecoveryPreview{Members: []raft.MemberAssessment{
 		{Name: "a", HasData: true, Newer: []uint32{1}}, {Name: "b", Err: errors.New("timeout")},
-	}}}
+	}}
 	if r := newRecoveryResult(n, p, recoveryFlags{allowIncomplete: true}); !strings.Contains(r.Refused, "--allow-stale") {
 		t.Errorf("refusal %q, although a has a newer copy", r.Refused)
 	}
@@ -52,8 +52,8 @@ func TestEachLossNeedsItsOwnFlag(t *testing.T) {
 		tc.shard.Group = 1
 		tc.shard.Holders = lost
 		tc.shard.Unchecked = lost
-		p := node.RecoveryPreview{Assessment: raft.Assessment{Merged: true, Replicas: []raft.ReplicaAssessment{intact, tc.shard},
-			Members: []raft.MemberAssessment{{Name: "b", Err: errors.New("timeout")}}}}
+		p := node.RecoveryPreview{Merged: true, Replicas: []raft.ReplicaAssessment{intact, tc.shard},
+			Members: []raft.MemberAssessment{{Name: "b", Err: errors.New("timeout")}}}
 		r := newRecoveryResult(offline.Node{Config: &config.Config{}}, p, tc.flags)
 		if !strings.Contains(r.Refused, tc.refusal) || (tc.refusal == "" && r.Refused != "") {
 			t.Errorf("%s shard with %+v: refusal %q, want %q", r.Groups[1].State, tc.flags, r.Refused, tc.refusal)

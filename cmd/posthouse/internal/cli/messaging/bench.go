@@ -35,7 +35,7 @@ type benchmark struct {
 }
 
 func newBench(env *command.Env) *cobra.Command {
-	b := &benchmark{connector: connector{Env: env}, cfg: bench.Config{Duration: 5 * time.Second}}
+	b := &benchmark{Env: env, cfg: bench.Config{Duration: 5 * time.Second}}
 	cmd := &cobra.Command{
 		Use:   "bench [WORKLOAD...]",
 		Short: "Measure throughput and latency",

@@ -5,10 +5,10 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -25,7 +25,7 @@ func hintsFrom(t *testing.T, status int, response any) *hints {
 }
 
 func TestOnlyThePublisherOfUnroutedMessagesIsWarned(t *testing.T) {
-	address := admin.Address{AddressSummary: admin.AddressSummary{Unrouted: 1}, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "first"}}}
+	address := admin.Address{Unrouted: 1, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "first"}}}
 	for container, wantsWarning := range map[string]bool{"first": true, "later": false} {
 		if got, checked := hintsFrom(t, http.StatusOK, address).noReceiver(t.Context(), "ordres", container); (got != "") != wantsWarning || !checked {
 			t.Errorf("%s: %q", container, got)
@@ -34,7 +34,7 @@ func TestOnlyThePublisherOfUnroutedMessagesIsWarned(t *testing.T) {
 }
 
 func TestOtherSpellingsOfAnAddressAreMappedOrUnchecked(t *testing.T) {
-	address := admin.Address{AddressSummary: admin.AddressSummary{Unrouted: 1}, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "c"}}}
+	address := admin.Address{Unrouted: 1, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "c"}}}
 	if got, _ := hintsFrom(t, http.StatusOK, address).noReceiver(t.Context(), "topic://ordres", "c"); !strings.Contains(got, `"ordres"`) {
 		t.Errorf("the warning is %q", got)
 	}
@@ -53,7 +53,7 @@ func TestASecondSubscriptionOfTheSameNameGetsAWarning(t *testing.T) {
 }
 
 func TestHintsDoNotWaitForAnAPIBehindAFirewall(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		start := time.Now()
 		h := &hints{reached: t.Context(), giveUp: start}
 		if got := h.sameName(t.Context(), "email"); got != "" || time.Since(start) > 0 {

@@ -51,7 +51,7 @@ type pub struct {
 var messageFlags = []string{"property", "subject", "ttl", "delay", "priority", "group-id", "durable"}
 
 func newPub(env *command.Env) *cobra.Command {
-	p := &pub{connector: connector{Env: env}}
+	p := &pub{Env: env}
 	cmd := &cobra.Command{
 		Use:     "pub ADDRESS [BODY]",
 		Aliases: []string{"publish"},

@@ -87,7 +87,7 @@ func TestImportSendsNothingIfItCannotCheckForAReceiver(t *testing.T) {
 			clitest.RespondWith(admin.Identity{Roles: []string{"monitor"}})(w, r)
 			return
 		}
-		clitest.RespondWith(admin.Address{AddressSummary: admin.AddressSummary{Queue: true, Subscriptions: 1}})(w, r)
+		clitest.RespondWith(admin.Address{Queue: true, Subscriptions: 1})(w, r)
 	}
 	for api, want := range map[string]string{
 		"http://127.0.0.1:1": "unreachable",

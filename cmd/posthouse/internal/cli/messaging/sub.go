@@ -39,7 +39,7 @@ type sub struct {
 }
 
 func newSub(env *command.Env) *cobra.Command {
-	s := &sub{connector: connector{Env: env}}
+	s := &sub{Env: env}
 	cmd := &cobra.Command{
 		Use:     "sub ADDRESS",
 		Aliases: []string{"subscribe"},

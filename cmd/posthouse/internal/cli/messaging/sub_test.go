@@ -128,7 +128,7 @@ func TestEveryLimitSurvivesTheConversionToTheClient(t *testing.T) {
 
 // newPrintingSub returns a sub that can only print messages, in the given format.
 func newPrintingSub(format string) *sub {
-	return &sub{connector: connector{Env: &command.Env{Out: output.Printer{Format: format}}}}
+	return &sub{Env: &command.Env{Out: output.Printer{Format: format}}}
 }
 
 func TestAdjacentRangesOfAGapArePrintedAsOne(t *testing.T) {

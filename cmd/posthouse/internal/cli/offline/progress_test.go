@@ -3,13 +3,12 @@ package offline
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestProgressWithoutATerminalPrintsOccasionalLines(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
 		p := NewProgress(&out, "verifying", 4<<20)
 		p.Add(1 << 20)

@@ -111,7 +111,7 @@ func deadLetterLossText(s admin.Subscription) string {
 }
 
 func newDeadLettersShow(env *command.Env) *cobra.Command {
-	p := &peek{search: search{env: env}, noun: "dead letters", heading: deadLetterHeading}
+	p := &peek{env: env, noun: "dead letters", heading: deadLetterHeading}
 	cmd := &cobra.Command{
 		Use:     "show [ADDRESS]",
 		Short:   "Show dead letters with their origin and reason",

@@ -13,7 +13,7 @@ func TestFindPrintsWhatIsKnownAndWhatIsNot(t *testing.T) {
 	for want, findings := range map[string][]admin.Finding{
 		"proves nothing":            nil,
 		"(rejected), dead-lettered": {{State: "dropped", DropInfo: drop, DropState: "dead-lettered"}},
-		"9 (copy of 7)":             {{Seq: 9, DropInfo: admin.DropInfo{CopyOf: 7}}},
+		"9 (copy of 7)":             {{Seq: 9, CopyOf: 7}},
 		"acknowledged, if it was":   {{State: "acknowledged", Conditional: true}},
 	} {
 		var out strings.Builder

@@ -16,7 +16,7 @@ import (
 )
 
 func newPeek(env *command.Env, sel *selection) *cobra.Command {
-	p := &peek{search: search{env: env}, noun: "messages", heading: messageHeading}
+	p := &peek{env: env, noun: "messages", heading: messageHeading}
 	cmd := &cobra.Command{
 		Use:   "peek NAME",
 		Short: "List or search the messages in a backlog without consuming them",

@@ -146,7 +146,7 @@ func (f *Flags) Check() error {
 		if _, rest, ok := strings.Cut(address, "://"); ok {
 			address = rest
 		}
-		if at := strings.LastIndex(address, "@"); at >= 0 && strings.Contains(address[:at], ":") {
+		if login, _, ok := strings.CutLast(address, "@"); ok && strings.Contains(login, ":") {
 			return exit.Usagef("%s: a password on the command line shows in the process list; pass --user with --password-file "+
 				"or $POSTHOUSE_PASSWORD, or put the URL in %s", p.flag, p.variable)
 		}

@@ -9,9 +9,9 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -54,7 +54,7 @@ func (n fetchingNode) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 func TestRequestWaitsForANewKeyWithinItsTimeout(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		transport := advisingTransport{fetchingNode{time.Now().Add(15 * time.Second)}, &Target{Token: "eyJhbGciOiJF.eyJ.c"}}
 		api := &admin.Client{URL: "https://a", Timeout: 10 * time.Second, HTTPClient: &http.Client{Transport: transport}}
 		if _, err := api.Apply(t.Context(), admin.ApplyRequest{}); err == nil || !strings.Contains(err.Error(), "unknown key") {
