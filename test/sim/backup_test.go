@@ -54,8 +54,9 @@ func (c *Cluster) restoreBackup(data []byte) {
 		err = r.Import(ctx, store, func(int) {})
 	}
 	if err == nil {
-		_, err = waypoint.Recover(ctx, waypoint.RecoveryConfig{
-			Store: store, Peers: c.peers(), Restored: true, Source: r.Header.Formation, FeatureLevel: r.Header.FeatureLevel, Fatal: sc.Fatal})
+		_, err = waypoint.Recover(ctx, waypoint.RecoveryConfig{RecoveryConfig: raft.RecoveryConfig{
+			Store: store, Peers: c.peers(), Restored: true, Source: r.Header.Formation, FeatureLevel: r.Header.FeatureLevel, Fatal: sc.Fatal,
+		}})
 	}
 	// A restore is durable before it is marked as complete.
 	err = errors.Join(err, store.FinishRestore())

@@ -13,8 +13,8 @@ import (
 
 // fill sets every member of a struct to a distinct valid value.
 func fill(v reflect.Value, next *uint64) {
-	for _, field := range v.Fields() {
-		switch f := field; f.Kind() {
+	for _, f := range v.Fields() {
+		switch f.Kind() {
 		case reflect.Struct:
 			fill(f, next)
 		case reflect.Uint64:

@@ -282,7 +282,7 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 	needsInterior := u.NeedsInterior(address)
 	// A message that was sent may have been delivered, so it must be neither rejected nor released.
 	ifSent = timeoutResult{
-		Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true},
+		Result:             store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}},
 		appliesImmediately: disconnected && !needsInterior,
 		mustBeCounted:      u.Distribution(address) == store.Multicast,
 	}
@@ -295,15 +295,15 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 	switch {
 	case needsInterior:
 		// Only an interior router can take the message, so the message waits for the whole requestTimeout.
-		ifUnsent = timeoutResult{Kind: store.Rejected, Err: errDisconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
 	case u.rejectsIsolated(address):
-		ifUnsent = timeoutResult{Kind: store.Rejected, Err: errIsolated, appliesImmediately: disconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, appliesImmediately: disconnected}
 	case naming.TemporaryOwner(address) != "":
-		ifUnsent = timeoutResult{Kind: store.Unmatched, appliesImmediately: disconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Unmatched}, appliesImmediately: disconnected}
 	default:
 		// On an ordinary topic, the message is accepted if a local client has received it, and rejected otherwise.
 		ifUnsent = timeoutResult{
-			Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected},
+			Result:             store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}},
 			appliesImmediately: disconnected,
 			mustBeCounted:      true,
 		}

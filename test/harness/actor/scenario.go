@@ -74,8 +74,8 @@ func (s *Scenario) stop() {
 	all := s.stops
 	s.stops = nil
 	s.mu.Unlock()
-	for _, a := range slices.Backward(all) {
-		a()
+	for _, stop := range slices.Backward(all) {
+		stop()
 	}
 }
 

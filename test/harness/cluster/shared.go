@@ -121,8 +121,8 @@ func (s *Shared) End() {
 	if s.tb == nil {
 		return
 	}
-	for _, v := range slices.Backward(s.tb.cleanups) {
-		v()
+	for _, cleanup := range slices.Backward(s.tb.cleanups) {
+		cleanup()
 	}
 	s.tb, s.cluster = nil, nil
 }

@@ -14,8 +14,7 @@ import (
 func TestG09ReaderGetsRoomWithinItsQuotaAndDropsOldest(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		rule := model.Rule{Pattern: "a.#", RetainBytes: 20 * mib, Defaults: model.Limits{MaxBytes: 10 * mib, Overflow: model.OverflowReject}}
-		policy := model.Policy{Rules: []model.Rule{rule},
-			Users: []model.UserRule{{Name: "anna", MaxBytes: 100 * mib}}}
+		policy := model.Policy{Rules: []model.Rule{rule}, Users: []model.UserRule{{Name: "anna", MaxBytes: 100 * mib}}}
 		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: policy.Encode()}); err != nil {
 			t.Fatal(err)
 		}

@@ -44,7 +44,7 @@ func (a *Admin) Drops(ctx context.Context, caller *auth.Permissions, req admin.D
 func dropGroupView(g *pb.DropGroup) admin.DropGroup {
 	return admin.DropGroup{
 		Cause: g.Cause, First: optionalTime(g.First), Last: optionalTime(g.Last), From: g.From, Through: g.Through,
-		Messages: g.Messages, Bytes: g.Bytes,
+		Amount:      admin.Amount{Messages: g.Messages, Bytes: g.Bytes},
 		Recoverable: admin.Amount{Messages: g.Recoverable, Bytes: g.RecoverableBytes},
 		Redelivered: g.Redelivered, Moved: g.Moved, TotalsOnly: g.TotalsOnly,
 	}
@@ -102,7 +102,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 		a.log.Info("redelivered dropped messages", "user", caller.User, "subscription", s.Name, "address", s.Address, "messages", resp.Messages)
 	}
 	return admin.RedeliverPage{
-		Messages: resp.Messages, Bytes: resp.Bytes, Next: resp.Next, Full: resp.Full, TooLarge: resp.TooLarge,
+		Amount: admin.Amount{Messages: resp.Messages, Bytes: resp.Bytes}, Next: resp.Next, Full: resp.Full, TooLarge: resp.TooLarge,
 		Fitting: resp.Fitting, Total: resp.Total, ID: s.ID, Through: through,
 		Since: formatDropTime(filter.Since), Until: formatDropTime(filter.Until),
 	}, nil

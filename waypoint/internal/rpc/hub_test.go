@@ -556,7 +556,7 @@ func TestProcessPauseIsNoTimeout(t *testing.T) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
-		pass := func() { time.Sleep(600 * time.Millisecond); synctest.Wait() }
+		pass := func() { synctest.Sleep(600 * time.Millisecond) }
 		pass()
 		w.clockOffset.Store(int64(10 * time.Second))
 		pass()

@@ -311,6 +311,7 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 		"invalid UTF-8":     {"POST", admin.PathSubscriptions, "{\"name\": \"\xff\", \"address\": \"o\"}", 400, "UTF-8"},
 		"trailing text":     {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o"} junk`, 400, "after the JSON object"},
 		"array":             {"POST", admin.PathSubscriptions, `[]`, 400, "the top level cannot be a JSON array"},
+		"wrong type":        {"POST", admin.PathSubscriptions, `{"name": 7, "address": "o"}`, 400, "body: name cannot be a JSON number"},
 		"slash name":        {"POST", admin.PathSubscriptions, `{"name": "/", "address": "o"}`, 400, "choose another"},
 		"reserved owner":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o", "owner": "$operator"}`, 400, "reserved"},
 		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},

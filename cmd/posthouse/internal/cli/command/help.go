@@ -37,7 +37,7 @@ func newOptionsTopic(global *pflag.FlagSet) *cobra.Command {
 		Long: `Every command takes these flags. A flag overrides the environment variable in brackets, which overrides the current
 context. "posthouse context" saves a node and a login, so that you need not repeat them.
 
-` + global.FlagUsages(),
+` + flagUsages(global),
 	}
 }
 
@@ -121,10 +121,29 @@ func printFlags(w io.Writer, cmd *cobra.Command) {
 	})
 	for _, heading := range headings {
 		if groups[heading].HasAvailableFlags() {
-			fmt.Fprintf(w, "\n%s:\n%s", heading, groups[heading].FlagUsages())
+			fmt.Fprintf(w, "\n%s:\n%s", heading, flagUsages(groups[heading]))
 		}
 	}
 }
+
+// flagUsages is like flags.FlagUsages, but lists a boolean flag as "--yes" instead of "--yes[=true|false]". The suffix would make
+// the help too wide for a terminal.
+func flagUsages(flags *pflag.FlagSet) string {
+	var listed pflag.FlagSet
+	flags.VisitAll(func(f *pflag.Flag) {
+		copied := *f
+		if f.Value.Type() == "bool" {
+			copied.Value = plainBool{f.Value}
+		}
+		listed.AddFlag(&copied)
+	})
+	return listed.FlagUsages()
+}
+
+// plainBool is the value of a boolean flag that pflag lists without an argument, as it does for the type "boolfunc".
+type plainBool struct{ pflag.Value }
+
+func (plainBool) Type() string { return "boolfunc" }
 
 // maxSuggestions limits how many commands an unknown-command error suggests, because a name such as ls exists under most
 // commands.
