@@ -111,7 +111,9 @@ func (s settings) MarshalJSON() ([]byte, error) {
 // UnmarshalJSON reads every value as text.
 func (s *settings) UnmarshalJSON(data []byte) error {
 	var members map[string]json.RawMessage
-	err := json.Unmarshal(data, &members)
+	if json.Unmarshal(data, &members) != nil {
+		return fmt.Errorf("a rule of the policy must be a JSON object, not %.40s", data)
+	}
 	for name, raw := range members {
 		var value string
 		if json.Unmarshal(raw, &value) != nil {
@@ -121,5 +123,5 @@ func (s *settings) UnmarshalJSON(data []byte) error {
 			*s = append(*s, model.Entry{Field: name, Text: value})
 		}
 	}
-	return err
+	return nil
 }

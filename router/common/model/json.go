@@ -50,13 +50,21 @@ func (l *Limits) UnmarshalJSON(data []byte) error {
 		if i := slices.IndexFunc(limitFields, func(f LimitField) bool { return f.JSONName() == name }); i >= 0 {
 			err = limitFields[i].setJSON(l, raw)
 		} else if name == "overflow" {
-			err = json.Unmarshal(raw, &l.Overflow)
+			err = l.setOverflowJSON(raw)
 		}
 		if err != nil {
 			return fmt.Errorf("limits.%s: %w", name, err)
 		}
 	}
 	return nil
+}
+
+func (l *Limits) setOverflowJSON(raw json.RawMessage) error {
+	var text string
+	if json.Unmarshal(raw, &text) != nil {
+		return fmt.Errorf("%s is not an overflow mode; use a string such as %q", raw, OverflowReject)
+	}
+	return l.Overflow.UnmarshalText([]byte(text))
 }
 
 func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {

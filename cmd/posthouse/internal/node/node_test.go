@@ -312,6 +312,7 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 		"trailing text":     {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o"} junk`, 400, "after the JSON object"},
 		"array":             {"POST", admin.PathSubscriptions, `[]`, 400, "the top level cannot be a JSON array"},
 		"wrong type":        {"POST", admin.PathSubscriptions, `{"name": 7, "address": "o"}`, 400, "body: name cannot be a JSON number"},
+		"numeric overflow":  {"PATCH", admin.PathSubscriptions + "/billing", `{"limits": {"overflow": 5}}`, 400, "limits.overflow: 5 is not"},
 		"slash name":        {"POST", admin.PathSubscriptions, `{"name": "/", "address": "o"}`, 400, "choose another"},
 		"reserved owner":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o", "owner": "$operator"}`, 400, "reserved"},
 		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},

@@ -275,7 +275,7 @@ func (r *changeRun) finish(result *changeResult, view admin.Cluster) {
 func (r *changeRun) warn(result *changeResult, warnings ...string) {
 	result.Warnings = append(result.Warnings, warnings...)
 	for _, warning := range warnings {
-		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", human.EscapeLines(warning))
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", human.Escape(warning))
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -75,6 +76,7 @@ func (view MessageView) ForJSON() MessageView {
 		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
 		view.BodyEncoding = "base64"
 	}
+	view.MessageID = jsonValue(view.MessageID)
 	for key, value := range view.Properties {
 		view.Properties[key] = jsonValue(value)
 	}
@@ -82,9 +84,33 @@ func (view MessageView) ForJSON() MessageView {
 }
 
 // jsonValue returns v, or v as text if JSON cannot represent the value: NaN, a year above 9999, or a map with non-string keys.
+// UUIDs become text too.
 func jsonValue(v any) any {
+	v = formatUUIDs(v)
 	if _, err := json.Marshal(v); err != nil {
 		return fmt.Sprint(v)
+	}
+	return v
+}
+
+// formatUUIDs returns a copy of v in which each UUID is replaced with its canonical text, also in lists and maps. JSON would
+// otherwise show a UUID as an array of 16 numbers, which no command accepts as a message ID.
+func formatUUIDs(v any) any {
+	switch v := v.(type) {
+	case goamqp.UUID:
+		return v.String()
+	case []any:
+		list := slices.Clone(v)
+		for i, item := range list {
+			list[i] = formatUUIDs(item)
+		}
+		return list
+	case map[string]any:
+		object := maps.Clone(v)
+		for key, item := range object {
+			object[key] = formatUUIDs(item)
+		}
+		return object
 	}
 	return v
 }
@@ -103,7 +129,7 @@ func BodyText(m *goamqp.Message) string {
 		return string(v)
 	case []any, map[string]any:
 		var text strings.Builder
-		if JSONLine(&text, v) == nil {
+		if JSONLine(&text, formatUUIDs(v)) == nil {
 			return strings.TrimSuffix(text.String(), "\n")
 		}
 	}

@@ -1,6 +1,7 @@
 package output
 
 import (
+	"strings"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -17,5 +18,23 @@ func TestBodiesArePrintedAsText(t *testing.T) {
 		if got := BodyText(m); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
+	}
+}
+
+func TestUUIDsArePrintedAsText(t *testing.T) {
+	const text = "12000000-0000-0000-0000-000000000034"
+	id := goamqp.UUID{0: 0x12, 15: 0x34}
+	view := NewMessageView(&goamqp.Message{
+		Properties:            &goamqp.MessageProperties{MessageID: id},
+		ApplicationProperties: map[string]any{"order": id},
+		Value:                 map[string]any{"items": []any{id}},
+	})
+	var got strings.Builder
+	if err := JSONLine(&got, view.ForJSON()); err != nil {
+		t.Fatal(err)
+	}
+	want := `{"body":"{\"items\":[\"` + text + `\"]}","messageId":"` + text + `","properties":{"order":"` + text + `"}}` + "\n"
+	if got.String() != want {
+		t.Errorf("got %s, want %s", &got, want)
 	}
 }
