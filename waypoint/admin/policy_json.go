@@ -3,6 +3,7 @@ package admin
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -43,7 +44,11 @@ func (p *PolicyDocument) UnmarshalJSON(data []byte) error {
 	var in policyJSON
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
-	if err := d.Decode(&in); err != nil {
+	err := d.Decode(&in)
+	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		// e.Field is relative to the policy, and encoding/json does not add the policy's own place in the document.
+		return fmt.Errorf("%s cannot be a JSON %s", strings.TrimSuffix("policy."+e.Field, "."), e.Value)
+	} else if err != nil {
 		return err
 	}
 	*p = PolicyDocument{Version: in.Version}

@@ -361,10 +361,22 @@ func decodeBody(ctx context.Context, req any, fields []string, limit int64) erro
 	case err == io.EOF:
 		return nil
 	case strings.HasPrefix(err.Error(), "json: unknown field"): // encoding/json has no type for this error
-		return admin.Errorf(admin.ErrInvalid, "request body: %s; %s", strings.TrimPrefix(err.Error(), "json: "), accepted(fields))
+		problem := strings.TrimPrefix(err.Error(), "json: ")
+		if !hasTopLevelField(body, strings.TrimPrefix(problem, "unknown field ")) {
+			// The operation's own fields would be the wrong advice for a mistake in a nested object.
+			return admin.Errorf(admin.ErrInvalid, "request body: %s in a nested object; check its spelling", problem)
+		}
+		return admin.Errorf(admin.ErrInvalid, "request body: %s; %s", problem, accepted(fields))
 	default:
 		return admin.Errorf(admin.ErrInvalid, "request body: %v", err)
 	}
+}
+
+// hasTopLevelField reports whether body is a JSON object with the given field. quotedName is in the form of [strconv.Quote].
+func hasTopLevelField(body []byte, quotedName string) bool {
+	var object map[string]json.RawMessage
+	name, err := strconv.Unquote(quotedName)
+	return err == nil && json.Unmarshal(body, &object) == nil && object[name] != nil
 }
 
 // checkLimitNames rejects a misspelled limit in a request body. The JSON decoder does not catch that mistake: model.Limits

@@ -313,6 +313,8 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 		"array":             {"POST", admin.PathSubscriptions, `[]`, 400, "the top level cannot be a JSON array"},
 		"wrong type":        {"POST", admin.PathSubscriptions, `{"name": 7, "address": "o"}`, 400, "body: name cannot be a JSON number"},
 		"numeric overflow":  {"PATCH", admin.PathSubscriptions + "/billing", `{"limits": {"overflow": 5}}`, 400, "limits.overflow: 5 is not"},
+		"nested typo":       {"POST", admin.PathManifest, `{"manifest": {"queues": [{"adress": "a"}]}}`, 400, `"adress" in a nested object`},
+		"policy as a list":  {"POST", admin.PathManifest, `{"manifest": {"policy": []}}`, 400, "body: policy cannot be a JSON array"},
 		"slash name":        {"POST", admin.PathSubscriptions, `{"name": "/", "address": "o"}`, 400, "choose another"},
 		"reserved owner":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o", "owner": "$operator"}`, 400, "reserved"},
 		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},

@@ -100,8 +100,8 @@ func formatUUIDs(v any) any {
 	case goamqp.UUID:
 		return v.String()
 	case []any:
-		list := slices.Clone(v)
-		for i, item := range list {
+		list := make([]any, len(v)) // go-amqp decodes an empty list as nil, which JSON would show as null
+		for i, item := range v {
 			list[i] = formatUUIDs(item)
 		}
 		return list
@@ -127,6 +127,10 @@ func BodyText(m *goamqp.Message) string {
 		return string(slices.Concat(m.Data...))
 	case []byte:
 		return string(v)
+	case map[any]any:
+		if len(v) == 0 { // go-amqp uses this type for an empty map too
+			return "{}"
+		}
 	case []any, map[string]any:
 		var text strings.Builder
 		if JSONLine(&text, formatUUIDs(v)) == nil {

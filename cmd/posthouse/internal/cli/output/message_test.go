@@ -10,6 +10,8 @@ import (
 func TestBodiesArePrintedAsText(t *testing.T) {
 	for want, m := range map[string]*goamqp.Message{
 		`[{"a":1}]`: {Value: []byte(`[{"a":1}]`)},
+		"[]":        {Value: []any(nil)},
+		"{}":        {Value: map[any]any{}},
 		"text":      {Value: "text"},
 		"one two":   {Data: [][]byte{[]byte("one "), []byte("two")}},
 		`{"a":"<"}`: {Value: map[string]any{"a": "<"}},
