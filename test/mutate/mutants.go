@@ -938,6 +938,12 @@ var mutants = []mutant{
 		assertion: `messages are stored for a backlog of`,
 	},
 	{
+		name: "new-leader-forgets-to-trim", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/leader/disk/trim.go", `cfg.Machine.NonEmptyFeedIDs()`, `cfg.Machine.NonEmptyFeedIDs()[:0]`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG14NewLeaderTrimsWhatItsPredecessorLeft",
+		assertion: `the new leader still stores`,
+	},
+	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes",

@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -191,6 +192,36 @@ func TestMessagesDroppedByMaxAgeAreTrimmedWhileIdle(t *testing.T) {
 		ts.wait()
 		if stored := ts.feedOf("news").Stored; stored.Messages != 0 {
 			t.Fatalf("%v is stored, want nothing", stored)
+		}
+	})
+}
+
+// A leader can lose its leadership between an acknowledgement and the sweep that would delete the message. Its successor must find
+// that message without any further traffic, and without watching the empty feeds.
+func TestG14NewLeaderTrimsWhatItsPredecessorLeft(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("empty", model.Limits{})
+		sub := ts.subscribe("news", model.Limits{})
+		publisher, consumer := ts.connect("r1", 1), ts.connect("r2", 1)
+		consumer.attach(attachment{sub: sub, gen: 1, credit: 10})
+		publisher.publishN("news", bodySet{count: 10, size: 100})
+		consumer.accept(onLink{sub: sub, gen: 1}, consumer.deliveries()...)
+		ts.sleep(disk.TrimDelay / 2)
+		if pending := ts.pending(sub); len(pending) > 0 {
+			t.Fatalf("the messages %v have not been acknowledged", pending)
+		}
+
+		ts.restart()
+		want := []uint64{ts.feedOf("news").ID}
+		if got := ts.machine.NonEmptyFeedIDs(); !slices.Equal(got, want) {
+			t.Fatalf("after the failover, the non-empty feeds are %v, want %v", got, want)
+		}
+		ts.sleep(2 * disk.TrimDelay)
+		if stored := ts.feedOf("news").Stored; stored.Messages != 0 {
+			t.Errorf("the new leader still stores %d acknowledged messages", stored.Messages)
+		}
+		if got := ts.machine.NonEmptyFeedIDs(); len(got) > 0 {
+			t.Errorf("after the sweep, the non-empty feeds are %v, want none", got)
 		}
 	})
 }

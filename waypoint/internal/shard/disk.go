@@ -61,6 +61,18 @@ func (m *Machine) updateNonEmpty(t *feed) {
 	}
 }
 
+// NonEmptyFeedIDs returns the sorted IDs of the feeds that store at least one message. It does not visit the empty feeds. The
+// caller owns the slice.
+func (m *Machine) NonEmptyFeedIDs() []uint64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	ids := make([]uint64, 0, m.nonEmptyFeeds.len())
+	for t := range m.nonEmptyFeeds.from(0) {
+		ids = append(ids, t.id)
+	}
+	return ids
+}
+
 // FeedSizes returns the size of every feed that stores a message. Commands may be applied during the call, so the result is not a
 // consistent snapshot.
 func (m *Machine) FeedSizes() []FeedSize {

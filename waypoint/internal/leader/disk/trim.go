@@ -87,10 +87,8 @@ type trimState struct {
 // messages. Empty feeds are omitted because every tick visits each watched feed, and a shard may have tens of thousands of them.
 func NewTrimmer(cfg TrimConfig) *Trimmer {
 	t := &Trimmer{cfg: cfg, watched: map[uint64]*trimState{}}
-	for _, id := range cfg.Machine.FeedIDs() {
-		if feed, _ := cfg.Machine.Feed(id); feed.Stored.Messages > 0 {
-			t.Watch(id)
-		}
+	for _, id := range cfg.Machine.NonEmptyFeedIDs() {
+		t.Watch(id)
 	}
 	return t
 }
