@@ -59,6 +59,8 @@ func (l *Limits) UnmarshalJSON(data []byte) error {
 	return nil
 }
 
+// setOverflowJSON decodes the overflow mode. It checks for a string itself, instead of unmarshaling raw into l.Overflow. That would
+// return a [json.UnmarshalTypeError] without a field name, which the admin API reports as a mistake at the request's top level.
 func (l *Limits) setOverflowJSON(raw json.RawMessage) error {
 	var text string
 	if json.Unmarshal(raw, &text) != nil {
