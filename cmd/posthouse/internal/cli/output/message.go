@@ -4,6 +4,7 @@ package output
 
 import (
 	"encoding/base64"
+	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -76,6 +77,10 @@ func (view MessageView) ForJSON() MessageView {
 		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
 		view.BodyEncoding = "base64"
 	}
+	if id, isBinary := view.MessageID.([]byte); isBinary {
+		// Use the form that peek prints and --message-id accepts. JSON would use base64.
+		view.MessageID = "0x" + hex.EncodeToString(id)
+	}
 	view.MessageID = jsonValue(view.MessageID)
 	for key, value := range view.Properties {
 		view.Properties[key] = jsonValue(value)
@@ -83,36 +88,48 @@ func (view MessageView) ForJSON() MessageView {
 	return view
 }
 
-// jsonValue returns v, or v as text if JSON cannot represent the value: NaN, a year above 9999, or a map with non-string keys.
-// UUIDs become text too.
+// jsonValue returns v in the form of normalizeForJSON, or as text if JSON cannot represent the value: NaN, a year above 9999, or a
+// map with non-string keys.
 func jsonValue(v any) any {
-	v = formatUUIDs(v)
+	v = normalizeForJSON(v)
 	if _, err := json.Marshal(v); err != nil {
 		return fmt.Sprint(v)
 	}
 	return v
 }
 
-// formatUUIDs returns a copy of v in which each UUID is replaced with its canonical text, also in lists and maps. JSON would
-// otherwise show a UUID as an array of 16 numbers, which no command accepts as a message ID.
-func formatUUIDs(v any) any {
+// normalizeForJSON returns a copy of a decoded AMQP value in which it has replaced, at any depth, the values that JSON would show
+// in a misleading form.
+func normalizeForJSON(v any) any {
 	switch v := v.(type) {
 	case goamqp.UUID:
-		return v.String()
+		return v.String() // JSON would show an array of 16 numbers, which no command accepts as a message ID.
+	case []goamqp.UUID:
+		return normalizeList(v)
 	case []any:
-		list := make([]any, len(v)) // go-amqp decodes an empty list as nil, which JSON would show as null
-		for i, item := range v {
-			list[i] = formatUUIDs(item)
-		}
-		return list
+		return normalizeList(v)
 	case map[string]any:
 		object := maps.Clone(v)
 		for key, item := range object {
-			object[key] = formatUUIDs(item)
+			object[key] = normalizeForJSON(item)
 		}
 		return object
+	case map[any]any:
+		if len(v) == 0 { // go-amqp decodes an empty map as this type, which JSON refuses because of its keys.
+			return map[string]any{}
+		}
 	}
 	return v
+}
+
+// normalizeList applies normalizeForJSON to each item. The result is never nil, because go-amqp decodes an empty list as nil, which
+// JSON would show as null.
+func normalizeList[T any](items []T) []any {
+	list := make([]any, len(items))
+	for i, item := range items {
+		list[i] = normalizeForJSON(item)
+	}
+	return list
 }
 
 // BodyText returns a message's body for printing: the bytes of data sections and of binary or string values, and JSON
@@ -122,18 +139,14 @@ func BodyText(m *goamqp.Message) string {
 	if m.Sequence != nil {
 		value = slices.Concat(m.Sequence...)
 	}
-	switch v := value.(type) {
+	switch v := normalizeForJSON(value).(type) {
 	case nil:
 		return string(slices.Concat(m.Data...))
 	case []byte:
 		return string(v)
-	case map[any]any:
-		if len(v) == 0 { // go-amqp uses this type for an empty map too
-			return "{}"
-		}
 	case []any, map[string]any:
 		var text strings.Builder
-		if JSONLine(&text, formatUUIDs(v)) == nil {
+		if JSONLine(&text, v) == nil {
 			return strings.TrimSuffix(text.String(), "\n")
 		}
 	}

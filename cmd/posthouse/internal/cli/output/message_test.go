@@ -12,6 +12,7 @@ func TestBodiesArePrintedAsText(t *testing.T) {
 		`[{"a":1}]`: {Value: []byte(`[{"a":1}]`)},
 		"[]":        {Value: []any(nil)},
 		"{}":        {Value: map[any]any{}},
+		"[{},[]]":   {Value: []any{map[any]any{}, []any(nil)}},
 		"text":      {Value: "text"},
 		"one two":   {Data: [][]byte{[]byte("one "), []byte("two")}},
 		`{"a":"<"}`: {Value: map[string]any{"a": "<"}},
@@ -29,14 +30,22 @@ func TestUUIDsArePrintedAsText(t *testing.T) {
 	view := NewMessageView(&goamqp.Message{
 		Properties:            &goamqp.MessageProperties{MessageID: id},
 		ApplicationProperties: map[string]any{"order": id},
-		Value:                 map[string]any{"items": []any{id}},
+		Value:                 map[string]any{"array": []goamqp.UUID{id}, "list": []any{id}},
 	})
 	var got strings.Builder
 	if err := JSONLine(&got, view.ForJSON()); err != nil {
 		t.Fatal(err)
 	}
-	want := `{"body":"{\"items\":[\"` + text + `\"]}","messageId":"` + text + `","properties":{"order":"` + text + `"}}` + "\n"
+	const form = `{"body":"{\"array\":[\"UUID\"],\"list\":[\"UUID\"]}","messageId":"UUID","properties":{"order":"UUID"}}` + "\n"
+	want := strings.ReplaceAll(form, "UUID", text)
 	if got.String() != want {
 		t.Errorf("got %s, want %s", &got, want)
+	}
+}
+
+func TestBinaryMessageIDIsPrintedAsPeekPrintsIt(t *testing.T) {
+	view := NewMessageView(&goamqp.Message{Properties: &goamqp.MessageProperties{MessageID: []byte{0x01, 0xfe}}})
+	if got := view.ForJSON().MessageID; got != "0x01fe" {
+		t.Errorf("got %v, want 0x01fe", got)
 	}
 }
