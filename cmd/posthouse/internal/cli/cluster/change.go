@@ -191,6 +191,7 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.Ch
 func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin.Cluster, error) {
 	moves := moveProgress{planned: change.Moves, notYetLive: peerNames(r.change.Add), removed: r.change.Remove}
 	leaving := r.change.Remove
+	start := time.Now()
 	view, err := r.watcher.watch(ctx, r.wait, change.Version, func(view admin.Cluster) ([]string, error) {
 		leaving = stillMembers(view, r.change.Remove)
 		lines, err := r.change.pending(view)
@@ -209,7 +210,7 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 	case errors.Is(err, errUnfinished):
 		return view, fmt.Errorf("%w\n%s", err, continues)
 	case err == nil && len(r.change.arriving()) > 0:
-		return r.awaitReadiness(ctx, view), nil
+		return r.awaitReadiness(ctx, view, time.Since(start)), nil
 	}
 	return view, err
 }
@@ -217,12 +218,17 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 // awaitReadiness waits until no member is still getting ready, and returns the latest view. finished is the view in which the
 // change has finished. A new voter counts toward the tolerated failures only after the members have reported their connections to
 // that voter. Without this wait, a cluster that has just grown to three members could report that it tolerates no failure.
-func (r *changeRun) awaitReadiness(ctx context.Context, finished admin.Cluster) admin.Cluster {
+// elapsed is the part of --wait that the change has already used.
+func (r *changeRun) awaitReadiness(ctx context.Context, finished admin.Cluster, elapsed time.Duration) admin.Cluster {
 	if len(pendingReadiness(finished)) == 0 {
 		return finished
 	}
 	latest := finished
-	limit := min(cmp.Or(r.wait, readinessWait), readinessWait)
+	limit := readinessWait
+	if r.wait != 0 {
+		// If --wait is used up, poll once more. The limit must stay positive, because 0 means no limit.
+		limit = min(limit, max(r.wait-elapsed, time.Nanosecond))
+	}
 	// Ignore a timeout or any other error, because the change has finished. A member can stay unready for an unrelated reason,
 	// such as a full disk.
 	_, _ = r.watcher.watch(ctx, limit, finished.Version, func(view admin.Cluster) ([]string, error) {

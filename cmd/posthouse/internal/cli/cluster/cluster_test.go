@@ -201,6 +201,22 @@ func TestAddReportsTheProblemsThatRemain(t *testing.T) {
 	}
 }
 
+// A warning can contain text from a node. A newline in that text must not let the node forge a line of the command's output.
+func TestWarningFromANodeStaysOnOneLine(t *testing.T) {
+	url := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost {
+			json.NewEncoder(w).Encode(admin.MemberChange{Warnings: []string{"zone z\nremoved b"}})
+			return
+		}
+		json.NewEncoder(w).Encode(clusterOf(voter("a"), voter("b"), voter("c")))
+	})
+	const want = `warning: zone z\nremoved b` + "\n"
+	code, _, stderr := posthouse.Run("cluster", "rebalance", "--dry-run", "--api", url)
+	if code != 0 || !strings.Contains(stderr, want) {
+		t.Errorf("want %q, got exit %d: %q", want, code, stderr)
+	}
+}
+
 func TestRemovalNeedsConfirmationAndAnotherMember(t *testing.T) {
 	for args, want := range map[string]string{
 		"remove c":           "pass --yes",
@@ -298,8 +314,9 @@ func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
 func TestChangeWarnings(t *testing.T) {
 	change := memberChange{Remove: []string{"a"}}
 	for want, nodes := range map[string][]admin.Member{
-		"":                     {{Name: "a"}, {Name: "b"}},
+		"":                     {{Name: "a", State: admin.MemberDown}, {Name: "b"}},
 		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
+		"b is down":            {{Name: "a"}, {Name: "b", State: admin.MemberDown}},
 	} {
 		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || (want == "" && got != "") {
 			t.Errorf("got %q, want %q", got, want)

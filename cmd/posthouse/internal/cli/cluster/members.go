@@ -296,9 +296,12 @@ func nodeList(members []admin.Peer) (list string) {
 // warnings returns the side effects that the change would have. view is the cluster's current status.
 func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 	for _, member := range view.Nodes {
-		removed, leaving := slices.Contains(m.Remove, member.Name), member.State == admin.MemberLeaving
-		if leaving && !removed && len(m.Remove) > 0 {
+		removesOnlyOthers := len(m.Remove) > 0 && !slices.Contains(m.Remove, member.Name)
+		if removesOnlyOthers && member.State == admin.MemberLeaving {
 			warnings = append(warnings, fmt.Sprintf("%s is already leaving, and goes too; this change does not bring it back", member.Name))
+		}
+		if removesOnlyOthers && member.State == admin.MemberDown {
+			warnings = append(warnings, fmt.Sprintf("%s is down, and remains a member; consider restarting or removing %[1]s first", member.Name))
 		}
 	}
 	for _, g := range view.Groups {
