@@ -68,6 +68,7 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 	}{
 		"unknown command":    {[]string{"sbu", "orders"}, "unknown command"},
 		"unknown in group":   {[]string{"cluster", "statsu"}, "did you mean status?"},
+		"unknown shell":      {[]string{"completion", "bahs"}, "did you mean bash?"},
 		"short name":         {[]string{"broker", "rm", "old"}, "`posthouse broker --help` lists them"},
 		"status":             {[]string{"status", "--watch"}, "did you mean `posthouse cluster status` or"},
 		"ls":                 {[]string{"ls"}, "`posthouse queue ls` or `posthouse subscription ls`?"},

@@ -124,12 +124,23 @@ func onlyHelp(cmd *cobra.Command, args []string) error {
 
 // Main runs root with args, prints any error to stderr and returns the exit code.
 func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Writer) int {
+	addCompletionCommand(root)
 	args, err := takeHiddenGlobalFlags(root, args)
 	if err == nil {
 		root.SetArgs(args)
 		err = root.ExecuteContext(ctx)
 	}
 	return exit.Report(stderr, err)
+}
+
+// addCompletionCommand adds cobra's completion command to root, and makes an unknown shell an error. By default, cobra would print
+// the help and succeed, so a script would save the help as its completion file. The command keeps root's current output writer, so
+// Assemble is too early to add it.
+func addCompletionCommand(root *cobra.Command) {
+	root.InitDefaultCompletionCmd()
+	if completion, _, err := root.Find([]string{"completion"}); err == nil && completion != root {
+		Group(completion).Args = cobra.ArbitraryArgs // so that onlyHelp, not cobra, reports the unknown shell
+	}
 }
 
 // takeHiddenGlobalFlags makes a flag that precedes the command's name global, even if the command has its own flag of that name.
