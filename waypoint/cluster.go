@@ -419,7 +419,7 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	broken := slices.DeleteFunc(brokenLinks(w.meta.group.Survey()), func(l brokenLink) bool { return l.connecting || hasNewAddress(l.to) })
 	change.ToleratedAfter = toleratedAfterMoves(roster, broken, func(p raft.Peer) bool {
 		m, _ := before.Member(p.Name)
-		hasFailed := m.State == admin.MemberDown || m.State == admin.MemberRefused || m.State == admin.MemberDamaged || hasFullDisk(m)
+		hasFailed := m.State.Failed() || hasFullDisk(m)
 		return hasNewAddress(p.Name) || !hasFailed
 	})
 	return change, nil

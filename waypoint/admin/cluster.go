@@ -140,6 +140,12 @@ const (
 // Healthy reports whether a member in this state is a live, intact and caught-up voter in its groups, and is not being removed.
 func (s MemberState) Healthy() bool { return s == MemberVoter || s == MemberDrained }
 
+// Failed reports whether the member is refused, down or damaged. A member that is leaving, joining or behind is neither healthy nor
+// failed.
+func (s MemberState) Failed() bool {
+	return s == MemberRefused || s == MemberDown || s == MemberDamaged
+}
+
 // Member is a node of the cluster. Members store the replicas.
 type Member struct {
 	Name        string      `json:"name" doc:"Node name."`

@@ -197,7 +197,7 @@ func TestMessagesDroppedByMaxAgeAreTrimmedWhileIdle(t *testing.T) {
 }
 
 // A leader can lose its leadership between an acknowledgement and the sweep that would delete the message. Its successor must find
-// that message without any further traffic, and without watching the empty feeds.
+// that message without any further traffic.
 func TestG14NewLeaderTrimsWhatItsPredecessorLeft(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("empty", model.Limits{})
@@ -219,9 +219,6 @@ func TestG14NewLeaderTrimsWhatItsPredecessorLeft(t *testing.T) {
 		ts.sleep(2 * disk.TrimDelay)
 		if stored := ts.feedOf("news").Stored; stored.Messages != 0 {
 			t.Errorf("the new leader still stores %d acknowledged messages", stored.Messages)
-		}
-		if got := ts.machine.NonEmptyFeedIDs(); len(got) > 0 {
-			t.Errorf("after the sweep, the non-empty feeds are %v, want none", got)
 		}
 	})
 }

@@ -210,25 +210,30 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 	case errors.Is(err, errUnfinished):
 		return view, fmt.Errorf("%w\n%s", err, continues)
 	case err == nil && len(r.change.arriving()) > 0:
-		return r.awaitReadiness(ctx, view, time.Since(start)), nil
+		return r.awaitReadiness(ctx, view, readinessLimit(r.wait, time.Since(start))), nil
 	}
 	return view, err
+}
+
+// readinessLimit returns how long awaitReadiness may wait. wait is the value of --wait, and elapsed is how long the command has
+// watched the change.
+func readinessLimit(wait, elapsed time.Duration) time.Duration {
+	if wait == 0 {
+		return readinessWait
+	}
+	// If no time is left, poll once more. The result must be positive, because a limit of 0 would mean no limit.
+	remaining := max(wait-elapsed, time.Nanosecond)
+	return min(remaining, readinessWait)
 }
 
 // awaitReadiness waits until no member is still getting ready, and returns the latest view. finished is the view in which the
 // change has finished. A new voter counts toward the tolerated failures only after the members have reported their connections to
 // that voter. Without this wait, a cluster that has just grown to three members could report that it tolerates no failure.
-// elapsed is the part of --wait that the change has already used.
-func (r *changeRun) awaitReadiness(ctx context.Context, finished admin.Cluster, elapsed time.Duration) admin.Cluster {
+func (r *changeRun) awaitReadiness(ctx context.Context, finished admin.Cluster, limit time.Duration) admin.Cluster {
 	if len(pendingReadiness(finished)) == 0 {
 		return finished
 	}
 	latest := finished
-	limit := readinessWait
-	if r.wait != 0 {
-		// If --wait is used up, poll once more. The limit must stay positive, because 0 means no limit.
-		limit = min(limit, max(r.wait-elapsed, time.Nanosecond))
-	}
 	// Ignore a timeout or any other error, because the change has finished. A member can stay unready for an unrelated reason,
 	// such as a full disk.
 	_, _ = r.watcher.watch(ctx, limit, finished.Version, func(view admin.Cluster) ([]string, error) {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
@@ -177,6 +178,19 @@ func TestAddWaitsBrieflyUntilTheMembersHaveConnected(t *testing.T) {
 	}
 }
 
+func TestWaitForReadinessUsesOnlyTheRestOfWait(t *testing.T) {
+	for _, tc := range []struct{ wait, elapsed, want time.Duration }{
+		{wait: 0, elapsed: time.Hour, want: readinessWait},
+		{wait: time.Minute, elapsed: time.Second, want: readinessWait},
+		{wait: time.Minute, elapsed: 55 * time.Second, want: 5 * time.Second},
+		{wait: time.Minute, elapsed: time.Minute, want: time.Nanosecond},
+	} {
+		if got := readinessLimit(tc.wait, tc.elapsed); got != tc.want {
+			t.Errorf("--wait %v after %v: got %v, want %v", tc.wait, tc.elapsed, got, tc.want)
+		}
+	}
+}
+
 func TestAddReportsTheProblemsThatRemain(t *testing.T) {
 	const problem = "node b has not connected to the router port of node c yet"
 	view := clusterOf(voter("a"), voter("b"), voter("c"))
@@ -312,10 +326,11 @@ func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
 }
 
 func TestChangeWarnings(t *testing.T) {
-	change := memberChange{Remove: []string{"a"}}
+	change := memberChange{Remove: []string{"a"}, Add: []admin.Peer{{Name: "d"}}}
 	for want, nodes := range map[string][]admin.Member{
-		"":                     {{Name: "a", State: admin.MemberDown}, {Name: "b"}},
+		"":                     {{Name: "a", State: admin.MemberDown}, {Name: "b"}, {Name: "d", State: admin.MemberDown}},
 		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
+		"b is damaged":         {{Name: "a"}, {Name: "b", State: admin.MemberDamaged}},
 		"b is down":            {{Name: "a"}, {Name: "b", State: admin.MemberDown}},
 	} {
 		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || (want == "" && got != "") {

@@ -300,8 +300,10 @@ func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 		if removesOnlyOthers && member.State == admin.MemberLeaving {
 			warnings = append(warnings, fmt.Sprintf("%s is already leaving, and goes too; this change does not bring it back", member.Name))
 		}
-		if removesOnlyOthers && member.State == admin.MemberDown {
-			warnings = append(warnings, fmt.Sprintf("%s is down, and remains a member; consider restarting or removing %[1]s first", member.Name))
+		// An arriving member is already in the view if the operator repeats the command. The progress report covers that member.
+		isArriving := slices.Contains(m.arriving(), member.Name)
+		if removesOnlyOthers && member.State.Failed() && !isArriving {
+			warnings = append(warnings, fmt.Sprintf("%s is %s, and remains a member; consider repairing it first", member.Name, member.State))
 		}
 	}
 	for _, g := range view.Groups {

@@ -134,8 +134,9 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 }
 
 // addCompletionCommand adds cobra's completion command to root, and makes an unknown shell an error. By default, cobra would print
-// the help and succeed, so a script would save the help as its completion file. The command keeps root's current output writer, so
-// Assemble is too early to add it.
+// the help and succeed, so a script would save the help as its completion file.
+//
+// Cobra captures root's output writer when it creates the command. Callers set that writer after Assemble, so Main adds the command.
 func addCompletionCommand(root *cobra.Command) {
 	root.InitDefaultCompletionCmd()
 	if completion, _, err := root.Find([]string{"completion"}); err == nil && completion != root {

@@ -7,7 +7,6 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -89,7 +88,7 @@ func (view MessageView) ForJSON() MessageView {
 }
 
 // jsonValue returns v in the form of normalizeForJSON, or as text if JSON cannot represent the value: NaN, a year above 9999, or a
-// map with non-string keys.
+// map whose keys are neither strings nor numbers.
 func jsonValue(v any) any {
 	v = normalizeForJSON(v)
 	if _, err := json.Marshal(v); err != nil {
@@ -98,8 +97,8 @@ func jsonValue(v any) any {
 	return v
 }
 
-// normalizeForJSON returns a copy of a decoded AMQP value in which it has replaced, at any depth, the values that JSON would show
-// in a misleading form.
+// normalizeForJSON returns a copy of a decoded AMQP value that JSON shows in a readable form: UUIDs become text, and empty lists
+// are not nil. The same applies to the items of lists and the values of maps.
 func normalizeForJSON(v any) any {
 	switch v := v.(type) {
 	case goamqp.UUID:
@@ -109,17 +108,20 @@ func normalizeForJSON(v any) any {
 	case []any:
 		return normalizeList(v)
 	case map[string]any:
-		object := maps.Clone(v)
-		for key, item := range object {
-			object[key] = normalizeForJSON(item)
-		}
-		return object
+		return normalizeMap(v)
 	case map[any]any:
-		if len(v) == 0 { // go-amqp decodes an empty map as this type, which JSON refuses because of its keys.
-			return map[string]any{}
-		}
+		return normalizeMap(v)
 	}
 	return v
+}
+
+// normalizeMap applies normalizeForJSON to each value.
+func normalizeMap[K comparable](values map[K]any) map[K]any {
+	object := make(map[K]any, len(values))
+	for key, value := range values {
+		object[key] = normalizeForJSON(value)
+	}
+	return object
 }
 
 // normalizeList applies normalizeForJSON to each item. The result is never nil, because go-amqp decodes an empty list as nil, which
@@ -144,7 +146,7 @@ func BodyText(m *goamqp.Message) string {
 		return string(slices.Concat(m.Data...))
 	case []byte:
 		return string(v)
-	case []any, map[string]any:
+	case []any, map[string]any, map[any]any:
 		var text strings.Builder
 		if JSONLine(&text, v) == nil {
 			return strings.TrimSuffix(text.String(), "\n")

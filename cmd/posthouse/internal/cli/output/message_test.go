@@ -12,7 +12,7 @@ func TestBodiesArePrintedAsText(t *testing.T) {
 		`[{"a":1}]`: {Value: []byte(`[{"a":1}]`)},
 		"[]":        {Value: []any(nil)},
 		"{}":        {Value: map[any]any{}},
-		"[{},[]]":   {Value: []any{map[any]any{}, []any(nil)}},
+		`{"7":[]}`:  {Value: map[any]any{int32(7): []any(nil)}},
 		"text":      {Value: "text"},
 		"one two":   {Data: [][]byte{[]byte("one "), []byte("two")}},
 		`{"a":"<"}`: {Value: map[string]any{"a": "<"}},
