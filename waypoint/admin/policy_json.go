@@ -1,9 +1,9 @@
 package admin
 
 import (
-	"bytes"
 	"encoding/json"
-	"errors"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"strings"
 
@@ -38,48 +38,61 @@ func (p PolicyDocument) MarshalJSON() ([]byte, error) {
 	return json.Marshal(out)
 }
 
-// UnmarshalJSON decodes a policy. Unknown fields are an error, because a client that read a policy from a newer node and wrote
+// UnmarshalJSONFrom decodes a policy. Unknown fields are an error, because a client that read a policy from a newer node and wrote
 // the policy back would otherwise erase these fields.
-func (p *PolicyDocument) UnmarshalJSON(data []byte) error {
+func (p *PolicyDocument) UnmarshalJSONFrom(d *jsontext.Decoder) (err error) {
 	var in policyJSON
-	d := json.NewDecoder(bytes.NewReader(data))
-	d.DisallowUnknownFields()
-	err := d.Decode(&in)
-	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
-		// e.Field is relative to the policy, and encoding/json does not add the policy's own place in the document.
-		return fmt.Errorf("%s cannot be a JSON %s", strings.TrimSuffix("policy."+e.Field, "."), e.Value)
-	} else if err != nil {
+	if err := jsonv2.UnmarshalDecode(d, &in, jsonv2.RejectUnknownMembers(true)); err != nil {
 		return err
 	}
 	*p = PolicyDocument{Version: in.Version}
-	for i, list := range append([]settings{in.Default}, in.Policies...) {
-		rule := &p.Default
-		if i > 0 {
-			p.Rules = append(p.Rules, model.Rule{})
-			rule = &p.Rules[i-1]
-		}
-		for _, s := range list {
-			if f := model.LookupField(s.Field); f == nil {
-				return fmt.Errorf("unknown policy field %q", s.Field)
-			} else if err := f.Set(rule, s.Text); err != nil {
-				return fmt.Errorf("%s: %w", s.Field, err)
-			}
-		}
+	if p.Default, err = in.Default.rule(); err != nil {
+		return fmt.Errorf("default: %w", err)
 	}
-	for i, list := range append([]settings{in.DefaultUser}, in.Users...) {
-		var user model.UserRule
-		for _, s := range list {
-			if err := setUserField(&user, s); err != nil {
-				return err
-			}
+	for i, list := range in.Policies {
+		rule, err := list.rule()
+		if err != nil {
+			return fmt.Errorf("policies[%d]: %w", i, err)
 		}
-		if i == 0 {
-			p.DefaultUser = user.UserCaps
-		} else {
-			p.Users = append(p.Users, user)
+		p.Rules = append(p.Rules, rule)
+	}
+	defaultUser, err := in.DefaultUser.userRule()
+	if err != nil {
+		return fmt.Errorf("default-user: %w", err)
+	}
+	p.DefaultUser = defaultUser.UserCaps
+	for i, list := range in.Users {
+		user, err := list.userRule()
+		if err != nil {
+			return fmt.Errorf("users[%d]: %w", i, err)
 		}
+		p.Users = append(p.Users, user)
 	}
 	return nil
+}
+
+// rule parses the settings as a rule for addresses.
+func (s settings) rule() (rule model.Rule, err error) {
+	for _, entry := range s {
+		f := model.LookupField(entry.Field)
+		if f == nil {
+			return rule, fmt.Errorf("unknown policy field %q", entry.Field)
+		}
+		if err := f.Set(&rule, entry.Text); err != nil {
+			return rule, fmt.Errorf("%s: %w", entry.Field, err)
+		}
+	}
+	return rule, nil
+}
+
+// userRule parses the settings as the name and the caps of a user.
+func (s settings) userRule() (user model.UserRule, err error) {
+	for _, entry := range s {
+		if err := setUserField(&user, entry); err != nil {
+			return user, err
+		}
+	}
+	return user, nil
 }
 
 func setUserField(user *model.UserRule, s model.Entry) error {
@@ -88,9 +101,13 @@ func setUserField(user *model.UserRule, s model.Entry) error {
 		return nil
 	}
 	for _, f := range model.UserFields() {
-		if f.Name == s.Field {
-			return f.Set(&user.UserCaps, s.Text)
+		if f.Name != s.Field {
+			continue
 		}
+		if err := f.Set(&user.UserCaps, s.Text); err != nil {
+			return fmt.Errorf("%s: %w", s.Field, err)
+		}
+		return nil
 	}
 	return fmt.Errorf("unknown user field %q", s.Field)
 }

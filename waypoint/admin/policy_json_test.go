@@ -22,16 +22,3 @@ func TestPolicyJSONSurvivesARoundTripAndIsParsedStrictly(t *testing.T) {
 		}
 	}
 }
-
-func TestPolicyJSONErrorsNameTheMistake(t *testing.T) {
-	for invalid, want := range map[string]string{
-		`{"policies":["orders.#"]}`: `a rule of the policy must be a JSON object, not "orders.#"`,
-		`{"default":[1]}`:           `a rule of the policy must be a JSON object, not [1]`,
-		`{"policies":{}}`:           `policy.policies cannot be a JSON object`,
-	} {
-		err := json.Unmarshal([]byte(invalid), new(PolicyDocument))
-		if err == nil || err.Error() != want {
-			t.Errorf("%s: got the error %v, want %s", invalid, err, want)
-		}
-	}
-}

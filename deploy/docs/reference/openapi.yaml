@@ -4856,7 +4856,7 @@ info:
     - Times are in RFC 3339 format. Durations are strings such as `30s` or `7d`. Sizes are in bytes.
     - The API removes one leading `/` from every address. If a subscription name contains a `/`, escape it as `%2F`.
     - A queue appears as a subscription with `"queue": true`. Its owner is `$operator`, and its name is the queue's address.
-    - The API rejects unknown parameters, repeated parameters and unknown fields.
+    - The API rejects unknown or repeated parameters, and unknown or repeated fields. Field names are case-sensitive.
     - A `DELETE` request takes its options in the query string.
     - A request body may have up to 64 KiB, or 8 MiB for a manifest. For a user without the role `administrator`, a manifest may have up to
       256 KiB, and any body may have up to 5,000 array elements and object members in total.

@@ -42,7 +42,7 @@ func (l Limits) MarshalJSON() ([]byte, error) {
 func (l *Limits) UnmarshalJSON(data []byte) error {
 	var members map[string]json.RawMessage
 	if err := json.Unmarshal(data, &members); err != nil {
-		return errors.New("limits: must be an object")
+		return errors.New("the limits must be a JSON object")
 	}
 	*l = Limits{}
 	for name, raw := range members {
@@ -53,14 +53,14 @@ func (l *Limits) UnmarshalJSON(data []byte) error {
 			err = l.setOverflowJSON(raw)
 		}
 		if err != nil {
-			return fmt.Errorf("limits.%s: %w", name, err)
+			return fmt.Errorf("%s: %w", name, err)
 		}
 	}
 	return nil
 }
 
-// setOverflowJSON decodes the overflow mode. It checks for a string itself, instead of unmarshaling raw into l.Overflow. That would
-// return a [json.UnmarshalTypeError] without a field name, which the admin API reports as a mistake at the request's top level.
+// setOverflowJSON decodes the overflow mode. It checks for a string itself, instead of unmarshaling raw into l.Overflow, because
+// the decoder's error for another JSON type would name a Go type and give no remedy.
 func (l *Limits) setOverflowJSON(raw json.RawMessage) error {
 	var text string
 	if json.Unmarshal(raw, &text) != nil {

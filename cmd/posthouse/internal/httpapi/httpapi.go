@@ -1,12 +1,9 @@
 package httpapi
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
-	"io"
 	"net/http"
 	"net/http/pprof"
 	"net/url"
@@ -16,7 +13,6 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode/utf8"
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
@@ -26,7 +22,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -318,80 +313,3 @@ func accepted(names []string) string {
 
 // requestKey is the context key of the *http.Request.
 type requestKey struct{}
-
-func readBody(ctx context.Context, limit int64) ([]byte, error) {
-	body, err := io.ReadAll(http.MaxBytesReader(nil, ctx.Value(requestKey{}).(*http.Request).Body, limit))
-	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
-		return nil, admin.Errorf(admin.ErrInvalid, "the request body is larger than %s", config.FormatSize(limit))
-	} else if err != nil {
-		return nil, admin.Errorf(admin.ErrInvalid, "read the request body: %v", err)
-	}
-	return body, nil
-}
-
-// decodeBody decodes an optional JSON body into req. fields lists the top-level JSON names of req, for error messages. limit is
-// in bytes.
-func decodeBody(ctx context.Context, req any, fields []string, limit int64) error {
-	isAdministrator := callerOf(ctx).permissions.Level >= auth.Administrator
-	if !isAdministrator {
-		limit = min(limit, maxUserBody)
-	}
-	body, err := readBody(ctx, limit)
-	if err != nil {
-		return err
-	}
-	if items := model.CountJSONItems(body); !isAdministrator && items > maxUserBodyItems {
-		return admin.Errorf(admin.ErrInvalid, "the request body has %d JSON items; more than %d require the role %s",
-			items, maxUserBodyItems, auth.Administrator)
-	}
-	if !utf8.Valid(body) { // encoding/json would replace the invalid bytes
-		return admin.Errorf(admin.ErrInvalid, "the request body is not valid UTF-8")
-	}
-	d := json.NewDecoder(bytes.NewReader(body))
-	d.DisallowUnknownFields()
-	err = d.Decode(req)
-	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
-		return admin.Errorf(admin.ErrInvalid, "request body: %s cannot be a JSON %s", cmp.Or(e.Field, "the top level"), e.Value)
-	}
-	switch {
-	case err == nil && !json.Valid(body):
-		return admin.Errorf(admin.ErrInvalid, "request body: unexpected text after the JSON object")
-	case err == nil:
-		return checkLimitNames(body)
-	case err == io.EOF:
-		return nil
-	case strings.HasPrefix(err.Error(), "json: unknown field"): // encoding/json has no type for this error
-		problem := strings.TrimPrefix(err.Error(), "json: ")
-		if !hasTopLevelField(body, strings.TrimPrefix(problem, "unknown field ")) {
-			// The operation's own fields would be the wrong advice for a mistake in a nested object.
-			return admin.Errorf(admin.ErrInvalid, "request body: %s in a nested object; check its spelling", problem)
-		}
-		return admin.Errorf(admin.ErrInvalid, "request body: %s; %s", problem, accepted(fields))
-	default:
-		return admin.Errorf(admin.ErrInvalid, "request body: %v", err)
-	}
-}
-
-// hasTopLevelField reports whether body is a JSON object with the given field. quotedName is in the form of [strconv.Quote].
-func hasTopLevelField(body []byte, quotedName string) bool {
-	var object map[string]json.RawMessage
-	name, err := strconv.Unquote(quotedName)
-	return err == nil && json.Unmarshal(body, &object) == nil && object[name] != nil
-}
-
-// checkLimitNames rejects a misspelled limit in a request body. The JSON decoder does not catch that mistake: model.Limits
-// ignores unknown keys, so that a client can read the responses of a newer node.
-func checkLimitNames(body []byte) error {
-	var req struct{ Limits map[string]json.RawMessage }
-	_ = json.NewDecoder(bytes.NewReader(body)).Decode(&req) // decodeBody has already checked the JSON
-	names := []string{"overflow"}
-	for _, f := range model.LimitFields() {
-		names = append(names, f.JSONName())
-	}
-	for name := range req.Limits {
-		if !slices.Contains(names, name) {
-			return admin.Errorf(admin.ErrInvalid, "request body: unknown field %q in limits; %s", name, accepted(names))
-		}
-	}
-	return nil
-}

@@ -1,0 +1,51 @@
+package httpapi
+
+import (
+	jsonv2 "encoding/json/v2"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func TestG11MistakeInARequestBodyIsRefusedWithItsLocation(t *testing.T) {
+	manifest := func(members string) string { return `{"manifest": {` + members + `}}` }
+	secondQueue := func(members string) string { return manifest(`"queues": [{"address": "a"}, {` + members + `}]`) }
+	policy := func(members string) string { return manifest(`"policy": {` + members + `}`) }
+	for _, tc := range []struct{ body, wantPrefix string }{
+		{`[]`, `the top level cannot be a JSON array`},
+		{`{"manifets": {}}`, `unknown field "manifets"; this operation accepts only manifest`},
+		{`{"Manifest": {}}`, `unknown field "Manifest"`},
+		{`{"manifest": {}, "manifest": {}}`, `line 1, at manifest: duplicate object member name`},
+		{"{\"manifest\": {\n\"sections\": [\"queues\",]}}", `line 2, at manifest.sections: invalid character ','`},
+		{`{"manifest": {`, `line 1, at manifest: unexpected EOF`},
+
+		{secondQueue(`"adress": "b"`), `manifest.queues[1]: unknown field "adress"`},
+		{secondQueue(`"address": true`), `manifest.queues[1].address cannot be a JSON boolean`},
+		{secondQueue(`"address": "\ud800"`), `line 1, at manifest.queues[1].address: invalid surrogate pair`},
+		{secondQueue(`"limits": {"max-age": "1h"}`), `manifest.queues[1].limits: unknown field "max-age"`},
+		{secondQueue(`"limits": {"maxAge": "soon"}`), `manifest.queues[1].limits: maxAge: "soon" is not`},
+		{secondQueue(`"limits": {"overflow": 5}`), `manifest.queues[1].limits: overflow: 5 is not an overflow mode`},
+		{secondQueue(`"limits": []`), `manifest.queues[1].limits: the limits must be a JSON object`},
+		{manifest(`"subscriptions": [{"limits": {"maxMesages": 5}}]`), `manifest.subscriptions[0].limits: unknown field "maxMesages"`},
+
+		{manifest(`"policy": []`), `manifest.policy cannot be a JSON array`},
+		{policy(`"polices": []`), `manifest.policy: unknown field "polices"`},
+		{policy(`"policies": {}`), `manifest.policy.policies cannot be a JSON object`},
+		{policy(`"policies": ["orders.#"]`), `manifest.policy.policies[0]: a rule of the policy must be a JSON object, not "orders.#"`},
+		{policy(`"policies": [{"pattern": "a"}, {"max-age": "soon"}]`), `manifest.policy: policies[1]: max-age: "soon" is not`},
+		{policy(`"default-user": {"max-subscriptions": "x"}`), `manifest.policy: default-user: max-subscriptions: "x" is not`},
+	} {
+		var req struct {
+			Manifest admin.Manifest `json:"manifest"`
+		}
+		err := jsonv2.Unmarshal([]byte(tc.body), &req, bodyOptions)
+		if err == nil {
+			t.Errorf("%s was accepted", tc.body)
+			continue
+		}
+		if got := describeJSONError(err, []byte(tc.body), []string{"manifest"}); !strings.HasPrefix(got, tc.wantPrefix) {
+			t.Errorf("%s:\n got %s\nwant %s", tc.body, got, tc.wantPrefix)
+		}
+	}
+}
