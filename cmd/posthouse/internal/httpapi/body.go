@@ -62,7 +62,8 @@ func decodeBody(ctx context.Context, req any, fields []string, limit int64) erro
 		return nil
 	}
 	if err := jsonv2.Unmarshal(body, req, bodyOptions); err != nil {
-		return admin.Errorf(admin.ErrInvalid, "request body: %s", describeJSONError(err, body, fields))
+		// The description can repeat a name or a value of any length, and goes to the audit log too.
+		return admin.Errorf(admin.ErrInvalid, "request body: %.1000s", describeJSONError(err, body, fields))
 	}
 	return nil
 }
@@ -78,7 +79,7 @@ func decodeLimits(data []byte, limits *model.Limits) error {
 	}
 	for name := range members {
 		if !slices.Contains(names, name) {
-			return fmt.Errorf("unknown field %.100q; %s", name, accepted(names))
+			return fmt.Errorf("unknown field %q; %s", name, accepted(names))
 		}
 	}
 	return limits.UnmarshalJSON(data)
@@ -88,8 +89,7 @@ func decodeLimits(data []byte, limits *model.Limits) error {
 // the decoder's own text does. fields lists the top-level names that the operation accepts.
 func describeJSONError(err error, body []byte, fields []string) string {
 	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
-		line := 1 + bytes.Count(body[:min(e.ByteOffset, int64(len(body)))], []byte("\n"))
-		return fmt.Sprintf("line %d, at %s: %v", line, jsonPath(e.JSONPointer), e.Err)
+		return describeSyntaxError(e, body)
 	}
 	e, ok := errors.AsType[*jsonv2.SemanticError](err)
 	if !ok {
@@ -100,18 +100,34 @@ func describeJSONError(err error, body []byte, fields []string) string {
 	case errors.Is(e.Err, jsonv2.ErrUnknownName):
 		name, object := e.JSONPointer.LastToken(), e.JSONPointer.Parent()
 		if object == "" {
-			return fmt.Sprintf("unknown field %.100q; %s", name, accepted(fields))
+			return fmt.Sprintf("unknown field %q; %s", name, accepted(fields))
 		}
-		return fmt.Sprintf("%s: unknown field %.100q; check its spelling", jsonPath(object), name)
+		return fmt.Sprintf("%s: unknown field %q; check its spelling", jsonPath(object), name)
 	case e.Err == nil:
 		// The value has the wrong type, such as a number where the field is a string.
 		return fmt.Sprintf("%s cannot be a JSON %s", path, jsonTypeName(e.JSONKind))
 	case len(e.JSONValue) > 0:
 		// The value has the right type, but does not fit the field, such as a fraction where the field is an integer.
-		return fmt.Sprintf("%s cannot be %.100s: %v", path, e.JSONValue, e.Err)
+		return fmt.Sprintf("%s cannot be %s: %v", path, e.JSONValue, e.Err)
 	default:
 		return fmt.Sprintf("%s: %v", path, e.Err)
 	}
+}
+
+// describeSyntaxError gives the position of a syntax error, with the column in bytes. It omits the decoder's own text, which quotes
+// the input, because the input may be a password with an unescaped backslash.
+func describeSyntaxError(e *jsontext.SyntacticError, body []byte) string {
+	path := jsonPath(e.JSONPointer)
+	switch {
+	case errors.Is(e.Err, jsontext.ErrDuplicateName):
+		return path + " appears more than once"
+	case errors.Is(e.Err, io.ErrUnexpectedEOF):
+		return "the text ends too early, in " + path
+	}
+	before := body[:min(e.ByteOffset, int64(len(body)))]
+	line := 1 + bytes.Count(before, []byte("\n"))
+	column := len(before) - bytes.LastIndexByte(before, '\n')
+	return fmt.Sprintf("invalid JSON or UTF-8 at line %d, column %d, in %s", line, column, path)
 }
 
 // jsonPath formats a location in a request body as jq does, without the leading dot. For example, the pointer /manifest/queues/1
@@ -125,8 +141,7 @@ func jsonPath(pointer jsontext.Pointer) string {
 			path.WriteString("." + token)
 		}
 	}
-	// The client chooses the names, so bound their length in the response.
-	return fmt.Sprintf("%.200s", cmp.Or(strings.TrimPrefix(path.String(), "."), "the top level"))
+	return cmp.Or(strings.TrimPrefix(path.String(), "."), "the top level")
 }
 
 func jsonTypeName(kind jsontext.Kind) string {

@@ -16,13 +16,13 @@ func TestG11MistakeInARequestBodyIsRefusedWithItsLocation(t *testing.T) {
 		{`[]`, `the top level cannot be a JSON array`},
 		{`{"manifets": {}}`, `unknown field "manifets"; this operation accepts only manifest`},
 		{`{"Manifest": {}}`, `unknown field "Manifest"`},
-		{`{"manifest": {}, "manifest": {}}`, `line 1, at manifest: duplicate object member name`},
-		{"{\"manifest\": {\n\"sections\": [\"queues\",]}}", `line 2, at manifest.sections: invalid character ','`},
-		{`{"manifest": {`, `line 1, at manifest: unexpected EOF`},
+		{`{"manifest": {}, "manifest": {}}`, `manifest appears more than once`},
+		{"{\"manifest\": {\n\"sections\": [\"queues\",]}}", `invalid JSON or UTF-8 at line 2, column 22, in manifest.sections`},
+		{`{"manifest": {`, `the text ends too early, in manifest`},
 
 		{secondQueue(`"adress": "b"`), `manifest.queues[1]: unknown field "adress"`},
 		{secondQueue(`"address": true`), `manifest.queues[1].address cannot be a JSON boolean`},
-		{secondQueue(`"address": "\ud800"`), `line 1, at manifest.queues[1].address: invalid surrogate pair`},
+		{secondQueue(`"address": "\ud800"`), `invalid JSON or UTF-8 at line 1, column 57, in manifest.queues[1].address`},
 		{secondQueue(`"limits": {"max-age": "1h"}`), `manifest.queues[1].limits: unknown field "max-age"`},
 		{secondQueue(`"limits": {"maxAge": "soon"}`), `manifest.queues[1].limits: maxAge: "soon" is not`},
 		{secondQueue(`"limits": {"overflow": 5}`), `manifest.queues[1].limits: overflow: 5 is not an overflow mode`},
@@ -47,5 +47,14 @@ func TestG11MistakeInARequestBodyIsRefusedWithItsLocation(t *testing.T) {
 		if got := describeJSONError(err, []byte(tc.body), []string{"manifest"}); !strings.HasPrefix(got, tc.wantPrefix) {
 			t.Errorf("%s:\n got %s\nwant %s", tc.body, got, tc.wantPrefix)
 		}
+	}
+}
+
+func TestG13SyntaxErrorDoesNotQuoteAPassword(t *testing.T) {
+	body := []byte(`{"name": "ann", "password": "corp\users9"}`)
+	err := jsonv2.Unmarshal(body, new(admin.CreateUserRequest), bodyOptions)
+	const want = "invalid JSON or UTF-8 at line 1, column 34, in password"
+	if got := describeJSONError(err, body, nil); got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -309,7 +309,7 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 		"empty through":     {"DELETE", admin.PathSubscriptions + "/billing/messages?through=", "", 400, "is empty"},
 		"repeated dry-run":  {"DELETE", admin.PathSubscriptions + "/billing?dry-run=false&dry-run=true", "", 400, "2 times"},
 		"invalid UTF-8":     {"POST", admin.PathSubscriptions, "{\"name\": \"\xff\", \"address\": \"o\"}", 400, "UTF-8"},
-		"trailing text":     {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o"} junk`, 400, "after top-level value"},
+		"trailing text":     {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o"} junk`, 400, "invalid JSON or UTF-8 at line 1, column 31"},
 		"array":             {"POST", admin.PathSubscriptions, `[]`, 400, "the top level cannot be a JSON array"},
 		"wrong type":        {"POST", admin.PathSubscriptions, `{"name": 7, "address": "o"}`, 400, "body: name cannot be a JSON number"},
 		"slash name":        {"POST", admin.PathSubscriptions, `{"name": "/", "address": "o"}`, 400, "choose another"},
