@@ -22,6 +22,9 @@ const (
 	drainTime = 2 * time.Minute
 	// lateExpiry is how long an expired message may stay after an outage; see "Time" in concepts/limits.md.
 	lateExpiry = 5 * time.Minute
+	// deadLetterRetry is how long a shard's leader waits after a full dead-letter queue has accepted only some of the dead letters.
+	// It is the leader's minMoveBackoff, rounded up to a multiple of loop.TickInterval.
+	deadLetterRetry = 600 * time.Millisecond
 )
 
 // Options configures a run.
@@ -132,7 +135,7 @@ func (a actor) conduct(o Options) {
 	})
 	step("the last work of publishers and operators", drainTime, producing.Wait)
 	step("the end of the exclusive queue", drainTime, a.awaitUnclaimed)
-	step("draining", drainLimit, a.drain)
+	step("draining", drainLimit+a.timeForDeadLetters(), a.drain)
 	a.history.drained = a.history.now()
 	relent()
 	step("the report of gaps", drainLimit, a.flushGaps)
@@ -314,6 +317,24 @@ func (a actor) poll(obstacle func() error) {
 	if last != nil {
 		a.history.problem("%v", last)
 	}
+}
+
+// timeForDeadLetters returns how long the backlogs that now wait for a full dead-letter queue may need to empty. A small
+// queue with the overflow mode reject admits at most its limit in each attempt, so the workload can produce dead letters faster
+// than they are moved. For example, 200 dead letters need two minutes if the limit is one message.
+func (a actor) timeForDeadLetters() time.Duration {
+	limits := a.plan.deadLetterLimits
+	if limits.Overflow != model.OverflowReject {
+		return 0
+	}
+	var waiting uint64
+	for _, b := range a.plan.backlogs {
+		s, _ := a.observe(b) // If the status is unavailable, the backlog gets no extra time.
+		if (status{Subscription: s}).isBlockedBy("dead-letters") {
+			waiting += s.Messages
+		}
+	}
+	return time.Duration(waiting/limits.MaxMessages) * deadLetterRetry
 }
 
 // drain waits until all backlogs are empty, each before those that it feeds.
