@@ -20,8 +20,8 @@ const mib = 1 << 20
 
 // columns are those of samples.csv.
 var columns = []string{
-	"minute", "idle", "heap_mib", "rss_mib", "goroutines", "descriptors", "disk_mib", "state_mib", "metrics",
-	"subscriptions", "shards_led", "cpu_percent",
+	"minute", "idle", "heap_mib", "rss_mib", "goroutines", "connections", "tables", "other_descriptors", "disk_mib", "state_mib",
+	"metrics", "subscriptions", "shards_led", "cpu_percent",
 }
 
 // sample has the values of a node at one time, by column.
@@ -71,20 +71,79 @@ func measure(node *cluster.Node) (sample, error) {
 	if err != nil {
 		return nil, err
 	}
+	open, err := countDescriptors(node.PID())
+	if err != nil {
+		return nil, err
+	}
 	// The collector derives its next goal from the live heap. Forcing a collection instead would disturb the node.
 	liveHeap := metrics["go_memstats_next_gc_bytes"] / (1 + metrics["go_gc_gogc_percent"]/100)
 	return sample{
-		"heap_mib":      liveHeap / mib,
-		"rss_mib":       metrics["process_resident_memory_bytes"] / mib,
-		"goroutines":    metrics["go_goroutines"],
-		"descriptors":   metrics["process_open_fds"],
-		"disk_mib":      float64(node.DiskUsage()) / mib,
-		"state_mib":     float64(node.DiskUsage("state")) / mib,
-		"metrics":       float64(series),
-		"subscriptions": metrics["posthouse_meta_subscriptions"],
-		"shards_led":    metrics["posthouse_leader_leading"],
-		"cpu_s":         metrics["process_cpu_seconds_total"],
+		"heap_mib":          liveHeap / mib,
+		"rss_mib":           metrics["process_resident_memory_bytes"] / mib,
+		"goroutines":        metrics["go_goroutines"],
+		"connections":       float64(open.connections),
+		"tables":            float64(open.tables),
+		"other_descriptors": float64(open.others),
+		"disk_mib":          float64(node.DiskUsage()) / mib,
+		"state_mib":         float64(node.DiskUsage("state")) / mib,
+		"metrics":           float64(series),
+		"subscriptions":     metrics["posthouse_meta_subscriptions"],
+		"shards_led":        metrics["posthouse_leader_leading"],
+		"cpu_s":             metrics["process_cpu_seconds_total"],
 	}, nil
+}
+
+// descriptors counts the open file descriptors of a process by kind. The numbers of connections and tables depend on the recent
+// elections and compactions, and their variation would hide a leak in the total.
+type descriptors struct {
+	connections int // established TCP connections
+	tables      int // the files of Pebble's tables, each counted once
+	// others includes what a leak typically leaves behind: a connection that the peer has closed, a deleted file, or a second
+	// descriptor of a table.
+	others int
+}
+
+func countDescriptors(pid int) (d descriptors, err error) {
+	dir := fmt.Sprintf("/proc/%d/fd", pid)
+	entries, err := os.ReadDir(dir)
+	if err != nil {
+		return d, err
+	}
+	established, err := establishedSockets()
+	if err != nil {
+		return d, err
+	}
+	tables := map[string]bool{}
+	for _, entry := range entries {
+		switch target, err := os.Readlink(filepath.Join(dir, entry.Name())); {
+		case err != nil:
+			// The process has just closed the descriptor.
+		case established[target]:
+			d.connections++
+		case strings.HasSuffix(target, ".sst") && !tables[target]: // The target of a deleted file ends with " (deleted)".
+			tables[target] = true
+			d.tables++
+		default:
+			d.others++
+		}
+	}
+	return d, nil
+}
+
+// establishedSockets returns the machine's established IPv4 connections, in the form of a descriptor's target: "socket:[INODE]".
+func establishedSockets() (map[string]bool, error) {
+	table, err := os.ReadFile("/proc/net/tcp")
+	if err != nil {
+		return nil, err
+	}
+	const stateColumn, inodeColumn, stateEstablished = 3, 9, "01" // see proc_net_tcp in the kernel's documentation
+	established := map[string]bool{}
+	for line := range strings.Lines(string(table)) {
+		if fields := strings.Fields(line); len(fields) > inodeColumn && fields[stateColumn] == stateEstablished {
+			established["socket:["+fields[inodeColumn]+"]"] = true
+		}
+	}
+	return established, nil
 }
 
 // scrape returns the sum of each metric over its labels, and the number of series.

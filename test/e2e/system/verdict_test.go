@@ -10,6 +10,11 @@ import (
 // minSamples is the fewest values of a column that a window needs for a verdict.
 const minSamples = 10
 
+// maxIdleConnections is how many established connections an idle member of three may have. In each direction, it has up to nine
+// with each of its two peers' Raft ports: one for status reports, and two pooled connections for each of the four groups. A pool is
+// filled only if the dialing member has led the group or campaigned. The remaining 14 are for routers, the edge and the admin API.
+const maxIdleConnections = 2*2*9 + 14
+
 // allowances say how far each column may rise: to factor times its early value, plus slack. They do not depend on the
 // length of the run, so a longer run finds slower leaks.
 var allowances = []struct {
@@ -19,7 +24,9 @@ var allowances = []struct {
 	{column: "heap_mib", factor: 1, slack: 5},
 	{column: "rss_mib", factor: 1, slack: 30},
 	{column: "goroutines", factor: 1, slack: 25}, // pauses differ by up to 18, with the connections that peers keep
-	{column: "descriptors", factor: 1, slack: 10},
+	{column: "connections", factor: 0, slack: maxIdleConnections},
+	{column: "tables", factor: 1, slack: 30}, // flushes add tables until a compaction merges them
+	{column: "other_descriptors", factor: 1, slack: 10},
 	{column: "state_mib", factor: 1, slack: 2},
 	{column: "metrics", factor: 1, slack: 100},
 	{column: "subscriptions", factor: 1, slack: 0},
@@ -42,7 +49,7 @@ func checkSurvivor(t *testing.T, samples []sample) {
 		before := quantile(early, 0.5)
 		after := quantile(late, 0.25)
 		limit := allowed.factor*before + allowed.slack
-		t.Logf("%-13s early median %6.1f, late median %6.1f, late floor %6.1f, limit %6.1f",
+		t.Logf("%-17s early median %6.1f, late median %6.1f, late floor %6.1f, limit %6.1f",
 			allowed.column, before, quantile(late, 0.5), after, limit)
 		if after > limit {
 			t.Errorf("%s has grown from %.1f to %.1f, want at most %.1f; see endurance.png and the profiles",
