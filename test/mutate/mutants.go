@@ -944,6 +944,12 @@ var mutants = []mutant{
 		assertion: `the new leader still stores`,
 	},
 	{
+		name: "refusal-overtakes-its-interruption", guarantee: "G4",
+		edits: []edit{{"waypoint/internal/leader/links.go", `lm.refused = append(lm.refused, r)`, `lm.endRefused(r)`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04RefusedLinkInterruptsItsDeliveries",
+		assertion: `want one with a higher count`,
+	},
+	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes",

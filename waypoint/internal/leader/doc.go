@@ -75,6 +75,8 @@
 //  4. linkDetaching: the router has sent Detach, and the link waits until its outcomes are committed.
 //  5. linkClosed: the link has ended. If only the session was lost, the router reattaches with a new link, from step 1.
 //
+// A link that is refused goes from step 1 to step 5. If it holds deliveries of a shared cursor, it first waits in linkRefused.
+//
 // # Invariants
 //
 //   - At most one command is in flight. Every decision that depends on totals, floors or limits is made between two commands, on

@@ -33,13 +33,22 @@ type linkManager struct {
 	holders    *holderTracker
 	outcomes   *outcomeQueue
 
-	bound     int     // the number of links that are bound to a cursor
-	pending   []*link // links in linkPending, which collectAttaches admits or refuses in the next batch
-	detaching []*link // links in linkDetaching, which collectDepartures tries to detach in the next batch
+	bound     int       // the number of links that are bound to a cursor
+	pending   []*link   // links in linkPending, which collectAttaches admits or refuses in the next batch
+	detaching []*link   // links in linkDetaching, which collectDepartures tries to detach in the next batch
+	refused   []refusal // links in linkRefused, whose interruptions collectDepartures adds to the next batch
 
 	proposedAttaches []*link // the link for each element of the command's Attach list
 	proposedJoins    []*link // links that wait until their router is committed as a holder
 	proposedDetaches []*link
+	proposedRefusals []refusal
+}
+
+// refusal is the error with which a link is to be ended.
+type refusal struct {
+	link        *link
+	condition   amqp.Symbol
+	description string
 }
 
 // sessionLinks is the dispatch state of a session, which is the connection between this leader and one router.
@@ -68,6 +77,7 @@ const (
 	linkLoading                    // the metadata of the messages that the link reported is being read
 	linkAttached                   // gets deliveries
 	linkDetaching                  // waits for the link's outcomes to be committed
+	linkRefused                    // waits for the interruption of the link's deliveries to be committed; see refuse
 	linkClosed
 )
 
@@ -208,7 +218,7 @@ func (lm *linkManager) findOrImplicit(s *session, key linkKey) *link {
 // outcome passes outcomes to the outcomeQueue, or buffers the outcomes until the link is attached.
 func (lm *linkManager) outcome(s *session, m *rpc.Outcome) {
 	switch l := lm.findOrImplicit(s, linkKey{m.Sub, m.Gen}); l.state {
-	case linkPending, linkLoading:
+	case linkPending, linkLoading, linkRefused:
 		l.earlyOutcomes = append(l.earlyOutcomes, m)
 	case linkAttached, linkDetaching:
 		lm.outcomes.add(l, m)
@@ -298,35 +308,66 @@ func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 }
 
 // refuse ends a pending link, and acknowledges the link's outcomes as ignored. An implicit link gets no error.
+//
+// A shared link can be refused when it reattaches, while it still holds deliveries. The consumer may have seen those messages, and
+// its outcomes are ignored, so the next delivery must have a higher delivery-count (G4). refuse then interrupts the deliveries, and
+// ends the link only once the interruption is committed. If this leader fails before then, the router still has the link, and reports
+// the deliveries to the next leader. For an exclusive cursor, holderTracker.removeUnlinkedExclusive or the attach of the next link
+// raises the counts.
 func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string) {
-	l.ignoreEarlyOutcomes()
-	if len(l.report.unacked) > 0 {
-		lm.interruptRefused(l)
+	r := refusal{link: l, condition: condition, description: description}
+	c, h := lm.sharedHolderOf(l)
+	if h == nil {
+		lm.endRefused(r)
+		return
 	}
+	lm.dispatcher.marks.interrupt(c, h)
+	l.state = linkRefused
+	lm.refused = append(lm.refused, r)
+}
+
+// sharedHolderOf returns the shared cursor of a link that has reported deliveries, and the holder for the link's router. The holder
+// is nil if the link has no such deliveries.
+func (lm *linkManager) sharedHolderOf(l *link) (*cursor, *holder) {
+	if len(l.report.unacked) == 0 {
+		return nil, nil
+	}
+	cur, _ := lm.machine.Cursor(l.sub)
+	// The link may have been refused because its router has no permission for the subscription. Such a router must not be able to
+	// raise delivery-counts, so believe the report only if the router is a committed holder.
+	isHolder := slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool { return h.Router == l.session.Router })
+	if !cur.Shared || cur.Status.Removed || !isHolder {
+		return nil, nil
+	}
+	c := lm.openCursor(l.sub)
+	if c == nil {
+		return nil, nil
+	}
+	return c, c.holders[l.session.RouterID]
+}
+
+// refusalsApplied ends the refused links that have waited for the batch. It must also be called if the batch was empty.
+func (lm *linkManager) refusalsApplied() {
+	for _, r := range lm.proposedRefusals {
+		if r.link.state == linkRefused { // otherwise the session has ended
+			lm.endRefused(r)
+		}
+	}
+	lm.proposedRefusals = queue.Emptied(lm.proposedRefusals)
+}
+
+// endRefused sends a refusal to the router, which then forgets the link and its deliveries.
+func (lm *linkManager) endRefused(r refusal) {
+	l := r.link
+	l.ignoreEarlyOutcomes()
 	if !l.implicit {
-		lm.closeWithError(l, condition, description)
+		lm.closeWithError(l, r.condition, r.description)
 		return
 	}
 	if l.earlyDetach {
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 	}
 	lm.close(l)
-}
-
-// interruptRefused raises the delivery-count of the messages that a shared link held when its reattach was refused. The consumer
-// may have seen those messages, and its outcomes are now ignored, so the next delivery must be marked as a redelivery (G4). For
-// an exclusive cursor, holderTracker.removeUnlinkedExclusive or the attach of the next link raises the counts.
-func (lm *linkManager) interruptRefused(l *link) {
-	cur, _ := lm.machine.Cursor(l.sub)
-	// The link may have been refused because its router has no permission for the subscription. Such a router must not be able to
-	// raise delivery-counts, so act only if the router is a committed holder.
-	isHolder := slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool { return h.Router == l.session.Router })
-	if !cur.Shared || cur.Status.Removed || !isHolder {
-		return
-	}
-	if c := lm.openCursor(l.sub); c != nil && c.holders[l.session.RouterID] != nil {
-		lm.dispatcher.marks.interrupt(c, c.holders[l.session.RouterID])
-	}
 }
 
 // bindExclusive makes l, which has the cursor's generation, the cursor's link.
@@ -420,6 +461,8 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 		}
 	}
 	marks.collectInterrupts(b)
+	lm.proposedRefusals = append(lm.proposedRefusals, lm.refused...)
+	lm.refused = queue.Emptied(lm.refused)
 	lm.detaching = slices.DeleteFunc(lm.detaching, func(l *link) bool { return lm.tryDetach(b, l) })
 	lm.holders.collect(b)
 }
@@ -465,6 +508,7 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 	lm.proposedAttaches = queue.Emptied(lm.proposedAttaches)
 	lm.proposedDetaches = queue.Emptied(lm.proposedDetaches)
 	lm.proposedJoins = queue.Emptied(lm.proposedJoins)
+	lm.refusalsApplied()
 	lm.editsApplied(b)
 
 	for _, op := range b.Cmd.SetStatus {

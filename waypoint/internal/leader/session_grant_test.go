@@ -1,9 +1,11 @@
 package leader
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -51,7 +53,7 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 
 // A revoked permission resets the router's session, which can overtake the outcomes of the link that it ends.
 func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
-	for _, leader := range []string{"the same leader", "a new leader"} {
+	for _, leader := range []string{"the same leader", "a new leader", "a leader that fails before it commits"} {
 		t.Run(leader, func(t *testing.T) {
 			guard := auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
 			grant := func(address string) {
@@ -78,9 +80,27 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 					ts.restart()
 					member = ts.reconnect(member)
 				}
+				// Like a real router, this one reports the link and its delivery until a leader has ended the link.
+				hasEnded := false
+				reattach := func() {
+					if !hasEnded {
+						router.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(held...)...)
+					}
+					router.send(&pb.ReattachDone{})
+					hasEnded = hasEnded || slices.ContainsFunc(router.messages(), isLinkEnded)
+				}
 				router = ts.reconnect(router)
-				router.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(held...)...)
-				router.send(&pb.ReattachDone{})
+				if leader == "a leader that fails before it commits" {
+					ts.raft.set(func(f *fakeRaft) { f.hold = true })
+					reattach()
+					ts.raft.drop(raft.ErrNotLeader)
+					ts.restart()
+					member, router = ts.reconnect(member), ts.reconnect(router)
+				}
+				reattach()
+				if !hasEnded {
+					t.Error("the leader has not ended the refused link")
+				}
 
 				member.attach(attachment{sub: sub, gen: 2, credit: 1})
 				member.send(&pb.ReattachDone{})
@@ -90,4 +110,9 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 			})
 		})
 	}
+}
+
+func isLinkEnded(m rpc.Message) bool {
+	_, ok := m.(*pb.LinkEnded)
+	return ok
 }

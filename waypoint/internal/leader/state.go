@@ -345,6 +345,7 @@ func (s *leaderState) propose() {
 	if b.Cmd.Empty() {
 		// buildBatch may have taken requests that turned out to need no operation. No command will be applied, so answer these
 		// requests now.
+		s.links.refusalsApplied()
 		s.deadLetters.applied()
 		s.control.applied(b, new(shard.Result))
 		return
