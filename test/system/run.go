@@ -135,7 +135,13 @@ func (a actor) conduct(o Options) {
 	})
 	step("the last work of publishers and operators", drainTime, producing.Wait)
 	step("the end of the exclusive queue", drainTime, a.awaitUnclaimed)
-	step("draining", drainLimit+a.timeForDeadLetters(), a.drain)
+	if a.plan.deadLetterLimits.Overflow == model.OverflowReject {
+		// Only the backlogs that wait for a full dead-letter queue get extra time.
+		step("draining", drainLimit, func() { a.drainExcept(waitsForDeadLetterQueue) })
+		step("the moving of dead letters", drainLimit+a.timeForDeadLetters(), a.drain)
+	} else {
+		step("draining", drainLimit, a.drain)
+	}
 	a.history.drained = a.history.now()
 	relent()
 	step("the report of gaps", drainLimit, a.flushGaps)
@@ -323,27 +329,30 @@ func (a actor) poll(obstacle func() error) {
 // queue with the overflow mode reject admits at most its limit in each attempt, so the workload can produce dead letters faster
 // than they are moved. For example, 200 dead letters need two minutes if the limit is one message.
 func (a actor) timeForDeadLetters() time.Duration {
-	limits := a.plan.deadLetterLimits
-	if limits.Overflow != model.OverflowReject {
-		return 0
-	}
 	var waiting uint64
 	for _, b := range a.plan.backlogs {
 		s, _ := a.observe(b) // If the status is unavailable, the backlog gets no extra time.
-		if (status{Subscription: s}).isBlockedBy("dead-letters") {
+		if waitsForDeadLetterQueue(s) {
 			waiting += s.Messages
 		}
 	}
-	return time.Duration(waiting/limits.MaxMessages) * deadLetterRetry
+	return time.Duration(waiting/a.plan.deadLetterLimits.MaxMessages) * deadLetterRetry
+}
+
+func waitsForDeadLetterQueue(s admin.Subscription) bool {
+	return status{Subscription: s}.isBlockedBy("dead-letters")
 }
 
 // drain waits until all backlogs are empty, each before those that it feeds.
-func (a actor) drain() {
+func (a actor) drain() { a.drainExcept(func(admin.Subscription) bool { return false }) }
+
+// drainExcept is like drain, but stops waiting for a backlog once isExcused accepts the backlog's status.
+func (a actor) drainExcept(isExcused func(admin.Subscription) bool) {
 	if a.plan.uses(forwarding) {
 		a.poll(a.siteBacklog)
 	}
 	for _, b := range a.plan.backlogs {
-		a.poll(func() error { return a.leftovers(b) })
+		a.poll(func() error { return a.leftovers(b, isExcused) })
 	}
 }
 
@@ -358,13 +367,13 @@ func (a actor) siteBacklog() error {
 	return err
 }
 
-// leftovers returns an error unless a backlog is empty.
-func (a actor) leftovers(b *backlog) error {
+// leftovers returns an error unless a backlog is empty or excused.
+func (a actor) leftovers(b *backlog, isExcused func(admin.Subscription) bool) error {
 	s, err := a.observe(b)
 	if err != nil {
 		return fmt.Errorf("show %s: %w", b.name, err)
 	}
-	if s.Messages > 0 {
+	if s.Messages > 0 && !isExcused(s) {
 		return fmt.Errorf("%s still has %d messages, %d in flight, consumer at %q: %v",
 			b.name, s.Messages, s.InFlight, s.AttachedNode, s.BlockedReasons)
 	}
