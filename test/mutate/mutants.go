@@ -945,9 +945,21 @@ var mutants = []mutant{
 	},
 	{
 		name: "refusal-overtakes-its-interruption", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/links.go", `lm.refused = append(lm.refused, r)`, `lm.endRefused(r)`}},
+		edits: []edit{{"waypoint/internal/leader/links.go", `lm.refusals = append(lm.refusals, r)`, `lm.endRefused(r)`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04RefusedLinkInterruptsItsDeliveries",
 		assertion: `want one with a higher count`,
+	},
+	{
+		name: "every-refusal-interrupts", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/leader/links.go", `h.interrupted = true`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG15RefusedAttachesInterruptOnlyOnce",
+		assertion: `got 3 interruptions`,
+	},
+	{
+		name: "refusal-waits-for-an-empty-batch", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/leader/state.go", `s.links.refusalsApplied()`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG15RefusedAttachesInterruptOnlyOnce",
+		assertion: `has not ended link 2`,
 	},
 	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",

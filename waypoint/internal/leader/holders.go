@@ -47,6 +47,7 @@ type holder struct {
 	inherited   bool      // the router was a holder under the previous leader
 	joining     bool      // the current batch adds the router to the state machine's list
 	reconciled  bool      // the cursor knows every delivery that the router holds
+	interrupted bool      // linkManager.refuse has interrupted the deliveries from the router's earlier sessions
 	loading     int       // the number of the router's links that are still attaching
 	members     int       // the number of the cursor's consumers that are at this router
 	unusedSince time.Time // when the last of these consumers left
@@ -146,6 +147,7 @@ func (t *holderTracker) endLoading(l *link) {
 func (t *holderTracker) memberUnlinked(c *cursor, m *member, sessionLost bool) {
 	if sessionLost {
 		m.holder.reconciled = false
+		m.holder.interrupted = false
 		t.awaiting[c] = struct{}{}
 		return
 	}

@@ -36,7 +36,7 @@ type linkManager struct {
 	bound     int       // the number of links that are bound to a cursor
 	pending   []*link   // links in linkPending, which collectAttaches admits or refuses in the next batch
 	detaching []*link   // links in linkDetaching, which collectDepartures tries to detach in the next batch
-	refused   []refusal // links in linkRefused, whose interruptions collectDepartures adds to the next batch
+	refusals  []refusal // links in linkRefused, whose interruptions collectDepartures adds to the next batch
 
 	proposedAttaches []*link // the link for each element of the command's Attach list
 	proposedJoins    []*link // links that wait until their router is committed as a holder
@@ -87,8 +87,8 @@ type link struct {
 	session *session
 	name    string
 	state   linkState
-	cursor  *cursor // nil in linkPending
-	member  *member // the consumer, which outlives a session; nil in linkPending
+	cursor  *cursor // nil in linkPending and linkRefused
+	member  *member // the consumer, which outlives a session; nil if cursor is
 
 	// implicit marks a stand-in that the leader creates when outcomes or a detach arrive for a link that this session has not
 	// attached. Usually the link ended before the session began, so the router does not attach it again. If an Attach does
@@ -312,8 +312,8 @@ func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 // A shared link can be refused when it reattaches, while it still holds deliveries. The consumer may have seen those messages, and
 // its outcomes are ignored, so the next delivery must have a higher delivery-count (G4). refuse then interrupts the deliveries, and
 // ends the link only once the interruption is committed. If this leader fails before then, the router still has the link, and reports
-// the deliveries to the next leader. For an exclusive cursor, holderTracker.removeUnlinkedExclusive or the attach of the next link
-// raises the counts.
+// the deliveries to the next leader. An exclusive link ends at once, because holderTracker.removeUnlinkedExclusive or the
+// attach of the next link raises the counts.
 func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string) {
 	r := refusal{link: l, condition: condition, description: description}
 	c, h := lm.sharedHolderOf(l)
@@ -321,20 +321,25 @@ func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string
 		lm.endRefused(r)
 		return
 	}
-	lm.dispatcher.marks.interrupt(c, h)
+	// One interruption covers all of the router's links. Each interruption stops dispatch for a batch, so a router must not be able
+	// to cause one with every attach (G15).
+	if !h.interrupted {
+		h.interrupted = true
+		lm.dispatcher.marks.interrupt(c, h)
+	}
 	l.state = linkRefused
-	lm.refused = append(lm.refused, r)
+	lm.refusals = append(lm.refusals, r)
 }
 
-// sharedHolderOf returns the shared cursor of a link that has reported deliveries, and the holder for the link's router. The holder
-// is nil if the link has no such deliveries.
+// sharedHolderOf returns the shared cursor of a link that has reported deliveries, and the holder for the link's router. Both are
+// nil if the link has reported none, if the subscription is exclusive or removed, or if the router is not a holder.
 func (lm *linkManager) sharedHolderOf(l *link) (*cursor, *holder) {
 	if len(l.report.unacked) == 0 {
 		return nil, nil
 	}
 	cur, _ := lm.machine.Cursor(l.sub)
 	// The link may have been refused because its router has no permission for the subscription. Such a router must not be able to
-	// raise delivery-counts, so believe the report only if the router is a committed holder.
+	// raise delivery-counts, so act only if the router is a committed holder.
 	isHolder := slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool { return h.Router == l.session.Router })
 	if !cur.Shared || cur.Status.Removed || !isHolder {
 		return nil, nil
@@ -461,8 +466,8 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 		}
 	}
 	marks.collectInterrupts(b)
-	lm.proposedRefusals = append(lm.proposedRefusals, lm.refused...)
-	lm.refused = queue.Emptied(lm.refused)
+	lm.proposedRefusals = append(lm.proposedRefusals, lm.refusals...)
+	lm.refusals = queue.Emptied(lm.refusals)
 	lm.detaching = slices.DeleteFunc(lm.detaching, func(l *link) bool { return lm.tryDetach(b, l) })
 	lm.holders.collect(b)
 }

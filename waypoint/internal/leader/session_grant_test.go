@@ -56,14 +56,7 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 	for _, leader := range []string{"the same leader", "a new leader", "a leader that fails before it commits"} {
 		t.Run(leader, func(t *testing.T) {
 			guard := auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
-			grant := func(address string) {
-				state := auth.NewState()
-				state.Routers["r"] = &auth.Grant{Interior: true, Addresses: []string{address}}
-				if err := guard.Update(state.Encode(), true); err != nil {
-					t.Error(err)
-				}
-			}
-			grant("jobs")
+			grantToRouter(t, guard, "jobs")
 			withShard(t, func(c *Config) { c.Guard = guard }, func(t *testing.T, ts *testShard) {
 				sub := ts.subscribeShared("jobs", model.Limits{})
 				member, router := ts.connect("a", 1), ts.connect("r", 1)
@@ -75,7 +68,7 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 					t.Fatalf("the router has got %d deliveries, want 1", len(held))
 				}
 
-				grant("other")
+				grantToRouter(t, guard, "other")
 				if leader == "a new leader" {
 					ts.restart()
 					member = ts.reconnect(member)
@@ -109,6 +102,47 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// A router that has lost its permission stays a holder until it has finished reattaching. It must not be able to stop dispatch and
+// raise the counts again and again.
+func TestG15RefusedAttachesInterruptOnlyOnce(t *testing.T) {
+	guard := auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
+	grantToRouter(t, guard, "jobs")
+	withShard(t, func(c *Config) { c.Guard = guard }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		member, router := ts.connect("a", 1), ts.connect("r", 1)
+		member.publish("jobs", "job")
+		router.attach(attachment{sub: sub, gen: 1, credit: 1})
+		router.send(&pb.ReattachDone{})
+		held := router.deliveries()
+
+		grantToRouter(t, guard, "other")
+		ts.restart()
+		router = ts.reconnect(router)
+		for gen := uint64(1); gen <= 3; gen++ {
+			router.attach(attachment{sub: sub, gen: gen}, unackedOf(held...)...)
+			if !slices.ContainsFunc(router.messages(), isLinkEnded) {
+				t.Errorf("the leader has not ended link %d", gen)
+			}
+		}
+		interruptions := 0
+		for _, command := range ts.raft.all() {
+			interruptions += len(command.Interrupt)
+		}
+		if interruptions != 1 {
+			t.Errorf("got %d interruptions, want 1", interruptions)
+		}
+	})
+}
+
+// grantToRouter allows the router r to use only the given address.
+func grantToRouter(t *testing.T, guard *auth.Guard, address string) {
+	state := auth.NewState()
+	state.Routers["r"] = &auth.Grant{Interior: true, Addresses: []string{address}}
+	if err := guard.Update(state.Encode(), true); err != nil {
+		t.Error(err)
 	}
 }
 

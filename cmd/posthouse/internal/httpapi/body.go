@@ -22,7 +22,7 @@ import (
 )
 
 // bodyOptions configures the decoder of request bodies. Values have the same JSON form as with encoding/json, which the admin client
-// uses. However, anything that encoding/json would ignore or alter silently is an error, and each error has a location.
+// uses. However, unknown or repeated names, names in the wrong case and invalid UTF-8 are errors, and each error has a location.
 var bodyOptions = jsonv2.JoinOptions(
 	json.DefaultOptionsV1(),
 	json.ReportErrorsWithLegacySemantics(false),
