@@ -18,7 +18,7 @@ import (
 )
 
 var (
-	duration = flag.Duration("duration", 0, "length of the endurance test, at least 10m for a reliable verdict; 0 skips it")
+	duration = flag.Duration("duration", 0, "length of the endurance test, at least 20m for a reliable verdict; 0 skips it")
 	results  = flag.String("results", "", "directory for its samples, plot, profiles and logs (default: that of the artifacts)")
 )
 
