@@ -962,6 +962,12 @@ var mutants = []mutant{
 		assertion: `has not ended link 2`,
 	},
 	{
+		name: "partition-loss-has-an-old-total", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/storeclient/gap.go", `r.Messages == 0 || carriesLoss`, `r.Messages == 0`}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG06LinkReportsEachDropOnce",
+		assertion: `want 2 of 30`,
+	},
+	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes",

@@ -75,9 +75,10 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 		r.Gap = d.msg.Gap.Keep(g.reported.Unreported)
 		g.total = max(g.total, r.Total)
 	}
-	if r.Messages == 0 {
-		// The shard has no new drops. A report may still be sent for the partition loss, and must then include the total of the
-		// shard's drops so far.
+	if r.Messages == 0 || carriesLoss {
+		// New partition loss must raise the total, or the subscriber would take the report for a repeat. So start from all of the
+		// shard's drops so far. The delivery's own total can be lower: the delivery may have no new drops, or only earlier drops
+		// that another consumer of a shared subscription has left unacknowledged.
 		r.Total = max(g.total, gapAcknowledged)
 	}
 	if carriesLoss {

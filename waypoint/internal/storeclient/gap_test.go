@@ -135,6 +135,11 @@ func TestG06LinkReportsEachDropOnce(t *testing.T) {
 	report(13, 14, "8 of 21, 1 max-age")
 	gaps.loss = rpc.PartitionLoss{UpperBound: 9}
 	report(13, 14, "2 of 23, 0 max-age")
+
+	// New partition loss raises the total, even if it arrives with an earlier drop that has come back from another link.
+	report(15, 20, "5 of 29, 5 max-age")
+	gaps.loss = rpc.PartitionLoss{UpperBound: 10}
+	report(14, 15, "2 of 30, 1 max-age")
 }
 
 func TestG06LinkReportsEachGapOfUnknownSizeOnce(t *testing.T) {
