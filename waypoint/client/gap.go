@@ -194,7 +194,7 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 		return g
 	}
 	// Keep only the drops by which the total has grown. If the total has fallen instead, the counters have restarted, for example
-	// after a seek, and the whole gap is new.
+	// because the cluster was restored from a backup, and the whole gap is new.
 	if f.mayRepeat && g.Total >= f.total {
 		g.keepLast(g.Total - f.total)
 	}
