@@ -116,8 +116,8 @@ func New(cfg Config) *Service {
 		// Each member keeps a copy of every interior router's message rates (s.archive). It copies them in advance, because an
 		// operator often opens the console only after a node has failed, when that node can no longer be queried.
 		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // cannot fail
-		s.queries.Go(func() { tick.Every(s.ctx, archiveInterval, archive) })
-		s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, s.archiveLatestRates) })
+		s.queries.Go(func() { s.afterSamples(archiveInterval, archive) })
+		s.queries.Go(func() { s.afterSamples(admin.RateInterval, s.archiveLatestRates) })
 		s.queries.Go(s.restoreArchive)
 	}
 	return s

@@ -47,6 +47,20 @@ func (s *Service) latestRates(context.Context, none) (admin.NodeRates, error) {
 	return admin.NodeRates{Node: s.name, In: rates.In[first:], Out: rates.Out[first:]}, nil
 }
 
+// sampleDelay is how long a member waits for the routers to take their samples, before it copies their rates.
+const sampleDelay = time.Second
+
+// afterSamples calls f once per interval, until the Service is closed. All routers take their samples at the multiples of
+// admin.RateInterval. A copy that was requested at the same moment could lack the new sample, and could then replace a newer copy in
+// the archive. So each call is delayed by sampleDelay.
+func (s *Service) afterSamples(interval time.Duration, f func()) {
+	tick.Every(s.ctx, interval, func() {
+		if tick.Sleep(s.ctx, sampleDelay) {
+			f()
+		}
+	})
+}
+
 // archiveLatestRates copies the latest entries of all routers into the archive. With only the full copy every archiveInterval,
 // the archive could lack a router's last minute before a crash, and the router's traffic would appear to have stopped early.
 func (s *Service) archiveLatestRates() {
