@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -46,6 +47,13 @@ type audit struct {
 	period
 	reality Reality
 	reports []memberReport
+}
+
+// metaLacksLeader reports whether at least one member has responded, and none of those members knows a leader of meta.
+func (a *audit) metaLacksLeader() bool {
+	isLedMeta := func(g admin.Group) bool { return g.ID == 0 && g.Leader != "" }
+	knowsLeader := func(r memberReport) bool { return slices.ContainsFunc(r.view.Groups, isLedMeta) }
+	return len(a.reports) > 0 && !slices.ContainsFunc(a.reports, knowsLeader)
 }
 
 // memberReport is the status and the health metrics of one member.
@@ -101,7 +109,11 @@ func (a actor) auditStatus(oracle Oracle) {
 			continue
 		}
 		for _, err := range failures {
-			a.history.problem("G18: a running member gives no status: %v", err)
+			// A member with a new disk gets the users from meta's leader. Without a leader, it cannot check the audit's login (G13).
+			awaitsUsers := strings.Contains(err.Error(), auth.ErrNoState.Error()) && record.metaLacksLeader()
+			if !awaitsUsers {
+				a.history.problem("G18: a running member gives no status: %v", err)
+			}
 		}
 		a.history.record(func() { a.history.audits = append(a.history.audits, record) })
 	}
