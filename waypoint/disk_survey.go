@@ -83,6 +83,16 @@ type diskLimits struct {
 	drops   atomic.Pointer[leader.DropAllowance] // drops is the room for dropped messages, and is nil until the first survey.
 }
 
+// clear forgets the results for a replica that no longer takes part in the surveys. The shard may return to this node much later,
+// and the replica may then lead before the next survey. A result from an earlier shortage would make that leader drop or erase
+// messages although the disks have space (G17).
+func (l *diskLimits) clear() {
+	l.survey.Store(nil)
+	l.share.Store(nil)
+	l.uploads.Store(nil)
+	l.drops.Store(nil)
+}
+
 // surveyedShard is a replica that takes part in a survey, with the disks of its shard.
 type surveyedShard struct {
 	*shardReplica
@@ -128,9 +138,7 @@ func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
 			shards = append(shards, surveyedShard{s, disks, quorumSpaceOf(disks)})
 			continue
 		}
-		s.disk.survey.Store(nil)
-		s.disk.share.Store(nil)
-		s.disk.uploads.Store(nil)
+		s.disk.clear()
 	}
 	return shards
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -88,5 +89,21 @@ func TestG15MajorityUserNeedsMoreThanHalfOfTheBytes(t *testing.T) {
 	}
 	if got := majorityUser(append(feeds, shard.FeedSize{Payer: "bob", Needed: 1})); got != "bob" {
 		t.Errorf("%q has the majority, want bob", got)
+	}
+}
+
+func TestG17ReplicaThatLeavesKeepsNoResultOfAShortage(t *testing.T) {
+	var limits diskLimits
+	limits.survey.Store(&leader.DiskSurvey{Threshold: 1})
+	limits.share.Store(&leader.DiskShare{User: "ann"})
+	limits.uploads.Store(&leader.UploadSpace{Used: 1})
+	limits.drops.Store(&leader.DropAllowance{DiskIsLow: true})
+
+	limits.clear()
+	if allowance := limits.drops.Load(); allowance != nil {
+		t.Errorf("the allowance for dropped messages remains: %+v", allowance)
+	}
+	if limits.survey.Load() != nil || limits.share.Load() != nil || limits.uploads.Load() != nil {
+		t.Error("a limit for backlogs or uploads remains")
 	}
 }

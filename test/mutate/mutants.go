@@ -968,6 +968,12 @@ var mutants = []mutant{
 		assertion: `want 2 of 30`,
 	},
 	{
+		name: "old-shortage-erases-kept-messages", guarantee: "G17",
+		edits: []edit{{"waypoint/disk_survey.go", `l.drops.Store(nil)`, ``}},
+		pkg:   "./waypoint", test: "TestG17ReplicaThatLeavesKeepsNoResultOfAShortage",
+		assertion: `the allowance for dropped messages remains`,
+	},
+	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes",
