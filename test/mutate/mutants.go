@@ -968,6 +968,12 @@ var mutants = []mutant{
 		assertion: `want 2 of 30`,
 	},
 	{
+		name: "unseen-gap-stays-in-the-total", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/storeclient/gap.go", `g.total = min(g.total, d.gap.totalBefore)`, ``}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG06LinkReportsEachDropOnce",
+		assertion: `want 8 of 38`,
+	},
+	{
 		name: "old-shortage-erases-kept-messages", guarantee: "G17",
 		edits: []edit{{"waypoint/disk_survey.go", `l.drops.Store(nil)`, ``}},
 		pkg:   "./waypoint", test: "TestG17ReplicaThatLeavesKeepsNoResultOfAShortage",

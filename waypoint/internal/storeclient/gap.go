@@ -33,7 +33,7 @@ type linkGaps struct {
 
 	reported store.ReportedGaps
 	// total is the subscription's running total of drops, as the highest value that the shard has reported to this link. It does
-	// not include the partition loss.
+	// not include the partition loss, or the reports that the subscriber did not see.
 	total uint64
 
 	// reportedPendingNodes is the highest number of pending nodes that the link has reported to the subscriber.
@@ -50,6 +50,8 @@ type carriedGap struct {
 	loss     rpc.PartitionLoss // the partition loss that accepting the delivery acknowledges
 	reported *store.GapMark    // what the subscriber's report covers; nil if the subscriber gets no report
 	fresh    []store.GapSpan   // the parts of span that no earlier delivery has reported
+
+	totalBefore uint64 // linkGaps.total before this delivery's report
 }
 
 // report returns the gap report for a delivery that the consumer is about to get, or nil if there is nothing new. sub is the
@@ -69,6 +71,7 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 	if d.gap == nil {
 		d.gap = &carriedGap{}
 	}
+	d.gap.totalBefore = g.total
 	r := &store.GapReport{Mark: store.GapMark{Subscription: sub, GapSpan: d.gap.span}}
 	if d.msg.Gap != nil {
 		// Leave out the drops that this link has reported before.
@@ -128,6 +131,9 @@ func (g *linkGaps) unseen(d *delivery) {
 	for _, span := range d.gap.fresh {
 		g.reported.Remove(span)
 	}
+	// A later report of partition loss must not include these drops in its total before they are reported again. Otherwise the
+	// subscriber would take their report for a repeat.
+	g.total = min(g.total, d.gap.totalBefore)
 	// The value that reportedPendingNodes had before this delivery's report was not kept. Resetting it to 0 may repeat a report,
 	// but never omits one.
 	g.reportedPendingNodes = 0

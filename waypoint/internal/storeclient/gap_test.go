@@ -140,6 +140,14 @@ func TestG06LinkReportsEachDropOnce(t *testing.T) {
 	report(15, 20, "5 of 29, 5 max-age")
 	gaps.loss = rpc.PartitionLoss{UpperBound: 10}
 	report(14, 15, "2 of 30, 1 max-age")
+
+	// The total of a report of partition loss leaves out the drops that the client has yet to hear of.
+	first, second := report(20, 25, "5 of 35, 5 max-age"), report(25, 30, "5 of 40, 5 max-age")
+	gaps.unseen(first)
+	gaps.unseen(second)
+	gaps.loss = rpc.PartitionLoss{UpperBound: 13}
+	report(20, 25, "8 of 38, 5 max-age")
+	report(25, 30, "5 of 43, 5 max-age")
 }
 
 func TestG06LinkReportsEachGapOfUnknownSizeOnce(t *testing.T) {
