@@ -85,8 +85,8 @@ func decodeLimits(data []byte, limits *model.Limits) error {
 	return limits.UnmarshalJSON(data)
 }
 
-// describeJSONError says where in body the decoder has found a mistake, and what the mistake is. It does not mention Go types, as
-// the decoder's own text does. fields lists the top-level names that the operation accepts.
+// describeJSONError says where in body the decoder has found a mistake, and what the mistake is. The decoder's own text is not
+// used, because it names Go types. fields lists the top-level names that the operation accepts.
 func describeJSONError(err error, body []byte, fields []string) string {
 	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
 		return describeSyntaxError(e, body)
@@ -98,7 +98,7 @@ func describeJSONError(err error, body []byte, fields []string) string {
 	path := jsonPath(e.JSONPointer)
 	switch {
 	case errors.Is(e.Err, jsonv2.ErrUnknownName):
-		name, object := e.JSONPointer.LastToken(), e.JSONPointer.Parent()
+		name, object := withoutValue(e.JSONPointer.LastToken()), e.JSONPointer.Parent()
 		if object == "" {
 			return fmt.Sprintf("unknown field %q; %s", name, accepted(fields))
 		}
@@ -138,10 +138,19 @@ func jsonPath(pointer jsontext.Pointer) string {
 		if _, err := strconv.Atoi(token); err == nil {
 			path.WriteString("[" + token + "]")
 		} else {
-			path.WriteString("." + token)
+			path.WriteString("." + withoutValue(token))
 		}
 	}
 	return cmp.Or(strings.TrimPrefix(path.String(), "."), "the top level")
+}
+
+// withoutValue returns a name from a request body for use in an error, which also goes to the audit log. If quotation marks are
+// missing, a secret value can become part of a name. For example, the name "password:hunter2" is shown as "password:...".
+func withoutValue(name string) string {
+	if separator := strings.IndexAny(name, ":="); separator >= 0 {
+		return name[:separator+1] + "..."
+	}
+	return name
 }
 
 func jsonTypeName(kind jsontext.Kind) string {

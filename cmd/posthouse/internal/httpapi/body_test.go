@@ -50,11 +50,14 @@ func TestG11MistakeInARequestBodyIsRefusedWithItsLocation(t *testing.T) {
 	}
 }
 
-func TestG13SyntaxErrorDoesNotQuoteAPassword(t *testing.T) {
-	body := []byte(`{"name": "ann", "password": "corp\users9"}`)
-	err := jsonv2.Unmarshal(body, new(admin.CreateUserRequest), bodyOptions)
-	const want = "invalid JSON or UTF-8 at line 1, column 34, in password"
-	if got := describeJSONError(err, body, nil); got != want {
-		t.Errorf("got %q, want %q", got, want)
+func TestG13MistakeInARequestBodyDoesNotRevealAPassword(t *testing.T) {
+	for _, tc := range []struct{ body, want string }{
+		{`{"name": "ann", "password": "corp\users9"}`, `invalid JSON or UTF-8 at line 1, column 34, in password`},
+		{`{"name": "ann", "password:hunter2"}`, `unknown field "password:..."; this operation accepts only name`},
+	} {
+		err := jsonv2.Unmarshal([]byte(tc.body), new(admin.CreateUserRequest), bodyOptions)
+		if got := describeJSONError(err, []byte(tc.body), []string{"name"}); got != tc.want {
+			t.Errorf("%s:\n got %s\nwant %s", tc.body, got, tc.want)
+		}
 	}
 }
