@@ -88,7 +88,7 @@ type link struct {
 	name    string
 	state   linkState
 	cursor  *cursor // nil in linkPending and linkRefused
-	member  *member // the consumer, which outlives a session; nil if cursor is
+	member  *member // the consumer, which outlives a session; nil in the same states as cursor
 
 	// implicit marks a stand-in that the leader creates when outcomes or a detach arrive for a link that this session has not
 	// attached. Usually the link ended before the session began, so the router does not attach it again. If an Attach does
