@@ -72,6 +72,9 @@ func check(seed uint64, p *plan, h *history) *Report {
 	for _, change := range h.changes {
 		c.changeSucceeds(change)
 	}
+	if h.usedTimeForDeadLetters {
+		c.allows(awaitsDeadLetterQueue) // The run has already checked the bound, because it must give up on a backlog that is stuck.
+	}
 	c.transactedWorkIsDoneOnce()
 	c.directMessagesArriveOnce()
 	c.directGapsAddUp()

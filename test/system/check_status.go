@@ -11,6 +11,11 @@ import (
 
 // G18: each member's status and health metrics agree with the state of the system.
 func (c checker) statusIsTrue(a *audit) {
+	for member, err := range a.failures {
+		if !c.allows(c.statusException(a, member)) {
+			c.violation(fmt.Sprintf("G18: at %.3f, a running member gives no status: %v", a.began.Seconds(), err))
+		}
+	}
 	faults := slices.DeleteFunc(slices.Clone(c.faults), func(f *fault) bool { return !f.overlaps(a.period) })
 	for _, r := range a.reports {
 		if wrong := c.misstatement(a.reality, faults, r); wrong != "" {

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -128,6 +130,11 @@ const (
 	changeIsUnsafe exception = "a change of members is refused while a fault makes it unsafe"
 	// Could hide a deletion that fails. The error must say that the subscription is gone or deleted.
 	alreadyDone exception = "an earlier attempt of the request has succeeded"
+	// Could hide a member that forgets its users when it restarts. The member may have had an empty disk, and meta must have no leader.
+	awaitsUsers exception = "a member with an empty disk cannot check a login until meta has a leader"
+	// Could hide dead letters that are moved too slowly. The backlog's status must name the dead-letter queue, and the backlog gets
+	// only one deadLetterRetry for each batch that fits into that queue.
+	awaitsDeadLetterQueue exception = "a backlog drains only as fast as a small dead-letter queue admits its dead letters"
 )
 
 // reattachGrace is how long a new leader waits for the routers to report their deliveries.
@@ -893,6 +900,19 @@ func (f *facts) expiryException(q *expiringQueue) exception {
 func (f *facts) workerException(q *expiringQueue) exception {
 	if f.isDisturbed(q.used) {
 		return notMoved
+	}
+	return none
+}
+
+// statusException returns why a running member may have given no status in an audit.
+func (f *facts) statusException(a *audit, member string) exception {
+	mayHaveHadEmptyDisk := slices.ContainsFunc(f.faults, func(fault *fault) bool {
+		mayEmptyDisk := fault.kind == memberChange || (fault.kind == Damage && fault.node == member)
+		return mayEmptyDisk && fault.began < a.ended
+	})
+	lacksUsers := strings.Contains(a.failures[member].Error(), auth.ErrNoState.Error())
+	if lacksUsers && mayHaveHadEmptyDisk && a.metaLacksLeader() {
+		return awaitsUsers
 	}
 	return none
 }

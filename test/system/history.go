@@ -41,6 +41,9 @@ type history struct {
 	drained  moment // when the backlogs were empty
 	reported moment // when consumers had got the last gaps
 
+	// usedTimeForDeadLetters is set if the backlogs were empty only after the usual limit (see actor.timeForDeadLetters).
+	usedTimeForDeadLetters bool
+
 	// problems are what an actor could not do in time, and what it could not make sense of.
 	problems []string
 }

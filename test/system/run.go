@@ -137,8 +137,10 @@ func (a actor) conduct(o Options) {
 	step("the end of the exclusive queue", drainTime, a.awaitUnclaimed)
 	if a.plan.deadLetterLimits.Overflow == model.OverflowReject {
 		// Only the backlogs that wait for a full dead-letter queue get extra time.
+		deadline := a.history.now() + drainLimit
 		step("draining", drainLimit, func() { a.drainExcept(waitsForDeadLetterQueue) })
 		step("the moving of dead letters", drainLimit+a.timeForDeadLetters(), a.drain)
+		a.history.usedTimeForDeadLetters = ctx.Err() == nil && a.history.now() > deadline
 	} else {
 		step("draining", drainLimit, a.drain)
 	}

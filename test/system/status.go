@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -47,6 +46,8 @@ type audit struct {
 	period
 	reality Reality
 	reports []memberReport
+	// failures holds, by name, the error of each running member that has given no report.
+	failures map[string]error
 }
 
 // metaLacksLeader reports whether at least one member has responded, and none of those members knows a leader of meta.
@@ -94,11 +95,10 @@ func (a actor) auditStatus(oracle Oracle) {
 		if a.history.now() < unchangedSince+auditDelay {
 			continue
 		}
-		record := &audit{began: a.history.now(), reality: oracle.Reality()}
-		var failures []error
+		record := &audit{began: a.history.now(), reality: oracle.Reality(), failures: map[string]error{}}
 		for _, member := range record.reality.Running {
 			if report, err := a.askMember(member); err != nil {
-				failures = append(failures, err)
+				record.failures[member] = err
 			} else {
 				record.reports = append(record.reports, report)
 			}
@@ -107,13 +107,6 @@ func (a actor) auditStatus(oracle Oracle) {
 		// A repair is recorded only once it has finished, so compare the reality too.
 		if a.history.lastFaultChange() != unchangedSince || !record.reality.equals(oracle.Reality()) {
 			continue
-		}
-		for _, err := range failures {
-			// A member with a new disk gets the users from meta's leader. Without a leader, it cannot check the audit's login (G13).
-			awaitsUsers := strings.Contains(err.Error(), auth.ErrNoState.Error()) && record.metaLacksLeader()
-			if !awaitsUsers {
-				a.history.problem("G18: a running member gives no status: %v", err)
-			}
 		}
 		a.history.record(func() { a.history.audits = append(a.history.audits, record) })
 	}
