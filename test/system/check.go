@@ -73,7 +73,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 		c.changeSucceeds(change)
 	}
 	if h.usedTimeForDeadLetters {
-		c.allows(awaitsDeadLetterQueue) // The run has already checked the bound, because it must give up on a backlog that is stuck.
+		c.allows(awaitsDeadLetterQueue) // Only count the exception. actor.conduct has already enforced the time limit.
 	}
 	c.transactedWorkIsDoneOnce()
 	c.directMessagesArriveOnce()

@@ -130,10 +130,11 @@ const (
 	changeIsUnsafe exception = "a change of members is refused while a fault makes it unsafe"
 	// Could hide a deletion that fails. The error must say that the subscription is gone or deleted.
 	alreadyDone exception = "an earlier attempt of the request has succeeded"
-	// Could hide a member that forgets its users when it restarts. The member may have had an empty disk, and meta must have no leader.
+	// Could hide a member that forgets its users when it restarts. It applies only to a member that was added or damaged during the
+	// run, and only while meta has no leader. The source is the status 503 in reference/openapi.yaml.
 	awaitsUsers exception = "a member with an empty disk cannot check a login until meta has a leader"
-	// Could hide dead letters that are moved too slowly. The backlog's status must name the dead-letter queue, and the backlog gets
-	// only one deadLetterRetry for each batch that fits into that queue.
+	// Could hide dead letters that are moved too slowly. The backlog's status must name the dead-letter queue. The backlog then gets
+	// the usual time to drain once more, and one deadLetterRetry for each batch that fits into that queue.
 	awaitsDeadLetterQueue exception = "a backlog drains only as fast as a small dead-letter queue admits its dead letters"
 )
 
@@ -906,12 +907,12 @@ func (f *facts) workerException(q *expiringQueue) exception {
 
 // statusException returns why a running member may have given no status in an audit.
 func (f *facts) statusException(a *audit, member string) exception {
-	mayHaveHadEmptyDisk := slices.ContainsFunc(f.faults, func(fault *fault) bool {
-		mayEmptyDisk := fault.kind == memberChange || (fault.kind == Damage && fault.node == member)
-		return mayEmptyDisk && fault.began < a.ended
+	wasAdded := !slices.Contains(f.firstMembers, member)
+	wasDamaged := slices.ContainsFunc(f.faults, func(fault *fault) bool {
+		return fault.kind == Damage && fault.node == member && fault.began < a.ended
 	})
 	lacksUsers := strings.Contains(a.failures[member].Error(), auth.ErrNoState.Error())
-	if lacksUsers && mayHaveHadEmptyDisk && a.metaLacksLeader() {
+	if lacksUsers && (wasAdded || wasDamaged) && a.metaLacksLeader() {
 		return awaitsUsers
 	}
 	return none

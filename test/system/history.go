@@ -15,7 +15,8 @@ import (
 // history is what the clients and operators have done and seen. During a run, its records change only within record.
 type history struct {
 	start          time.Time
-	hasVirtualTime bool // see Options
+	hasVirtualTime bool     // see Options
+	firstMembers   []string // the members at the start
 	mu             sync.Mutex
 
 	messages      []*message // by id
@@ -41,7 +42,7 @@ type history struct {
 	drained  moment // when the backlogs were empty
 	reported moment // when consumers had got the last gaps
 
-	// usedTimeForDeadLetters is set if the backlogs were empty only after the usual limit (see actor.timeForDeadLetters).
+	// usedTimeForDeadLetters is set if the backlogs took longer than the usual limit to empty (see actor.timeForDeadLetters).
 	usedTimeForDeadLetters bool
 
 	// problems are what an actor could not do in time, and what it could not make sense of.

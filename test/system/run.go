@@ -76,6 +76,7 @@ func Run(system System, o Options) *Report {
 // runPlan is Run for a given plan.
 func runPlan(system System, p *plan, r random, o Options) *Report {
 	state := &run{system: system, plan: p, history: &history{start: time.Now(), hasVirtualTime: o.HasVirtualTime}, nemesis: newNemesis()}
+	state.history.firstMembers = system.Members()
 	actor{state, r}.conduct(o)
 	for _, exit := range system.Exits() {
 		state.history.problems = slices.Insert(state.history.problems, 0, "G15: "+exit) // it explains the others
