@@ -147,7 +147,7 @@ func jsonPath(pointer jsontext.Pointer) string {
 // withoutValue returns a name from a request body for use in an error, which also goes to the audit log. If quotation marks are
 // missing, a secret value can become part of a name. For example, the name "password:hunter2" is shown as "password:...".
 func withoutValue(name string) string {
-	if separator := strings.IndexAny(name, ":="); separator >= 0 {
+	if separator := strings.IndexAny(name, ":= "); separator >= 0 {
 		return name[:separator+1] + "..."
 	}
 	return name

@@ -54,6 +54,7 @@ func TestG13MistakeInARequestBodyDoesNotRevealAPassword(t *testing.T) {
 	for _, tc := range []struct{ body, want string }{
 		{`{"name": "ann", "password": "corp\users9"}`, `invalid JSON or UTF-8 at line 1, column 34, in password`},
 		{`{"name": "ann", "password:hunter2"}`, `unknown field "password:..."; this operation accepts only name`},
+		{`{"name": "ann", "password hunter2"}`, `unknown field "password ..."; this operation accepts only name`},
 	} {
 		err := jsonv2.Unmarshal([]byte(tc.body), new(admin.CreateUserRequest), bodyOptions)
 		if got := describeJSONError(err, []byte(tc.body), []string{"name"}); got != tc.want {
