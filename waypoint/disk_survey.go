@@ -80,7 +80,7 @@ type diskLimits struct {
 	share  atomic.Pointer[leader.DiskShare]  // nil unless one user is about to fill the disks
 	// uploads limits unfinished large messages, and is nil if there are none, or if the free space is unknown.
 	uploads atomic.Pointer[leader.UploadSpace]
-	drops   atomic.Pointer[leader.DropAllowance] // drops is the room for dropped messages, and is nil until the first survey.
+	drops   atomic.Pointer[leader.DropAllowance] // drops is the room for dropped messages, or nil (no bound) if not surveyed.
 }
 
 // clear forgets the results for a replica that no longer takes part in the surveys. The shard may return to this node much later,

@@ -969,7 +969,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "unseen-gap-stays-in-the-total", guarantee: "G06",
-		edits: []edit{{"waypoint/internal/storeclient/gap.go", `g.total = min(g.total, d.gap.totalBefore)`, ``}},
+		edits: []edit{{"waypoint/internal/storeclient/gap.go", `d.gap.total.isUnseen = true`, ``}},
 		pkg:   "./waypoint/internal/storeclient", test: "TestG06LinkReportsEachDropOnce",
 		assertion: `want 8 of 38`,
 	},

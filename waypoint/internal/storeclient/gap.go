@@ -32,9 +32,9 @@ type linkGaps struct {
 	loss, ackedLoss rpc.PartitionLoss
 
 	reported store.ReportedGaps
-	// total is the subscription's running total of drops, as the highest value that the shard has reported to this link. It does
-	// not include the partition loss, or the reports that the subscriber did not see.
-	total uint64
+	// highest is the highest total that the shard has reported to this link, except in deliveries that the subscriber did not see.
+	// It is nil if there is none.
+	highest *gapTotal
 
 	// reportedPendingNodes is the highest number of pending nodes that the link has reported to the subscriber.
 	reportedPendingNodes uint64
@@ -50,8 +50,23 @@ type carriedGap struct {
 	loss     rpc.PartitionLoss // the partition loss that accepting the delivery acknowledges
 	reported *store.GapMark    // what the subscriber's report covers; nil if the subscriber gets no report
 	fresh    []store.GapSpan   // the parts of span that no earlier delivery has reported
+	total    *gapTotal         // nil unless the delivery has raised linkGaps.highest
+}
 
-	totalBefore uint64 // linkGaps.total before this delivery's report
+// gapTotal is the subscription's running total of drops, as the shard has reported it with a delivery. It does not include the
+// partition loss. The totals of a link form a stack, so that the link can go back if deliveries turn out to be unseen, in any order.
+type gapTotal struct {
+	drops    uint64
+	isUnseen bool
+	previous *gapTotal // the next lower total; nil once the delivery is settled, because the link then never goes back further
+}
+
+// total returns the number of drops in g.highest.
+func (g *linkGaps) total() uint64 {
+	if g.highest == nil {
+		return 0
+	}
+	return g.highest.drops
 }
 
 // report returns the gap report for a delivery that the consumer is about to get, or nil if there is nothing new. sub is the
@@ -71,18 +86,20 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 	if d.gap == nil {
 		d.gap = &carriedGap{}
 	}
-	d.gap.totalBefore = g.total
 	r := &store.GapReport{Mark: store.GapMark{Subscription: sub, GapSpan: d.gap.span}}
 	if d.msg.Gap != nil {
 		// Leave out the drops that this link has reported before.
 		r.Gap = d.msg.Gap.Keep(g.reported.Unreported)
-		g.total = max(g.total, r.Total)
+		if r.Total > g.total() {
+			d.gap.total = &gapTotal{drops: r.Total, previous: g.highest}
+			g.highest = d.gap.total
+		}
 	}
 	if r.Messages == 0 || carriesLoss {
 		// New partition loss must raise the total, or the subscriber would take the report for a repeat. So start from all of the
 		// shard's drops so far. The delivery's own total can be lower: the delivery may have no new drops, or only earlier drops
 		// that another consumer of a shared subscription has left unacknowledged.
-		r.Total = max(g.total, gapAcknowledged)
+		r.Total = max(g.total(), gapAcknowledged)
 	}
 	if carriesLoss {
 		d.gap.loss = g.loss
@@ -133,11 +150,23 @@ func (g *linkGaps) unseen(d *delivery) {
 	}
 	// A later report of partition loss must not include these drops in its total before they are reported again. Otherwise the
 	// subscriber would take their report for a repeat.
-	g.total = min(g.total, d.gap.totalBefore)
+	if d.gap.total != nil {
+		d.gap.total.isUnseen = true
+	}
+	for g.highest != nil && g.highest.isUnseen {
+		g.highest = g.highest.previous
+	}
 	// The value that reportedPendingNodes had before this delivery's report was not kept. Resetting it to 0 may repeat a report,
 	// but never omits one.
 	g.reportedPendingNodes = 0
 	d.gap.reported = nil
+}
+
+// settled records that d has an outcome, and so can no longer turn out to be unseen.
+func (g *linkGaps) settled(d *delivery) {
+	if d.gap != nil && d.gap.total != nil && !d.gap.total.isUnseen {
+		d.gap.total.previous = nil
+	}
 }
 
 // returned records that d was not accepted. If d carried partition loss, the next delivery must carry that loss again.

@@ -148,6 +148,16 @@ func TestG06LinkReportsEachDropOnce(t *testing.T) {
 	gaps.loss = rpc.PartitionLoss{UpperBound: 13}
 	report(20, 25, "8 of 38, 5 max-age")
 	report(25, 30, "5 of 43, 5 max-age")
+
+	// However, the total never falls below that of a later report which the client has seen.
+	first, second = report(30, 35, "5 of 48, 5 max-age"), report(35, 40, "5 of 53, 5 max-age")
+	gaps.settled(second)
+	gaps.unseen(first)
+	gaps.loss = rpc.PartitionLoss{UpperBound: 14}
+	report(30, 35, "6 of 54, 5 max-age")
+	if gaps.highest.previous != nil {
+		t.Error("the link still keeps the totals from before a settled delivery")
+	}
 }
 
 func TestG06LinkReportsEachGapOfUnknownSizeOnce(t *testing.T) {

@@ -145,6 +145,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	d.outcomeBuf = o
 	d.outcome = &d.outcomeBuf
+	s.gaps.settled(d)
 	s.leader.unsent = append(s.leader.unsent, d)
 	s.ackTimeout.advance()
 	// Release the memory that is charged for the payload if the consumer never got the message, or if the link is ending.
