@@ -974,6 +974,12 @@ var mutants = []mutant{
 		assertion: `want 8 of 38`,
 	},
 	{
+		name: "deferred-gap-is-acknowledged", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/storeclient/gap.go", `s.leader.deferredGaps = append(s.leader.deferredGaps, notice)`, `_ = notice`}},
+		pkg:   "./test/e2e/durable", test: "TestG06GapReportWaitsForAMessageThatHasRoom",
+		assertion: `the small message reports`,
+	},
+	{
 		name: "old-shortage-erases-kept-messages", guarantee: "G17",
 		edits: []edit{{"waypoint/disk_survey.go", `l.drops.Store(nil)`, ``}},
 		pkg:   "./waypoint", test: "TestG17ReplicaThatLeavesKeepsNoResultOfAShortage",

@@ -137,6 +137,10 @@ func (k *consumer) attach(ctx context.Context, c *client, link *consumerLink) (*
 	}
 	attach.Target = &amqp.Target{}
 	attach.SndSettleMode = amqp.SenderUnsettled
+	if k.plan.uses(oversized) && !k.plan.uses(largeMessages) && !b.holdsDeadLetters() {
+		// The largest messages then fit into the link, but usually not together with a gap report.
+		attach.MaxMessageSize = oversizedBody + deliveryOverhead
+	}
 	if k.wantsConfirmation {
 		attach.RcvSettleMode = amqp.ReceiverSecond
 	}

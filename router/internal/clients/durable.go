@@ -314,6 +314,12 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
 	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {
+		if m.Gap != nil && d.sub != nil {
+			// The message may fit without its gap report, which a later delivery can carry instead.
+			d.sub.DeferGap(m.Handle)
+			m.Gap = nil
+			return d.sendLocked(m)
+		}
 		d.returnOversizedLocked(m, size)
 		return returned
 	}

@@ -42,3 +42,7 @@ func (sub *subscription) Unseen(h store.Handle) {
 	defer sub.mu.Unlock()
 	delete(sub.gaps.unsettledReports, h)
 }
+
+// DeferGap implements store.Subscription. It is never called, because the interior router has already encoded each gap report into
+// its message, or has deferred the report.
+func (sub *subscription) DeferGap(store.Handle) {}

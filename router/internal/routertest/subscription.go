@@ -58,6 +58,9 @@ func (s *FakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 // Unseen implements store.Subscription.
 func (s *FakeSubscription) Unseen(store.Handle) {}
 
+// DeferGap implements store.Subscription.
+func (s *FakeSubscription) DeferGap(store.Handle) {}
+
 // LateOutcome implements store.Subscription.
 func (s *FakeSubscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 	if _, accepted := state.(amqp.Accepted); accepted && h.Seq != 0 {

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
@@ -72,6 +74,39 @@ func TestG01OversizedMessageStaysStored(t *testing.T) {
 	}, func() string { return "subscription why printed " + output })
 	if m := attachLimited(t, nodes[1], name, orders, 0).take("shop/0")[0]; m.Header.DeliveryCount != 0 {
 		t.Errorf("delivery-count %d, want 0", m.Header.DeliveryCount)
+	}
+}
+
+// A message that fits into the link's max-message-size only without the gap report must neither end the link nor acknowledge the gap.
+func TestG06GapReportWaitsForAMessageThatHasRoom(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
+	gapOf := func(m *endpointtest.Message) amqp.Map {
+		gap, _ := m.MessageAnnotations.Get("x-opt-posthouse-gap")
+		fields, _ := gap.(amqp.Map)
+		return fields
+	}
+	s.Create(nodes[0], name, orders, model.Limits{MaxMessages: 2})
+	s.Publish("large", nodes[1], orders, actor.Load{Count: 3, Size: 1000}).Wait()
+	s.Eventually(func() bool { return s.MustShow(nodes[0], name).Unreported == 1 }, func() string { return "no message was dropped" })
+
+	l := dialRaw(t, nodes[0], name).attach(amqp.Attach{
+		Name: name, Source: &amqp.Source{}, Target: &amqp.Target{}, MaxMessageSize: 1220,
+		Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name},
+	}, 10)
+	l.wantAttached()
+	for _, m := range l.take("large/1", "large/2") {
+		if gap := gapOf(m); gap != nil {
+			t.Fatalf("a large message has room for the gap %v; lower the link's limit", gap)
+		}
+		m.Settle(amqp.Accepted{})
+	}
+	s.Eventually(func() bool { return s.MustShow(nodes[0], name).Messages == 0 }, func() string { return "the backlog is not empty" })
+
+	s.Publish("small", nodes[1], orders, actor.Load{Count: 1}).Wait()
+	if messages, _ := gapOf(l.take("small/0")[0]).Get("messages"); messages != uint64(1) {
+		t.Errorf("the small message reports %v dropped messages, want 1", messages)
 	}
 }
 

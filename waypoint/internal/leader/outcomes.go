@@ -59,9 +59,15 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	overdue := false
 	for i := range m.Items {
 		o := &m.Items[i]
+		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
+		if o.Flags == rpc.FlagsGapDeferred {
+			if e != nil {
+				c.gaps.Returned(&e.GapTicket)
+			}
+			continue
+		}
 		q.metrics.Outcomes.WithLabelValues(o.State.String()).Inc()
 		id := rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts}
-		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		switch {
 		case o.Flags&rpc.FlagLate != 0:
 			q.settleLate(c, l.member.consumer, o)

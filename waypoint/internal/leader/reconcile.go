@@ -72,10 +72,15 @@ func (lm *linkManager) reconcile(l *link) {
 	core := lm.dispatcher.coreOf(c)
 	if !l.implicit { // An implicit link is a stand-in for a link that has ended, and so has sent no Attach and no report.
 		for e := range l.member.consumer.Deliveries {
-			if e.State == dispatch.Sent && !l.report.holds(e) {
+			switch {
+			case e.State != dispatch.Sent:
+			case !l.report.holds(e):
 				// This leader sent the message in an earlier session, but the router does not have the delivery.
 				lm.dispatcher.returned(c, e)
 				core.Lost(e)
+			case l.report.unacked[e.Seq].GetGapVersion() == 0:
+				// If this leader attached a gap report to the delivery, the router has left it off; see rpc.FlagsGapDeferred.
+				c.gaps.Returned(&e.GapTicket)
 			}
 		}
 	}

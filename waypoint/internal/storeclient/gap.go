@@ -187,6 +187,23 @@ func (s *subscription) Unseen(h store.Handle) {
 	}
 }
 
+// DeferGap implements store.Subscription. The leader is told immediately, and not with the outcome, because a transaction may accept
+// the delivery.
+func (s *subscription) DeferGap(h store.Handle) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d := s.deliveries.unsettled(h)
+	if d == nil {
+		return
+	}
+	s.gaps.unseen(d)
+	s.gaps.returned(d)
+	d.gap = nil
+	notice := rpc.OutcomeItem{Seq: h.Seq, Attempts: h.Count, State: rpc.Released, Flags: rpc.FlagsGapDeferred}
+	s.leader.deferredGaps = append(s.leader.deferredGaps, notice)
+	s.shard.markDirty(s)
+}
+
 // maxEarlyLoss bounds Client.earlyLoss, which is emptied when it is full. Losing an update is safe, because meta sends the
 // current partition loss again when a link next attaches.
 const maxEarlyLoss = 1024
