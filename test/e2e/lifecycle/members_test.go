@@ -436,6 +436,9 @@ func TestEmptiedFounderWithTLSNeedsTheMemberListToRejoin(t *testing.T) {
 	o := &operator{Scenario: begin(t, cluster.Options{Nodes: 1, Growable: true, CA: ca})}
 	a, b, c := o.Cluster.Nodes[0], o.startNode("b"), o.startNode("c")
 	o.contains(o.run(a, "add", b.Spec(), c.Spec()), "Required: set cluster.nodes")
+	// b hears from c on its own schedule, and refuses the replacement until it knows that c has caught up.
+	o.Eventually(func() bool { return o.view(b).FailuresTolerated == 1 },
+		func() string { return fmt.Sprint("b reports ", o.view(b).Problems()) })
 	o.contains(o.run(b, "replace", "a"), "do not skip step 1", c.RaftAddress())
 	a.Kill()
 	a.Wipe()
