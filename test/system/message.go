@@ -22,7 +22,7 @@ const (
 	// messageOverhead bounds what a stored message has besides its body.
 	messageOverhead = 400
 	// deliveryOverhead bounds what a delivery has besides its body and its gap report, unless it is a dead letter.
-	deliveryOverhead = 340
+	deliveryOverhead = 370
 )
 
 // bodies holds random bytes, of which each body is a slice.

@@ -257,6 +257,11 @@ func (d *durableLink) subscription() store.Subscription {
 func (d *durableLink) Deliver(m store.Delivery) {
 	d.mu.Lock()
 	d.delivered++
+	if m.Gap != nil && d.sub != nil && !d.hasRoomForGap(&m) {
+		// Decide this before the message waits. Meanwhile, the store would assume that the client is about to see the report.
+		d.sub.DeferGap(m.Handle)
+		m.Gap = nil
+	}
 	ended := d.ended
 	switch {
 	case ended:
@@ -314,12 +319,6 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
 	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {
-		if m.Gap != nil && d.sub != nil {
-			// The message may fit without its gap report, which a later delivery can carry instead.
-			d.sub.DeferGap(m.Handle)
-			m.Gap = nil
-			return d.sendLocked(m)
-		}
 		d.returnOversizedLocked(m, size)
 		return returned
 	}

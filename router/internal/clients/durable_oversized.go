@@ -5,6 +5,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // This file handles a stored message that exceeds the max-message-size of a client's receiving link. The message is not sent, but
@@ -18,6 +20,20 @@ const (
 	settleGrace = 2 * time.Second
 	settlePoll  = 20 * time.Millisecond
 )
+
+// hasRoomForGap reports whether a message can carry its gap report to the client. It cannot if the report would make the message
+// exceed the link's max-message-size, or if the message has a format without annotations.
+func (d *durableLink) hasRoomForGap(m *store.Delivery) bool {
+	head, tail, format, err := content.StoredHead(nil, m)
+	if err != nil || format != wire.FormatAMQP {
+		return false
+	}
+	if d.addsRouting {
+		head, tail = addRouting(head, tail, d.request.Source.Address)
+	}
+	limit := d.request.MaxMessageSize
+	return limit == 0 || uint64(len(head)+len(tail))+m.TailSize <= limit
+}
 
 // returnOversizedLocked gives a message back to the store because its size, in bytes, exceeds the link's limit. A competing
 // consumer continues with the next message. An exclusive subscriber must get its messages in order (G3), so its link ends.

@@ -2,6 +2,7 @@ package clients_test
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -40,13 +41,35 @@ func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
 		w.Write(DurableFlow(false))
 		credit := func() string { return fmt.Sprint(sub.LinkCredit, " after ", sub.DeliveryCount) }
 		sub.Has(t, "credit", "10 after 0", credit)
-		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1"),
-			Gap: &store.GapReport{Messages: 1, Address: "jobs"}})
+		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1"), Address: strings.Repeat("a", 100)})
 		if got := sub.Get(func() string { return fmt.Sprint(sub.Outcomes) }); got != "[1 exceeds 100]" {
 			t.Fatalf("outcomes %s, want the message returned", got)
 		}
 		sub.Has(t, "credit", "10 after 1", credit)
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: Payload("2")})
 		NextFrame[*amqp.Transfer](w)
+	})
+}
+
+func TestG06GapIsDeferredIfTheMessageCannotCarryIt(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		st, sub := DurableStore()
+		st.Distributions = map[string]store.Distribution{"jobs": store.Queue}
+		w := DialRaw(t, Start(t, WithStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
+		w.Write(&amqp.Attach{Name: "worker", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "jobs"},
+			Target: &amqp.Target{}, MaxMessageSize: 300})
+		w.Write(DurableFlow(false))
+		sub.Has(t, "credit", "10", func() string { return fmt.Sprint(sub.LinkCredit) })
+
+		gap := &store.GapReport{Messages: 1, Address: "jobs"}
+		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Gap: gap, Payload: Payload("small")})
+		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Gap: gap, Payload: Payload(strings.Repeat("x", 250))})
+		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 3}, Gap: gap, Payload: []byte("batch"), Encoded: true, Format: 7})
+		for range 3 {
+			NextFrame[*amqp.Transfer](w)
+		}
+		if got := sub.Get(func() string { return fmt.Sprint(sub.Outcomes) }); got != "[2 defers its gap 3 defers its gap]" {
+			t.Errorf("the store got %s, want only the large message and the other format to defer their gaps", got)
+		}
 	})
 }

@@ -59,7 +59,11 @@ func (s *FakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 func (s *FakeSubscription) Unseen(store.Handle) {}
 
 // DeferGap implements store.Subscription.
-func (s *FakeSubscription) DeferGap(store.Handle) {}
+func (s *FakeSubscription) DeferGap(h store.Handle) {
+	s.Mu.Lock()
+	defer s.Mu.Unlock()
+	s.Outcomes = append(s.Outcomes, fmt.Sprintf("%d defers its gap", h.Seq))
+}
 
 // LateOutcome implements store.Subscription.
 func (s *FakeSubscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {

@@ -268,7 +268,7 @@ const (
 const FlagLate uint8 = 32
 
 // FlagsGapDeferred marks an item that is not an outcome: the delivery is still in flight, but was sent without its gap report,
-// which did not fit into the link's max-message-size. Like a late outcome, the item is sent once and gets no OutcomeAck. If the
+// because the message had no room for the report. Like a late outcome, the item is sent once and gets no OutcomeAck. If the
 // item is lost with its session, the link's next Attach tells the leader the same. The item's State is Released.
 const FlagsGapDeferred = FlagLate | FlagOversized
 
