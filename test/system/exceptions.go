@@ -79,6 +79,8 @@ const (
 	backlogIsFull exception = "a full backlog with the overflow reject refuses messages"
 	// Could hide a limit that a new leader does not enforce. It needs a router that was a holder during the outage.
 	absentConsumer exception = "after a failover, what an absent consumer may have does not count"
+	// Could hide the same bug. The last consumer must have left within holderLinger of an election, and it ends with reattachGrace.
+	lingeringHolder exception = "a new leader also waits for a consumer that has left just before the leader changed"
 	// Could hide a reservation that is forgotten. It needs a streamed message, or a change of the backlog during a transaction.
 	wasAdmitted exception = "a streamed message or a prepared transaction that was admitted is stored"
 	// Could hide a limit that is not enforced while the dead-letter queue is full. It needs a status that names that reason.
@@ -140,6 +142,9 @@ const (
 
 // reattachGrace is how long a new leader waits for the routers to report their deliveries.
 const reattachGrace = 10 * time.Second
+
+// holderLinger is how long a shard goes on listing a router as a holder of a shared backlog, after the router's last link has ended.
+const holderLinger = time.Second
 
 // leaderReturnTime is how long a repaired member must be stable before its groups return to it (raft.Config.BalanceStable).
 const leaderReturnTime = 10 * time.Second
@@ -313,6 +318,8 @@ func (f *facts) excessException(i interval) exception {
 		return f.admissionException(i)
 	case f.mayHaveAbsentConsumer(b, period{s.asked, s.at}):
 		return absentConsumer
+	case f.mayHaveLingeringHolder(b, period{s.asked, s.at}):
+		return lingeringHolder
 	case s.isBlockedBy("dead-letters"):
 		return awaitsMove
 	}
@@ -351,6 +358,21 @@ func (f *facts) mayHaveAbsentConsumer(b *backlog, within period) bool {
 	}
 	return isOutage && slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool {
 		return link.extended(transitTime).overlaps(outage) || (mayHaveNewLeader && f.remainsHolderAfterDeletion(link, outage))
+	})
+}
+
+// mayHaveLingeringHolder reports whether, within a period, a new leader may be waiting for the router of a link that has ended just
+// before an election. That election needs no outage; for example, a leader with a full disk hands over. The wait ends early only
+// when another link attaches.
+func (f *facts) mayHaveLingeringHolder(b *backlog, within period) bool {
+	if b.isExclusive() || !f.mayHaveElected(period{within.began - reattachGrace, within.ended}) {
+		return false
+	}
+	return slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool {
+		hasSuccessor := slices.ContainsFunc(f.linksOf[b], func(next *consumerLink) bool {
+			return next.ended > link.ended && next.ready < within.began-transitTime
+		})
+		return link.ended <= within.ended && !hasSuccessor && f.mayHaveElected(period{link.ended, link.ended + holderLinger})
 	})
 }
 
