@@ -204,7 +204,7 @@ func (k *consumer) process(j job) (outcome, error) {
 	if isPlain || k.lenient.Err() != nil {
 		return accepted, nil
 	}
-	if k.plan.maybe(k.random, slowHandlers, 2) {
+	if k.leisurely.Err() == nil && k.plan.maybe(k.random, slowHandlers, 2) {
 		time.Sleep(k.between(100*time.Millisecond, maxHandling))
 	}
 	switch {
@@ -284,7 +284,7 @@ func (k *consumer) handleInTransaction(ctx context.Context, c *client, results *
 		// A transaction that has timed out rejects messages.
 		succeeds = c.post(ctx, open, results, m) == nil && succeeds
 	}
-	if k.lenient.Err() == nil && k.chance(20) {
+	if k.leisurely.Err() == nil && k.chance(20) {
 		time.Sleep(k.between(0, 300*time.Millisecond)) // as for a database's commit
 	}
 	if !succeeds {

@@ -55,6 +55,9 @@ type run struct {
 	calm context.Context
 	// lenient ends when handlers no longer fail.
 	lenient context.Context
+	// leisurely ends when handlers are no longer slow, which is at the latest halfway through drainTime. A consumer that was
+	// away for most of a run can have a backlog that it would not finish at its usual pace.
+	leisurely context.Context
 }
 
 // Run runs the workload among faults, and checks the outcome. It leaves the system as it found it, except for its members.
@@ -92,7 +95,9 @@ func (a actor) conduct(o Options) {
 	defer calmDown()
 	lenient, relent := context.WithCancel(ctx)
 	defer relent()
-	a.ctx, a.calm, a.lenient = ctx, calm, lenient
+	leisurely, hurry := context.WithCancel(lenient)
+	defer hurry()
+	a.ctx, a.calm, a.lenient, a.leisurely = ctx, calm, lenient, leisurely
 	// step gives up the run if work takes too long, because the later steps would only add noise.
 	step := func(name string, limit time.Duration, work func()) {
 		if ctx.Err() != nil {
@@ -136,6 +141,7 @@ func (a actor) conduct(o Options) {
 	})
 	step("the last work of publishers and operators", drainTime, producing.Wait)
 	step("the end of the exclusive queue", drainTime, a.awaitUnclaimed)
+	defer time.AfterFunc(drainTime/2, hurry).Stop()
 	if a.plan.deadLetterLimits.Overflow == model.OverflowReject {
 		// Only the backlogs that wait for a full dead-letter queue get extra time.
 		deadline := a.history.now() + drainLimit
