@@ -974,8 +974,8 @@ var mutants = []mutant{
 		assertion: `want 8 of 38`,
 	},
 	{
-		name: "deferred-gap-is-acknowledged", guarantee: "G06",
-		edits: []edit{{"waypoint/internal/storeclient/gap.go", `s.leader.deferredGaps = append(s.leader.deferredGaps, notice)`, `_ = notice`}},
+		name: "omitted-gap-is-acknowledged", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/storeclient/gap.go", `s.leader.omittedGaps = append(s.leader.omittedGaps, notice)`, `_ = notice`}},
 		pkg:   "./test/e2e/durable", test: "TestG06GapReportWaitsForAMessageThatHasRoom",
 		assertion: `the small message reports`,
 	},

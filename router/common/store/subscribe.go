@@ -265,9 +265,9 @@ type Subscription interface {
 	// Unseen reports that a delivery may not have reached the client, and must be called before Outcome. The delivery's Gap is
 	// then reported again with another delivery.
 	Unseen(h Handle)
-	// DeferGap reports that a delivery is sent without its Gap, because the message has no room for it. Accepting the delivery then
-	// does not acknowledge the Gap, which is reported with a later delivery. DeferGap must be called from within Consumer.Deliver.
-	DeferGap(h Handle)
+	// OmitGap reports that a delivery is sent without its Gap, because the message has no room for it. Accepting the delivery then
+	// does not acknowledge the Gap, which is reported with a later delivery. OmitGap must be called from within Consumer.Deliver.
+	OmitGap(h Handle)
 	// LateOutcome reports that the client is done with a delivery that the store had already asked back with Consumer.Overdue.
 	// state is nil if the client gave no outcome. The outcomes accepted and rejected can still take effect (G16). Neither
 	// Consumer.Settled nor Consumer.Unconfirmed follows.

@@ -257,9 +257,11 @@ func (d *durableLink) subscription() store.Subscription {
 func (d *durableLink) Deliver(m store.Delivery) {
 	d.mu.Lock()
 	d.delivered++
-	if m.Gap != nil && d.sub != nil && !d.hasRoomForGap(&m) {
-		// Decide this before the message waits. Meanwhile, the store would assume that the client is about to see the report.
-		d.sub.DeferGap(m.Handle)
+	mustOmitGap := m.Gap != nil && !d.hasRoomForGapLocked(&m)
+	if mustOmitGap && d.sub != nil {
+		// This check cannot be left to sendLocked, which may run much later. The store computes the gap report of the next
+		// delivery as soon as Deliver returns, and must know by then that the client will not see this report.
+		d.sub.OmitGap(m.Handle)
 		m.Gap = nil
 	}
 	ended := d.ended
@@ -301,8 +303,8 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	m.Stale = d.server.staleDetector.mayBeStale(m.ArrivedAt, time.Now())
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
-	var err error
-	if out.Prefix, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m); err != nil {
+	size, err := d.encodeLocked(m, &out)
+	if err != nil {
 		m.Discard()
 		if d.sub != nil {
 			d.sub.Unseen(m.Handle)
@@ -311,14 +313,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		}
 		return returned
 	}
-	if cap(out.Prefix) <= maxCachedHead {
-		d.head = out.Prefix
-	}
-	if d.addsRouting && out.Format == wire.FormatAMQP {
-		out.Prefix, out.Tail = addRouting(out.Prefix, out.Tail, d.request.Source.Address)
-	}
-	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
-	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {
+	if d.isOversized(size) {
 		d.returnOversizedLocked(m, size)
 		return returned
 	}
@@ -349,6 +344,22 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	releaseUnseen(d.sub, m.Handle)
 	return returned
+}
+
+// encodeLocked sets the Prefix, Tail and Format of out to the message as the client gets it, and returns the size of that message in
+// bytes. out.Prefix is valid until the next call. The error says that the stored message is malformed.
+func (d *durableLink) encodeLocked(m *store.Delivery, out *endpoint.Outgoing) (size uint64, err error) {
+	out.Prefix, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m)
+	if err != nil {
+		return 0, err
+	}
+	if cap(out.Prefix) <= maxCachedHead {
+		d.head = out.Prefix
+	}
+	if d.addsRouting && out.Format == wire.FormatAMQP {
+		out.Prefix, out.Tail = addRouting(out.Prefix, out.Tail, d.request.Source.Address)
+	}
+	return uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize, nil
 }
 
 // releaseUnseen gives a delivery that has not reached the client back to the store. sub may be nil.

@@ -5,7 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
-	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -21,18 +21,18 @@ const (
 	settlePoll  = 20 * time.Millisecond
 )
 
-// hasRoomForGap reports whether a message can carry its gap report to the client. It cannot if the report would make the message
-// exceed the link's max-message-size, or if the message has a format without annotations.
-func (d *durableLink) hasRoomForGap(m *store.Delivery) bool {
-	head, tail, format, err := content.StoredHead(nil, m)
-	if err != nil || format != wire.FormatAMQP {
-		return false
-	}
-	if d.addsRouting {
-		head, tail = addRouting(head, tail, d.request.Source.Address)
-	}
+// isOversized reports whether a message of size bytes exceeds the link's max-message-size.
+func (d *durableLink) isOversized(size uint64) bool {
 	limit := d.request.MaxMessageSize
-	return limit == 0 || uint64(len(head)+len(tail))+m.TailSize <= limit
+	return limit != 0 && size > limit
+}
+
+// hasRoomForGapLocked reports whether a message can carry its gap report to the client. It cannot if the report would make the
+// message exceed the link's max-message-size, or if the message has a format without annotations.
+func (d *durableLink) hasRoomForGapLocked(m *store.Delivery) bool {
+	var out endpoint.Outgoing
+	size, err := d.encodeLocked(m, &out)
+	return err == nil && out.Format == wire.FormatAMQP && !d.isOversized(size)
 }
 
 // returnOversizedLocked gives a message back to the store because its size, in bytes, exceeds the link's limit. A competing

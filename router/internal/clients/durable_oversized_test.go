@@ -51,7 +51,7 @@ func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
 	})
 }
 
-func TestG06GapIsDeferredIfTheMessageCannotCarryIt(t *testing.T) {
+func TestG06GapIsOmittedIfTheMessageCannotCarryIt(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		st, sub := DurableStore()
 		st.Distributions = map[string]store.Distribution{"jobs": store.Queue}
@@ -68,8 +68,8 @@ func TestG06GapIsDeferredIfTheMessageCannotCarryIt(t *testing.T) {
 		for range 3 {
 			NextFrame[*amqp.Transfer](w)
 		}
-		if got := sub.Get(func() string { return fmt.Sprint(sub.Outcomes) }); got != "[2 defers its gap 3 defers its gap]" {
-			t.Errorf("the store got %s, want only the large message and the other format to defer their gaps", got)
+		if got := sub.Get(func() string { return fmt.Sprint(sub.Outcomes) }); got != "[2 omits its gap 3 omits its gap]" {
+			t.Errorf("the store got %s, want only the large message and the other format to omit their gaps", got)
 		}
 	})
 }

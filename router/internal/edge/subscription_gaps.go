@@ -43,6 +43,6 @@ func (sub *subscription) Unseen(h store.Handle) {
 	delete(sub.gaps.unsettledReports, h)
 }
 
-// DeferGap implements store.Subscription. It is never called, because the interior router has already encoded each gap report into
-// its message, or has deferred the report.
-func (sub *subscription) DeferGap(store.Handle) {}
+// OmitGap implements store.Subscription. It is never called, because the interior router has already encoded each gap report into
+// its message, or has omitted the report.
+func (sub *subscription) OmitGap(store.Handle) {}

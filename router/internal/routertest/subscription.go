@@ -58,11 +58,11 @@ func (s *FakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 // Unseen implements store.Subscription.
 func (s *FakeSubscription) Unseen(store.Handle) {}
 
-// DeferGap implements store.Subscription.
-func (s *FakeSubscription) DeferGap(h store.Handle) {
+// OmitGap implements store.Subscription.
+func (s *FakeSubscription) OmitGap(h store.Handle) {
 	s.Mu.Lock()
 	defer s.Mu.Unlock()
-	s.Outcomes = append(s.Outcomes, fmt.Sprintf("%d defers its gap", h.Seq))
+	s.Outcomes = append(s.Outcomes, fmt.Sprintf("%d omits its gap", h.Seq))
 }
 
 // LateOutcome implements store.Subscription.

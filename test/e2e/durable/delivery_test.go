@@ -80,6 +80,12 @@ func TestG01OversizedMessageStaysStored(t *testing.T) {
 // A message that fits into the link's max-message-size only without the gap report must neither end the link nor acknowledge the gap.
 func TestG06GapReportWaitsForAMessageThatHasRoom(t *testing.T) {
 	t.Parallel()
+	t.Run("accepted directly", func(t *testing.T) { testGapReportWaits(t, false) })
+	t.Run("accepted in a transaction", func(t *testing.T) { testGapReportWaits(t, true) })
+}
+
+func testGapReportWaits(t *testing.T, isTransacted bool) {
+	t.Parallel()
 	s := begin(t)
 	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
 	gapOf := func(m *endpointtest.Message) amqp.Map {
@@ -91,7 +97,8 @@ func TestG06GapReportWaitsForAMessageThatHasRoom(t *testing.T) {
 	s.Publish("large", nodes[1], orders, actor.Load{Count: 3, Size: 1000}).Wait()
 	s.Eventually(func() bool { return s.MustShow(nodes[0], name).Unreported == 1 }, func() string { return "no message was dropped" })
 
-	l := dialRaw(t, nodes[0], name).attach(amqp.Attach{
+	client := dialRaw(t, nodes[0], name)
+	l := client.attach(amqp.Attach{
 		Name: name, Source: &amqp.Source{}, Target: &amqp.Target{}, MaxMessageSize: 1220,
 		Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name},
 	}, 10)
@@ -100,7 +107,11 @@ func TestG06GapReportWaitsForAMessageThatHasRoom(t *testing.T) {
 		if gap := gapOf(m); gap != nil {
 			t.Fatalf("a large message has room for the gap %v; lower the link's limit", gap)
 		}
-		m.Settle(amqp.Accepted{})
+		if isTransacted {
+			client.acceptInTransaction(m)
+		} else {
+			m.Settle(amqp.Accepted{})
+		}
 	}
 	s.Eventually(func() bool { return s.MustShow(nodes[0], name).Messages == 0 }, func() string { return "the backlog is not empty" })
 

@@ -53,6 +53,26 @@ func dialRaw(t *testing.T, n *cluster.Node, container string) *raw {
 	return &raw{Client: c, t: t, socket: socket}
 }
 
+// acceptInTransaction accepts a message in a transaction of its own, and waits for the commit.
+func (r *raw) acceptInTransaction(m *endpointtest.Message) {
+	r.t.Helper()
+	ctx, cancel := context.WithTimeout(r.t.Context(), actor.Timeout)
+	defer cancel()
+	if r.Coordinator == nil {
+		if err := r.AttachCoordinator(ctx); err != nil {
+			r.t.Fatal(err)
+		}
+	}
+	txn, err := r.Declare(ctx)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	txn.Accept(m)
+	if err := txn.Commit(ctx); err != nil {
+		r.t.Fatal(err)
+	}
+}
+
 // lookup attaches by name with a null source.
 func (r *raw) lookup(name string) *rawLink {
 	r.t.Helper()

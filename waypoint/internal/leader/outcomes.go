@@ -60,7 +60,9 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	for i := range m.Items {
 		o := &m.Items[i]
 		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
-		if o.Flags == rpc.FlagsGapDeferred {
+		if o.Flags == rpc.FlagsGapOmitted {
+			// This item is a notice, not an outcome, so the delivery stays in flight. Take back only its gap report, so that a
+			// later delivery carries the report. If the delivery has already ended, its report was taken back at that time.
 			if e != nil {
 				c.gaps.Returned(&e.GapTicket)
 			}

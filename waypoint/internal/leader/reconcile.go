@@ -74,12 +74,13 @@ func (lm *linkManager) reconcile(l *link) {
 		for e := range l.member.consumer.Deliveries {
 			switch {
 			case e.State != dispatch.Sent:
+				// The leader already has the outcome of this delivery, so the report says nothing new about it.
 			case !l.report.holds(e):
 				// This leader sent the message in an earlier session, but the router does not have the delivery.
 				lm.dispatcher.returned(c, e)
 				core.Lost(e)
 			case l.report.unacked[e.Seq].GetGapVersion() == 0:
-				// If this leader attached a gap report to the delivery, the router has left it off; see rpc.FlagsGapDeferred.
+				// If this leader attached a gap report to the delivery, the router has left it off; see rpc.FlagsGapOmitted.
 				c.gaps.Returned(&e.GapTicket)
 			}
 		}

@@ -64,7 +64,7 @@ var scriptOutcomes = map[string]rpc.OutcomeItem{
 	"modify":      {State: rpc.Modified},
 	"fail":        {State: rpc.Modified, Flags: rpc.FlagFailed},
 	"time-out":    {State: rpc.Modified, Flags: rpc.FlagFailed | rpc.FlagOverdue},
-	"defer-gap":   {State: rpc.Released, Flags: rpc.FlagsGapDeferred},
+	"omit-gap":    {State: rpc.Released, Flags: rpc.FlagsGapOmitted},
 }
 
 var scriptCommands = map[string]func(*script, *command){
@@ -269,7 +269,7 @@ func (s *script) reattach(c *command) {
 		}
 		held := unackedOf(d)[0]
 		held.Bucket = uint32(d.Bucket)
-		if c.flag("gaps-deferred") {
+		if c.flag("gaps-omitted") {
 			held.GapAfter, held.GapVersion = 0, 0
 		}
 		attach.Unacked = append(attach.Unacked, held)

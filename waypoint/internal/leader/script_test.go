@@ -39,11 +39,11 @@ import (
 //
 //	publish [address=news] [count=N] [key=(K,...)] [size=BYTES | ttl=(D,...) | delay=(D,...) | group=(G,...) | only-for=(SUB,...)]
 //	attach consumer=NAME [sub=NAME] [router=NAME] [gen=N] [credit=N]      the router defaults to the consumer's name
-//	reattach consumer=NAME [credit=N] [holds=SEQS] [parked=SEQS] [active] [gaps-deferred]
+//	reattach consumer=NAME [credit=N] [holds=SEQS] [parked=SEQS] [active] [gaps-omitted]
 //	credit consumer=NAME limit=N [drain]      limit counts from the attach on
 //	detach consumer=NAME
 //	ack | reject | release | modify | fail | time-out consumer=NAME seq=SEQS [attempts=N] [undeliverable] [uncounted] [delay-ms=N]
-//	defer-gap consumer=NAME seq=SEQS      the router has sent these messages without their gap reports
+//	omit-gap consumer=NAME seq=SEQS       the router has sent these messages without their gap reports
 //	connect router=NAME [no-window] | disconnect router=NAME | restart router=NAME | window router=NAME bytes=N
 //
 // Raft and time:

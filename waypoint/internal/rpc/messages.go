@@ -267,10 +267,10 @@ const (
 // OutcomeItem.Flags, like the flags above.
 const FlagLate uint8 = 32
 
-// FlagsGapDeferred marks an item that is not an outcome: the delivery is still in flight, but was sent without its gap report,
+// FlagsGapOmitted marks an item that is not an outcome: the delivery is still in flight, but was sent without its gap report,
 // because the message had no room for the report. Like a late outcome, the item is sent once and gets no OutcomeAck. If the
 // item is lost with its session, the link's next Attach tells the leader the same. The item's State is Released.
-const FlagsGapDeferred = FlagLate | FlagOversized
+const FlagsGapOmitted = FlagLate | FlagOversized
 
 // OutcomeAck reports that the leader has processed outcomes (leader to client). The outcomes are committed, unless Ignored is
 // set.

@@ -446,8 +446,8 @@ func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
 // Unseen does nothing, because a browser reports no gaps.
 func (b *browser) Unseen(store.Handle) {}
 
-// DeferGap does nothing, for the same reason.
-func (b *browser) DeferGap(store.Handle) {}
+// OmitGap does nothing, because a browser reports no gaps.
+func (b *browser) OmitGap(store.Handle) {}
 
 // LateOutcome does nothing, because a browser has no ack-timeout.
 func (b *browser) LateOutcome(store.Handle, amqp.DeliveryState) {}

@@ -68,6 +68,8 @@ type consumer struct {
 	credit uint32 // a delivery without credit fails the test
 	retain bool   // do not release deliveries
 
+	onDeliver func(store.Delivery) // if not nil, Deliver calls it first
+
 	draining bool
 	over     uint32 // deliveries that crossed a credit reduction
 	t        *testing.T
@@ -92,6 +94,9 @@ func (c *consumer) Refused(err *amqp.Error) {
 }
 
 func (c *consumer) Deliver(d store.Delivery) {
+	if c.onDeliver != nil {
+		c.onDeliver(d)
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	// One delivery may cross a credit reduction. A router holds it until there is credit again.

@@ -164,7 +164,12 @@ func (g *linkGaps) unseen(d *delivery) {
 
 // settled records that d has an outcome, and so can no longer turn out to be unseen.
 func (g *linkGaps) settled(d *delivery) {
-	if d.gap != nil && d.gap.total != nil && !d.gap.total.isUnseen {
+	if d.gap == nil {
+		return
+	}
+	subscriberSawTotal := d.gap.total != nil && !d.gap.total.isUnseen
+	if subscriberSawTotal {
+		// The link never goes back below this total, so the lower totals can be freed.
 		d.gap.total.previous = nil
 	}
 }
@@ -187,9 +192,9 @@ func (s *subscription) Unseen(h store.Handle) {
 	}
 }
 
-// DeferGap implements store.Subscription. The leader is told immediately, and not with the outcome, because a transaction may accept
-// the delivery.
-func (s *subscription) DeferGap(h store.Handle) {
+// OmitGap implements store.Subscription. It queues a separate notice for the leader. A flag on the delivery's outcome would not be
+// enough, because the outcome of a delivery that a transaction accepts does not travel as an rpc.OutcomeItem of this link.
+func (s *subscription) OmitGap(h store.Handle) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	d := s.deliveries.unsettled(h)
@@ -199,8 +204,8 @@ func (s *subscription) DeferGap(h store.Handle) {
 	s.gaps.unseen(d)
 	s.gaps.returned(d)
 	d.gap = nil
-	notice := rpc.OutcomeItem{Seq: h.Seq, Attempts: h.Count, State: rpc.Released, Flags: rpc.FlagsGapDeferred}
-	s.leader.deferredGaps = append(s.leader.deferredGaps, notice)
+	notice := rpc.OutcomeItem{Seq: h.Seq, Attempts: h.Count, State: rpc.Released, Flags: rpc.FlagsGapOmitted}
+	s.leader.omittedGaps = append(s.leader.omittedGaps, notice)
 	s.shard.markDirty(s)
 }
 

@@ -205,3 +205,22 @@ func TestG06GapAfterAnEdgeFailoverIsAnUpperBound(t *testing.T) {
 		})
 	}
 }
+
+// If the acceptance reached the leader before the notice, the leader would take the omitted gap report as acknowledged.
+func TestG06NoticeOfAnOmittedGapPrecedesTheOutcome(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		s, c := w.subscribe(request())
+		// The goroutine that calls Deliver also sends to the leader, so both items wait for the same flush.
+		c.onDeliver = func(d store.Delivery) {
+			s.OmitGap(d.Handle)
+			accept(s, d)
+		}
+		w.shard.fill(100, 1)
+		c.allow(s, 1, false)
+		w.wait("the notice and the outcome", func() bool { return len(w.shard.messages("Outcome")) == 2 })
+		if first := w.shard.messages("Outcome")[0].(*rpc.Outcome).Items[0]; first.Flags != rpc.FlagsGapOmitted {
+			t.Errorf("the leader first got %+v, want the notice", first)
+		}
+	})
+}

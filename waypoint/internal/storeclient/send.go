@@ -28,7 +28,7 @@ type leaderSession struct {
 	unsent     []*delivery       // deliveries whose outcome has not been sent in this session
 	unsentLate []rpc.OutcomeItem // outcomes that arrived after the ack-timeout; see rpc.FlagLate
 
-	deferredGaps []rpc.OutcomeItem // deliveries that went to the consumer without their gap report; see rpc.FlagsGapDeferred
+	omittedGaps []rpc.OutcomeItem // deliveries that went to the consumer without their gap report; see rpc.FlagsGapOmitted
 }
 
 // restart resets the counters for a new session.
@@ -157,11 +157,11 @@ func (s *subscription) attachTo(session *rpc.Session) {
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {
-	// The deferred gap reports go first. Otherwise the acceptance of their deliveries would acknowledge them.
-	for items := range slices.Chunk(s.leader.deferredGaps, maxOutcomeItems) {
+	// The notices of omitted gap reports go first. Otherwise, accepting a delivery would acknowledge a report that nobody has seen.
+	for items := range slices.Chunk(s.leader.omittedGaps, maxOutcomeItems) {
 		session.Send(&rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: items})
 	}
-	s.leader.deferredGaps = nil
+	s.leader.omittedGaps = nil
 	for unsent := s.leader.unsent; len(unsent) > 0; {
 		n := min(len(unsent), maxOutcomeItems)
 		// To save allocations, all links of the shard reuse one Outcome message. That is safe because only the shard's goroutine
