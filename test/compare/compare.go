@@ -48,7 +48,7 @@ func (r row) runs(o *options) int { return o.rounds * max(1, r.repeat) }
 //
 // Each floor is the published result (see "Published ratios and profiles" in test/README.md), made worse by the usual spread
 // between runs. That spread is 15% for most results. It is a third for those that have varied more:
-// the rates with 16 KiB messages or with subscribers, the p99.9 latency, and the idle CPU time. If lower is better for the
+// the rates with messages of 1 KiB or more or with subscribers, the p99.9 latency, and the idle CPU time. If lower is better for the
 // metric, the spread is added instead of subtracted.
 type floor struct {
 	metric    metric
@@ -109,47 +109,47 @@ func allRows() []row {
 		{
 			name: "publish/128B/json", title: "Publish 128 B, JSON",
 			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.31, usualSpread}, {rate, kindNATS, 0.74, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.20, usualSpread}, {rate, kindNATS, 0.60, usualSpread}},
 		},
 		{
 			name: "publish/128B/random", title: "Publish 128 B, random bytes",
 			size: 128, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.39, usualSpread}, {rate, kindNATS, 0.81, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.36, usualSpread}, {rate, kindNATS, 0.76, usualSpread}},
 		},
 		{
 			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
 			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.13, usualSpread}, {rate, kindNATS, 0.65, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.74, wideSpread}, {rate, kindNATS, 0.88, wideSpread}},
 		},
 		{
 			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
 			size: kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.05, usualSpread}, {rate, kindNATS, 0.70, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.52, wideSpread}, {rate, kindNATS, 0.79, wideSpread}},
 		},
 		{
 			name: "publish/16KiB/json", title: "Publish 16 KiB, JSON",
 			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.84, wideSpread}, {rate, kindNATS, 1.27, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.07, wideSpread}, {rate, kindNATS, 0.86, wideSpread}},
 		},
 		{
 			name: "publish/16KiB/random", title: "Publish 16 KiB, random bytes",
 			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
-			floors: []floor{{rate, kindNATSFsync, 1.31, wideSpread}, {rate, kindNATS, 0.99, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.69, wideSpread}, {rate, kindNATS, 1.08, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/1-sub", title: "Publish and consume 1 KiB, 1 subscriber",
 			size: kib, bodies: json, kinds: kinds, run: consume(1), pipelined: true, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATSFsync, 1.72, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 2.02, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/10-subs", title: "Publish and consume 1 KiB, 10 subscribers",
 			size: kib, bodies: json, kinds: kinds, run: consume(10), pipelined: true, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATSFsync, 2.43, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 2.51, wideSpread}},
 		},
 		{
 			name: "consume/1KiB/tls", title: "Publish and consume 1 KiB, TLS and a login",
 			size: kib, bodies: json, kinds: withBothNATS, run: consume(1), pipelined: true, setup: setup{secure: true},
-			floors: []floor{{rate, kindNATSFsync, 1.86, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 2.00, wideSpread}},
 		},
 		{
 			name: "replay/128B", title: "Replay a backlog of 128 B messages",
@@ -159,22 +159,22 @@ func allRows() []row {
 		{
 			name: "replay/1KiB", title: "Replay a backlog of 1 KiB messages",
 			size: kib, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
-			floors: []floor{{rate, kindNATSFsync, 1.86, wideSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.88, wideSpread}},
 		},
 		{
 			name: "direct/128B", title: "Forward 128 B within a node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{}.run,
-			floors: []floor{{rate, kindNATS, 0.66, wideSpread}},
+			floors: []floor{{rate, kindNATS, 0.78, wideSpread}},
 		},
 		{
 			name: "direct/128B/remote/presettled", title: "Forward 128 B to another node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1}.run,
-			floors: []floor{{rate, kindNATS, 0.76, wideSpread}},
+			floors: []floor{{rate, kindNATS, 0.79, wideSpread}},
 		},
 		{
 			name: "direct/128B/remote/unsettled", title: "Forward 128 B to another node, unsettled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1, unsettled: true}.run,
-			floors: []floor{{rate, kindNATS, 0.62, wideSpread}},
+			floors: []floor{{rate, kindNATS, 0.69, wideSpread}},
 		},
 		{
 			name: "slow-disk/1-publisher", title: "Slow disk, 1 waiting publisher",
@@ -184,7 +184,7 @@ func allRows() []row {
 		{
 			name: "slow-disk/64-publishers", title: "Slow disk, 64 waiting publishers",
 			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(64), setup: setup{slowDisk: true},
-			floors: []floor{{rate, kindNATSFsync, 1.56, usualSpread}},
+			floors: []floor{{rate, kindNATSFsync, 1.47, usualSpread}},
 		},
 		{
 			name: "failover/kill", title: "Failover, leader killed",
@@ -199,12 +199,12 @@ func allRows() []row {
 		{
 			name: "sustained/1KiB", title: "Publish 1 KiB, sustained",
 			size: kib, bodies: json, kinds: withNATSFsync, run: sustained, pipelined: true,
-			floors: []floor{{p999, kindNATSFsync, 0.92, wideSpread}, {written, "", 3.28, usualSpread}},
+			floors: []floor{{p999, kindNATSFsync, 0.93, wideSpread}, {written, "", 3.24, usualSpread}},
 		},
 		{
 			name: "idle", title: "Idle",
 			size: 128, bodies: json, kinds: []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, run: idle,
-			floors: []floor{{cpu, kindNATSFsync, 4.94, wideSpread}},
+			floors: []floor{{cpu, kindNATSFsync, 4.22, wideSpread}},
 		},
 	}
 }
