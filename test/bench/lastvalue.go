@@ -19,22 +19,29 @@ const (
 )
 
 // lastValueCost updates many keys while their subscriber is away, in a cluster without last-value and in one with it. It
-// fails if the second publish rate is below o.bound times the first.
+// fails if the median ratio of the second publish rate to the first is below o.bound. A single pair of clusters is not enough,
+// because the ratio of one pair has ranged from 0.27 to 0.46 with the same build.
 func lastValueCost(t testing.TB, o options) error {
 	fmt.Printf("%-10s %10s %9s %9s %9s %15s %9s\n", "LAST-VALUE", "PUBLISH/S", "BACKLOG", "HEAP MIB", "DISK MIB", "FIRST DELIVERY", "CATCH-UP")
-	off, err := measureKeys(t, o, model.Off, o.keys*(1+updatesPerKey))
-	if err != nil {
-		return err
-	}
-	on, err := measureKeys(t, o, model.On, o.keys)
-	if err != nil {
-		return err
+	var ratios []float64
+	for range o.keyRounds {
+		off, err := measureKeys(t, o, model.Off, o.keys*(1+updatesPerKey))
+		if err != nil {
+			return err
+		}
+		on, err := measureKeys(t, o, model.On, o.keys)
+		if err != nil {
+			return err
+		}
+		ratios = append(ratios, on/off)
 	}
 	fmt.Printf("\n%d keys get a value of 1 KiB, and then %d times as many random updates. Heap and disk are the leader's.\n",
 		o.keys, updatesPerKey)
 	fmt.Println("The leader is then killed. Both times count from the election of the next one, so they include loading the keys.")
-	if on/off < o.bound {
-		return fmt.Errorf("the rate is %.2f of that without last-value; it must be at least %.2f", on/off, o.bound)
+	ratio := median(ratios)
+	fmt.Printf("The median ratio of the publish rates is %.2f.\n", ratio)
+	if ratio < o.bound {
+		return fmt.Errorf("the rate is %.2f of that without last-value; it must be at least %.2f", ratio, o.bound)
 	}
 	return nil
 }

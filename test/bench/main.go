@@ -66,16 +66,17 @@ type scale struct {
 	hosts       int           // of an OpenStack cloud
 	devices     int           // each with a durable subscription
 	keys        int           // in a backlog with last-value
+	keyRounds   int           // comparisons of a cluster with last-value and a cluster without
 }
 
 var (
 	full = scale{
 		length: 3 * time.Second, history: 100_000, waiting: 90_000, many: 10_000, connections: 10_000, links: 5000, failovers: 30,
-		hosts: 1000, devices: 50_000, keys: 100_000, routine: 1_000_000, backlog: 2 << 20,
+		hosts: 1000, devices: 50_000, keys: 100_000, keyRounds: 3, routine: 1_000_000, backlog: 2 << 20,
 	}
 	quick = scale{
 		length: 200 * time.Millisecond, history: 2000, waiting: 2000, many: 200, connections: 500, links: 500, failovers: 1,
-		hosts: 5, devices: 300, keys: 1000, routine: 5000, backlog: 2000,
+		hosts: 5, devices: 300, keys: 1000, keyRounds: 1, routine: 5000, backlog: 2000,
 	}
 )
 
