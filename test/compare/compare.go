@@ -48,8 +48,8 @@ func (r row) runs(o *options) int { return o.rounds * max(1, r.repeat) }
 //
 // Each floor is the published result (see "Published ratios and profiles" in test/README.md), made worse by the usual spread
 // between runs. That spread is 15% for most results. It is a third for those that have varied more:
-// the rates with messages of 1 KiB or more or with subscribers, the p99.9 latency, and the idle CPU time. If lower is better for the
-// metric, the spread is added instead of subtracted.
+// the rates of publishing 1 KiB or more (except on the slow disk), the rates with subscribers, the p99.9 latency, and the idle CPU
+// time. If lower is better for the metric, the spread is added instead of subtracted.
 type floor struct {
 	metric    metric
 	against   string // if set, results are multiples of this system's result

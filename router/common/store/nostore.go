@@ -54,7 +54,7 @@ type NoSubscription struct{}
 
 func (NoSubscription) Credit(uint64, uint32, bool)                 {}
 func (NoSubscription) Outcome(Handle, amqp.DeliveryState)          {}
-func (NoSubscription) OmitGap(Handle)                             {}
+func (NoSubscription) OmitGap(Handle)                              {}
 func (NoSubscription) Unseen(Handle)                               {}
 func (NoSubscription) Extend(Handle)                               {}
 func (NoSubscription) LateOutcome(Handle, amqp.DeliveryState)      {}

@@ -73,7 +73,7 @@ type durableLink struct {
 	backlogSince time.Time        // when the backlog became non-empty
 	delivered    uint64           // the number of calls to Deliver
 	reported     creditReport     // the last call to sub.Credit
-	head         []byte           // scratch buffer for sendLocked
+	head         []byte           // scratch buffer for encodeLocked
 	waiting      []store.Delivery // deliveries that cannot be sent yet, mostly for lack of credit
 	// In receiver settle mode "second", the client sends an outcome and waits for the router to settle. This map holds those
 	// deliveries until the store has committed their outcomes. It is nil in the other mode.
@@ -257,8 +257,8 @@ func (d *durableLink) subscription() store.Subscription {
 func (d *durableLink) Deliver(m store.Delivery) {
 	d.mu.Lock()
 	d.delivered++
-	mustOmitGap := m.Gap != nil && !d.hasRoomForGapLocked(&m)
-	if mustOmitGap && d.sub != nil {
+	mustOmitGap := m.Gap != nil && d.sub != nil && !d.hasRoomForGapLocked(&m)
+	if mustOmitGap {
 		// This check cannot be left to sendLocked, which may run much later. The store computes the gap report of the next
 		// delivery as soon as Deliver returns, and must know by then that the client will not see this report.
 		d.sub.OmitGap(m.Handle)

@@ -169,7 +169,6 @@ func (g *linkGaps) settled(d *delivery) {
 	}
 	subscriberSawTotal := d.gap.total != nil && !d.gap.total.isUnseen
 	if subscriberSawTotal {
-		// The link never goes back below this total, so the lower totals can be freed.
 		d.gap.total.previous = nil
 	}
 }
@@ -193,7 +192,7 @@ func (s *subscription) Unseen(h store.Handle) {
 }
 
 // OmitGap implements store.Subscription. It queues a separate notice for the leader. A flag on the delivery's outcome would not be
-// enough, because the outcome of a delivery that a transaction accepts does not travel as an rpc.OutcomeItem of this link.
+// enough: if a transaction accepts the delivery, the transaction's commit acknowledges the report.
 func (s *subscription) OmitGap(h store.Handle) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
