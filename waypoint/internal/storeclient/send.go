@@ -157,7 +157,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {
-	// The notices of omitted gap reports go first. Otherwise, accepting a delivery would acknowledge a report that nobody has seen.
+	// The notices of omitted gap reports go first. Otherwise, accepting a delivery would acknowledge a report that was never sent.
 	for items := range slices.Chunk(s.leader.omittedGaps, maxOutcomeItems) {
 		session.Send(&rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: items})
 	}
