@@ -79,8 +79,9 @@ const (
 	backlogIsFull exception = "a full backlog with the overflow reject refuses messages"
 	// Could hide a limit that a new leader does not enforce. It needs a router that was a holder during the outage.
 	absentConsumer exception = "after a failover, what an absent consumer may have does not count"
-	// Could hide the same bug. The last consumer must have left within holderLinger of an election, and it ends with reattachGrace.
-	lingeringHolder exception = "a new leader also waits for a consumer that has left just before the leader changed"
+	// Could hide the same bug. It applies only for reattachGrace after an election. The last consumer must have left within
+	// holderLinger of that election, or a deletion must have ended its link.
+	lingeringHolder exception = "a new leader also waits for a departed consumer whose router is still listed as a holder"
 	// Could hide a reservation that is forgotten. It needs a streamed message, or a change of the backlog during a transaction.
 	wasAdmitted exception = "a streamed message or a prepared transaction that was admitted is stored"
 	// Could hide a limit that is not enforced while the dead-letter queue is full. It needs a status that names that reason.
@@ -361,14 +362,18 @@ func (f *facts) mayHaveAbsentConsumer(b *backlog, within period) bool {
 	})
 }
 
-// mayHaveLingeringHolder reports whether, within a period, a new leader may be waiting for the router of a link that has ended just
-// before an election. That election needs no outage; for example, a leader with a full disk hands over. The wait ends early only
-// when another link attaches.
+// mayHaveLingeringHolder reports whether, within a period, a new leader may be waiting for the router of a link that has ended,
+// either just before an election or because of a deletion. That election needs no fault; for example, the leaders move to their
+// preferred members 10 s after the cluster has started. The wait ends early only when another link attaches.
 func (f *facts) mayHaveLingeringHolder(b *backlog, within period) bool {
-	if b.isExclusive() || !f.mayHaveElected(period{within.began - reattachGrace, within.ended}) {
+	if !f.mayHaveElected(period{within.began - reattachGrace, within.ended}) {
 		return false
 	}
 	return slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool {
+		if b.isExclusive() {
+			// holderLinger applies only to shared backlogs. But a deletion ends a link without a detach, so the holder remains.
+			return f.remainsHolderAfterDeletion(link, within)
+		}
 		hasSuccessor := slices.ContainsFunc(f.linksOf[b], func(next *consumerLink) bool {
 			return next.ended > link.ended && next.ready < within.began-transitTime
 		})
