@@ -124,7 +124,9 @@ func (a actor) injectFaults(count int) {
 		count--
 		a.inject(faults)
 		if untilCalm--; untilCalm == 0 && isLongRun {
-			a.stayCalm()
+			if !a.stayCalm() {
+				break
+			}
 			untilCalm = faultsPerCalmPeriod
 		}
 	}
@@ -141,16 +143,26 @@ func (n *nemesis) awaitRepairs() {
 	}
 }
 
+// repairLimit is how long the cluster may take to become healthy, and to finish a change of members, after the last fault has ended.
+const repairLimit = 2 * drainTime
+
 // stayCalm lets the faults and the change of members end, and then injects nothing for a calm period. If the system can be
-// audited, some long faults follow.
-func (a actor) stayCalm() {
+// audited, some long faults follow. It records a problem and returns false if the cluster does not recover within repairLimit.
+func (a actor) stayCalm() (hasRecovered bool) {
 	a.nemesis.awaitRepairs()
-	a.nemesis.repairing <- struct{}{}
-	<-a.nemesis.repairing
+	select {
+	case a.nemesis.repairing <- struct{}{}:
+		<-a.nemesis.repairing
+	case <-time.After(repairLimit):
+		// The repair waits for a healthy cluster. Without a limit, the run would never end, and its history would fill the memory.
+		a.history.problem("G14: the repair before a calm period has not finished within %v", repairLimit)
+		return false
+	}
 	sleep(a.ctx, calmPeriod)
 	if _, canBeAudited := a.system.(Oracle); canBeAudited {
 		a.holdRandomFaults()
 	}
+	return true
 }
 
 // chooseFaults returns faults of one kind that begin together, and has claimed their nodes.

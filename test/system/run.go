@@ -135,7 +135,7 @@ func (a actor) conduct(o Options) {
 	a.history.calmed = a.history.now()
 	calmDown()
 
-	step("the repair of the cluster", 2*drainTime, func() {
+	step("the repair of the cluster", repairLimit, func() {
 		a.nemesis.working.Wait()
 		a.awaitHealth(func(admin.Cluster) bool { return true })
 	})
