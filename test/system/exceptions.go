@@ -79,8 +79,8 @@ const (
 	backlogIsFull exception = "a full backlog with the overflow reject refuses messages"
 	// Could hide a limit that a new leader does not enforce. It needs a router that was a holder during the outage.
 	absentConsumer exception = "after a failover, what an absent consumer may have does not count"
-	// Could hide the same bug. It applies only for reattachGrace after an election. The last consumer must have left within
-	// holderLinger of that election, or a deletion must have ended its link.
+	// Could hide the same bug. It applies only if some group may have had an election within the last reattachGrace. The last
+	// consumer must have left within holderLinger before an election, or a deletion must have ended an exclusive subscription's link.
 	lingeringHolder exception = "a new leader also waits for a departed consumer whose router is still listed as a holder"
 	// Could hide a reservation that is forgotten. It needs a streamed message, or a change of the backlog during a transaction.
 	wasAdmitted exception = "a streamed message or a prepared transaction that was admitted is stored"
@@ -371,8 +371,10 @@ func (f *facts) mayHaveLingeringHolder(b *backlog, within period) bool {
 	}
 	return slices.ContainsFunc(f.linksOf[b], func(link *consumerLink) bool {
 		if b.isExclusive() {
-			// holderLinger applies only to shared backlogs. But a deletion ends a link without a detach, so the holder remains.
-			return f.remainsHolderAfterDeletion(link, within)
+			// A deletion ends a link without a detach, so the link's router remains a holder. Only a leader that was elected after
+			// the attach has to wait for that router.
+			sinceAttach := period{max(link.began, within.began-reattachGrace), within.ended}
+			return f.remainsHolderAfterDeletion(link, within) && f.mayHaveElected(sinceAttach)
 		}
 		hasSuccessor := slices.ContainsFunc(f.linksOf[b], func(next *consumerLink) bool {
 			return next.ended > link.ended && next.ready < within.began-transitTime

@@ -154,7 +154,8 @@ func (a actor) stayCalm() (hasRecovered bool) {
 	case a.nemesis.repairing <- struct{}{}:
 		<-a.nemesis.repairing
 	case <-time.After(repairLimit):
-		// The repair waits for a healthy cluster. Without a limit, the run would never end, and its history would fill the memory.
+		// A change of members, or the recovery of a damaged disk, holds the slot until the cluster is healthy. If that never
+		// happens, the run would go on until its history fills the memory. The final repair waits once more, and then ends the run.
 		a.history.problem("G14: the repair before a calm period has not finished within %v", repairLimit)
 		return false
 	}
