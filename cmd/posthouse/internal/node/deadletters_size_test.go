@@ -30,16 +30,23 @@ type deadLetterLab struct {
 func newDeadLetterLab(t *testing.T, jobsRule, deadRule string, args ...string) *deadLetterLab {
 	args = append(args, "--policies", "pattern=jobs,type=queue,dead-letter-address=dead"+jobsRule)
 	args = append(args, "--policies", "pattern=dead,type=queue"+deadRule)
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	t.Cleanup(cancel)
-	lab := &deadLetterLab{T: t, ctx: ctx, node: start(t, args...)}
-	session := lab.node.dial(ctx, "")
+	lab := &deadLetterLab{T: t, node: start(t, args...)}
+	lab.renewDeadline()
+	session := lab.node.dial(lab.ctx, "")
 	var err error
-	lab.sender, err = session.NewSender(ctx, "jobs", nil)
+	lab.sender, err = session.NewSender(lab.ctx, "jobs", nil)
 	lab.must(err)
-	lab.receiver, err = session.NewReceiver(ctx, "jobs", nil)
+	lab.receiver, err = session.NewReceiver(lab.ctx, "jobs", nil)
 	lab.must(err)
 	return lab
+}
+
+// renewDeadline gives the following operations one minute. The deadline detects a stall, so a test with many messages renews it
+// for each message. Otherwise the test would depend on the machine's speed, especially under the race detector.
+func (lab *deadLetterLab) renewDeadline() {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	lab.Cleanup(cancel)
+	lab.ctx = ctx
 }
 
 func (lab *deadLetterLab) must(err error) {
@@ -194,6 +201,7 @@ func TestDeadLettersStayIntactAtEverySizeBoundary(t *testing.T) {
 				}
 				name := fmt.Sprintf("%s, %d%+d bytes", x.name, boundary, offset)
 				m := lab.ofSize(x.shape, size)
+				lab.renewDeadline()
 				if err := lab.sender.Send(lab.ctx, m, nil); err == nil {
 					lab.roundTrip(name, m)
 				} else if size <= x.limit {
