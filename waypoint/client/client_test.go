@@ -198,8 +198,18 @@ func TestSilentPeerReleasesABlockedWriter(t *testing.T) {
 	<-written
 }
 
-// serveScript plays a node that answers each request of one client, and calls onCredit for each flow that grants credit.
-func serveScript(nc net.Conn, onCredit func(channel uint16, flow *amqp.Flow) []byte) {
+// script plays a node. It returns the encoded frames that answer a frame of the client.
+type script func(amqp.Frame) []byte
+
+// answerAll returns a script that answers each request, and calls onCredit for each flow that grants credit.
+func answerAll(onCredit func(channel uint16, flow *amqp.Flow) []byte) script {
+	return func(frame amqp.Frame) []byte { return answer(frame, onCredit) }
+}
+
+func ignoreCredit(uint16, *amqp.Flow) []byte { return nil }
+
+// serveScript serves one client.
+func serveScript(nc net.Conn, node script) {
 	defer nc.Close()
 	var in []byte
 	buf := make([]byte, maxFrameSize)
@@ -223,7 +233,7 @@ func serveScript(nc net.Conn, onCredit func(channel uint16, flow *amqp.Flow) []b
 				break
 			}
 			in = rest
-			nc.Write(answer(frame, onCredit))
+			nc.Write(node(frame))
 		}
 	}
 }
@@ -256,7 +266,7 @@ func answer(frame amqp.Frame, onCredit func(channel uint16, flow *amqp.Flow) []b
 }
 
 // connectToScript returns a client of serveScript.
-func connectToScript(t *testing.T, onCredit func(channel uint16, flow *amqp.Flow) []byte) *Client {
+func connectToScript(t *testing.T, node script) *Client {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -265,7 +275,7 @@ func connectToScript(t *testing.T, onCredit func(channel uint16, flow *amqp.Flow
 	defer listener.Close()
 	go func() {
 		if nc, err := listener.Accept(); err == nil {
-			serveScript(nc, onCredit)
+			serveScript(nc, node)
 		}
 	}()
 	c, err := Connect(t.Context(), "amqp://"+listener.Addr().String(), &Options{IdleTimeout: time.Minute, Logger: slog.New(slog.DiscardHandler)})
@@ -277,7 +287,7 @@ func connectToScript(t *testing.T, onCredit func(channel uint16, flow *amqp.Flow
 
 // A node closes the session's window while a large message waits for a slow receiver or for the store.
 func TestAbortFailsAMessageThatWaitsForTheSessionWindow(t *testing.T) {
-	c := connectToScript(t, func(uint16, *amqp.Flow) []byte { return nil })
+	c := connectToScript(t, answerAll(ignoreCredit))
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), defaultTimeout/2)
 	defer cancel()
@@ -317,7 +327,7 @@ func TestAbortedDeliveryCostsNoCredit(t *testing.T) {
 		sent++
 		return frames
 	}
-	c := connectToScript(t, onCredit)
+	c := connectToScript(t, answerAll(onCredit))
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	var bodies []string

@@ -83,6 +83,15 @@ func (c *connection) linkEnded(name string, err *amqp.Error) {
 	}
 }
 
+// settledOutOfOrder ends link.inOrder of the named link. It implements frameHandler.
+func (c *connection) settledOutOfOrder(name string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if l := c.links[name]; l != nil {
+		l.endInOrder()
+	}
+}
+
 // errDetached is the cause of a link that has ended without an error.
 var errDetached = temporary(errors.New("the link was detached"))
 
@@ -136,6 +145,10 @@ type link struct {
 	// ctx ends when the node ends the link, the connection ends, or end is called. Only the first cause is recorded.
 	ctx context.Context
 	end context.CancelCauseFunc
+
+	// inOrder ends with ctx, or as soon as a disposition from the node does anything but settle the link's oldest sent messages.
+	inOrder    context.Context
+	endInOrder context.CancelFunc
 }
 
 // attach begins a session and calls open, which attaches a sender or a receiver to the session. The caller must close or discard
@@ -143,6 +156,7 @@ type link struct {
 func (c *connection) attach(ctx context.Context, open func(*link) error) (*link, error) {
 	l := &link{conn: c, name: rand.Text()}
 	l.ctx, l.end = context.WithCancelCause(c.ctx)
+	l.inOrder, l.endInOrder = context.WithCancel(l.ctx)
 	c.mu.Lock()
 	c.links[l.name] = l
 	c.mu.Unlock()

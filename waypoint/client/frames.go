@@ -15,7 +15,7 @@ import (
 // maxFrameSize is the size of the largest frame that the client receives, in bytes.
 const maxFrameSize = 64 << 10
 
-// frameReader inspects each incoming frame before go-amqp does, to work around four shortcomings of go-amqp:
+// frameReader inspects each incoming frame before go-amqp does, to work around five shortcomings of go-amqp:
 //   - go-amqp closes the link, or panics, on some valid messages, such as a message with a list as a map key. Any publisher could
 //     thus crash a consumer, and again at each redelivery. So frameReader wraps the payload of each transfer in a data section,
 //     which go-amqp does not decode. [encodedMessage] unwraps the message.
@@ -24,6 +24,8 @@ const maxFrameSize = 64 << 10
 //   - go-amqp reports the end of a link only after the prefetched messages. Also, when the client detaches a link, go-amqp
 //     discards the error in the node's answer. frameReader reports the end and the error to frameHandler at once.
 //   - go-amqp hides the channel and the delivery-id, which [Delivery.Extend] needs. frameReader puts both into the delivery tag.
+//   - go-amqp cannot wait for the first of several outcomes. outcomeWaiter therefore waits for the oldest message only, until
+//     frameReader reports to frameHandler that an outcome has arrived out of order.
 type frameReader struct {
 	net.Conn
 	in      *bufio.Reader
@@ -33,14 +35,20 @@ type frameReader struct {
 	// channels maps the node's channel number of a session to the client's number. In AMQP, each side numbers a session
 	// independently.
 	channels map[uint16]uint16
-	tag      []byte // the current delivery's new tag
-	frame    []byte // the current frame as it was received
-	output   []byte // the current frame as it was rewritten
-	unread   []byte // the part of frame or output that Read has not returned yet
+	// nextOutcome maps the node's channel number of a session to the delivery-id that is settled next, if the node keeps the
+	// order. go-amqp numbers the deliveries of a session from 0.
+	nextOutcome map[uint16]uint32
+
+	tag    []byte // the current delivery's new tag
+	frame  []byte // the current frame as it was received
+	output []byte // the current frame as it was rewritten
+	unread []byte // the part of frame or output that Read has not returned yet
 }
 
-// frameHandler is notified of the frames that end a link or the connection. err is nil if the frame has no error.
+// frameHandler is notified of the frames that end a link or the connection, and of outcomes that arrive out of order. err is nil
+// if the frame has no error.
 type frameHandler interface {
+	settledOutOfOrder(name string)
 	linkEnded(name string, err *amqp.Error)
 	nodeClosed(err *amqp.Error)
 }
@@ -48,7 +56,7 @@ type frameHandler interface {
 func newFrameReader(nc net.Conn, handler frameHandler) *frameReader {
 	return &frameReader{
 		Conn: nc, in: bufio.NewReaderSize(nc, maxFrameSize), handler: handler,
-		links: map[uint16]string{}, channels: map[uint16]uint16{},
+		links: map[uint16]string{}, channels: map[uint16]uint16{}, nextOutcome: map[uint16]uint32{},
 	}
 }
 
@@ -98,13 +106,16 @@ func (r *frameReader) inspect(frame amqp.Frame) error {
 	switch code, _ := amqp.PerformativeCode(frame.Body); code {
 	case amqp.CodeTransfer:
 		return r.wrapAsData(frame)
-	case amqp.CodeFlow, amqp.CodeDisposition:
+	case amqp.CodeDisposition:
+		return r.checkOutcomeOrder(frame)
+	case amqp.CodeFlow:
 		return nil // frequent, and of no interest
 	}
 	performative, _, err := amqp.DecodePerformative(frame.Body)
 	switch p := performative.(type) {
 	case *amqp.Begin:
 		r.channels[frame.Channel] = p.RemoteChannel.Value
+		r.nextOutcome[frame.Channel] = 0
 	case *amqp.Attach:
 		r.links[frame.Channel] = p.Name
 	case *amqp.Detach:
@@ -122,6 +133,24 @@ func (r *frameReader) endLink(channel uint16, err *amqp.Error) {
 		delete(r.links, channel)
 		r.handler.linkEnded(name, err)
 	}
+}
+
+// checkOutcomeOrder notifies the handler if a disposition frame does anything but settle the oldest messages that the client has
+// sent on the session.
+func (r *frameReader) checkOutcomeOrder(frame amqp.Frame) error {
+	var disposition amqp.Disposition
+	if _, err := disposition.Decode(frame.Body); err != nil {
+		return err
+	}
+	switch {
+	case disposition.Role == amqp.RoleSender:
+		// The frame concerns messages that the client has received.
+	case disposition.Settled && disposition.First == r.nextOutcome[frame.Channel]:
+		r.nextOutcome[frame.Channel] = disposition.Last + 1
+	default:
+		r.handler.settledOutOfOrder(r.links[frame.Channel])
+	}
+	return nil
 }
 
 // wrapAsData rewrites a transfer frame so that its payload is one data section.

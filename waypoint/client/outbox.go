@@ -111,6 +111,9 @@ func newOutbox(address string, window int, timeout time.Duration, outage func() 
 	return o
 }
 
+// capacity returns the largest number of messages that the window can hold.
+func (o *outbox) capacity() int { return int(o.maxWeight / o.minWeight) }
+
 // add takes ownership of m and appends it, blocking while the window is full. A synchronous caller that stops waiting for the
 // result must call abandon.
 func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, error) {

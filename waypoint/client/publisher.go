@@ -307,9 +307,6 @@ func (p *Publisher) run(l *link) {
 	p.outbox.failAll(context.Cause(p.ctx))
 }
 
-// lateOutcomeWait is how long sendOn waits for outcomes after the link has ended. Outcomes may still be queued inside go-amqp.
-const lateOutcomeWait = time.Second
-
 // sendOn sends messages on l until l ends, and returns the reason. Messages without an outcome stay in the outbox.
 func (p *Publisher) sendOn(l *link) error {
 	stop := context.AfterFunc(p.ctx, func() { l.end(context.Cause(p.ctx)) })
@@ -317,28 +314,22 @@ func (p *Publisher) sendOn(l *link) error {
 	// End the session as soon as the link ends. A send that is blocked by AMQP's session flow control ignores its context, so
 	// only the end of the session interrupts the send.
 	context.AfterFunc(l.ctx, l.discard)
-	outcomesCtx, stopOutcomes := context.WithCancel(context.Background())
-	defer stopOutcomes()
 	if p.noDedup {
 		p.warnOfDuplicates()
 	}
-	var outcomes sync.WaitGroup
+	outcomes := newOutcomeWaiter(l, p.outbox.capacity(), func(r *Receipt, state goamqp.DeliveryState) {
+		p.handleOutcome(l, r, state)
+	})
 	for {
 		r, m := p.outbox.beginSend(l)
 		if r == nil {
 			break
 		}
-		receipt, err := l.sender.SendWithReceipt(l.ctx, m, nil)
+		delivery, err := l.sender.SendWithReceipt(l.ctx, m, nil)
 		switch {
 		case err == nil:
 			p.outbox.endSend(r, true)
-			// Wait for each outcome in its own goroutine, because outcomes can arrive in any order, for example from the
-			// consumers of a balanced address.
-			outcomes.Go(func() {
-				if state, err := receipt.Wait(outcomesCtx); err == nil {
-					p.handleOutcome(l, r, state)
-				}
-			})
+			outcomes.add(&sentMessage{receipt: r, delivery: delivery})
 		case endsLink(err) || !l.isOpen():
 			l.end(convertError(err))
 			// go-amqp returns ErrCondTransferLimitExceeded if it was interrupted while waiting for credit. The message's last
@@ -352,9 +343,7 @@ func (p *Publisher) sendOn(l *link) error {
 			p.outbox.finish(r, convertError(err))
 		}
 	}
-	timer := time.AfterFunc(lateOutcomeWait, stopOutcomes)
-	defer timer.Stop()
-	outcomes.Wait()
+	outcomes.finish()
 	p.outbox.linkEnded(context.Cause(l.ctx))
 	return context.Cause(l.ctx)
 }

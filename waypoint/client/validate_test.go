@@ -13,8 +13,6 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/router/amqp"
 )
 
 func wantNamed(t *testing.T, what string, err error, field string) {
@@ -25,7 +23,7 @@ func wantNamed(t *testing.T, what string, err error, field string) {
 }
 
 func connectToIdleScript(t *testing.T) *Client {
-	c := connectToScript(t, func(uint16, *amqp.Flow) []byte { return nil })
+	c := connectToScript(t, answerAll(ignoreCredit))
 	t.Cleanup(func() { c.Close() })
 	return c
 }
