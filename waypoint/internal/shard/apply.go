@@ -24,6 +24,8 @@ type applyContext struct {
 	spanPages []spanPage
 	stored    []storedMessage // The messages that this command has stored, in order of seq (sequence number).
 	targets   []target        // the feeds that store the current publish
+	// dedupEntries lists the message IDs that the command has added. applyContext.end writes their records.
+	dedupEntries []dedupEntry
 	// committing is set while the command applies the publishes of a transaction part, which is this shard's share of a
 	// transaction. These publishes follow the operation that commits the part, and have no stream numbers of their own.
 	committing bool
@@ -102,6 +104,7 @@ func (ac *applyContext) run(c *Command) {
 		ac.trim(i, &c.Trim[i])
 	}
 	each(c.AbortUpload, ac.abortUpload)
+	// Dedup pages and their feeds must be deleted before the publishes, because writeDedupEntries assumes that the pages exist.
 	for _, number := range c.DeleteDedupPage {
 		ac.deletePage(ac.m.Dedup.pages[number])
 	}
@@ -170,6 +173,7 @@ func (ac *applyContext) end() {
 	each(ac.sources, ac.writeSource)
 	ac.sources = nil
 	ac.writeSpanPages()
+	ac.writeDedupEntries()
 	// The next command reuses the slices. Clear the elements, so that deleted cursors, feeds and streams can be garbage
 	// collected.
 	clear(ac.cursors)

@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -30,9 +31,26 @@ func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWind
 			WindowMillis: window.Millis, WindowMessages: window.Messages, User: k.User}, keyDedupPage, page.number)
 	}
 	m.Dedup.addID(page, k.ID, seq, m.time)
-	record := dedupEntryRecord{time: m.time, id: k.ID}
-	ac.value = record.append(ac.value[:0])
-	ac.set(ac.value, keyDedupEntry, page.number, seq)
+	ac.dedupEntries = append(ac.dedupEntries, dedupEntry{page: page.number, seq: seq, id: k.ID})
+}
+
+// dedupEntry is a message ID that the current command has added to a dedup page.
+type dedupEntry struct {
+	page uint64 // the page's number
+	seq  uint64
+	id   model.Digest
+}
+
+// writeDedupEntries writes the records of the message IDs that the command has added. They are written together, rather than each
+// after its message, because Pebble inserts consecutive keys into its memtable much faster than keys that alternate between two
+// ranges. The entries' pages still exist, because applyContext.run deletes pages and feeds only before the publishes.
+func (ac *applyContext) writeDedupEntries() {
+	for _, entry := range ac.dedupEntries {
+		record := dedupEntryRecord{time: ac.m.time, id: entry.id}
+		ac.value = record.append(ac.value[:0])
+		ac.set(ac.value, keyDedupEntry, entry.page, entry.seq)
+	}
+	ac.dedupEntries = ac.dedupEntries[:0]
 }
 
 // isDuplicate reports whether the feed has stored a message with key k for a subscription that still exists. Apply uses

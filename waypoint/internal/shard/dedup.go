@@ -88,6 +88,7 @@ type dedupPage struct {
 	window      DedupWindow
 	first, last int64                   // when the first and last message were stored, in elapsed milliseconds
 	seqs        map[model.Digest]uint32 // by message ID, the message's seq minus base
+	filter      idFilter                // has every key of seqs
 	highest     uint64                  // highest Ordinal of the IDs; 0 if none
 	highestAt   uint64                  // seq of the message with the highest Ordinal
 }
@@ -133,7 +134,20 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 	// The offset from page.base is capped at math.MaxUint32. A capped offset makes the message look older, so the message may
 	// seem to predate the feed's subscriptions. A resend would then be stored twice, but no message is lost.
 	page.seqs[id] = uint32(min(seq-page.base, math.MaxUint32))
+	page.addToFilter(id)
 	d.bytes.Add(page.user, int64(len(page.seqs)-before)*dedupEntryBytes)
+}
+
+// addToFilter adds id, which page.seqs must already have, to the page's filter. A full filter is rebuilt at twice its size.
+func (page *dedupPage) addToFilter(id model.Digest) {
+	if len(page.seqs) <= page.filter.capacity() {
+		page.filter.add(hashID(id))
+		return
+	}
+	page.filter = make(idFilter, max(2*len(page.filter), 1))
+	for known := range page.seqs {
+		page.filter.add(hashID(known))
+	}
 }
 
 func (d *DedupIndex) removePage(page *dedupPage) {
@@ -183,13 +197,14 @@ func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int6
 	pages := t.keys.producers[k.Producer].pages
 	last := pages[len(pages)-1]
 	total := 0
+	hash := hashID(k.ID)
 	for _, page := range slices.Backward(pages) {
 		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
 		}
 		// t.firstStart is the seq at which the feed's earliest subscription starts. A message at or before that seq was stored
 		// for no current subscription, so it does not make k a duplicate.
-		if page.contains(k.ID, t.firstStart) && !page.expired(now) {
+		if page.filter.mayContain(hash) && page.contains(k.ID, t.firstStart) && !page.expired(now) {
 			return true, 0
 		}
 		total += len(page.seqs)

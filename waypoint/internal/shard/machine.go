@@ -162,10 +162,11 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 		}
 	}
 	m.command.Reset() // the decoded command points into e.Data, and must not keep it in memory
-	// applyContext.stored is reused by the next command, unless it has grown very large. Otherwise a single transaction to many
-	// feeds would leave the shard holding megabytes of scratch space for good.
+	// The next command reuses these slices, unless they have grown very large. Otherwise a single transaction to many feeds would
+	// leave the shard holding megabytes of scratch space for good. A command has at most one dedup entry per stored record.
 	if cap(m.applyCtx.stored) > maxScratchRecords {
 		m.applyCtx.stored = nil
+		m.applyCtx.dedupEntries = nil
 	}
 	return result
 }
