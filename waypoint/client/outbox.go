@@ -324,6 +324,11 @@ func (o *outbox) failAll(err error) {
 	for _, r := range o.snapshotLocked() {
 		o.finishLocked(r, err)
 	}
+	// A running timer would keep a closed publisher in memory, and with it a buffer as large as the largest message.
+	if o.stallTimer != nil {
+		o.stallTimer.Stop()
+		o.stallTimer = nil
+	}
 }
 
 // abandon stops trying to publish a message, for example after a timeout. The message has its result within twice sendGrace.

@@ -3,6 +3,7 @@ package client
 import (
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -25,4 +26,28 @@ func TestMessageKeepsItsBodyWhileItIsBeingSent(t *testing.T) {
 	if got := string(sending.GetData()); got != "first" {
 		t.Errorf("the message that is being sent has the body %q, want %q", got, "first")
 	}
+}
+
+// A timer that is left running keeps the outbox, and the buffers of its link, in memory after Close.
+func TestFailAllStopsTheStallTimerUntilTheNextMessage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := newOutbox("jobs", 0, time.Minute, func() error { return nil })
+		if _, err := o.add(t.Context(), new(outgoing), true); err != nil {
+			t.Fatal(err)
+		}
+		timer := o.stallTimer
+		o.failAll(errPublisherClosed)
+		if wasRunning := timer.Stop(); wasRunning {
+			t.Error("the timer is still running")
+		}
+
+		// A publisher also calls failAll after a permanent error, and then continues.
+		receipt, err := o.add(t.Context(), new(outgoing), true)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := receipt.Wait(t.Context()); !IsTemporary(err) {
+			t.Errorf("got %v, want a timeout", err)
+		}
+	})
 }
