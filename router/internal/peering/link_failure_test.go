@@ -292,6 +292,44 @@ func TestG08MessagesForASilentPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
 	}
 }
 
+// A router outside the cluster reaches its neighbors through tunnels, and the tunnel notices the silence instead of the connection.
+func TestG08MessagesForASilentPeerBehindATunnelAreNotReleased(t *testing.T) {
+	for phase := time.Duration(0); phase < 3*time.Second; phase += 400 * time.Millisecond {
+		SimulateSubtest(t, phase.String(), func(t *testing.T) {
+			var isOff atomic.Bool
+			routers, _ := Network(t, 2, line(2), func(c *router.Config) {
+				c.PeerIdleTimeout = 3 * time.Second
+				if c.Node == "b" {
+					// A node without power cannot close the tunnel, so b must not be the first to time out.
+					c.PeerIdleTimeout = time.Minute
+				}
+				c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
+					nc, err := DialPeer(ctx, p)
+					if err != nil {
+						return nil, err
+					}
+					return silenceableConn{nc, &isOff}, nil
+				}
+			})
+			a := routers[0]
+			Receiver(t, routers[1], "news", 10)
+			Reaches(t, a, "news", 1)
+			s := Sender(t, a, "news", nil)
+			time.Sleep(phase)
+
+			isOff.Store(true)
+			Eventually(t, "a has noticed the silence", func() bool { return PeerOf(a, "b").Out == nil })
+			noticed := time.Now()
+			for time.Since(noticed) < 5*time.Second {
+				if state := Send(t, s, "hello"); !Is[*goamqp.StateAccepted](state) {
+					t.Fatalf("%v after the tunnel timed out, got %T, want accepted", time.Since(noticed), state)
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+		})
+	}
+}
+
 // silenceableConn discards the data in both directions while isSilent is set.
 type silenceableConn struct {
 	net.Conn

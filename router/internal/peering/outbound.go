@@ -22,6 +22,7 @@ type outbound struct {
 	endpoint.BaseHandler
 	peer       *peer
 	conn       *endpoint.Conn
+	transport  net.Conn        // the dialed socket or tunnel stream that carries conn
 	cost       uint32          // routing cost; 0 if the connection passes through other routers
 	identified chan struct{}   // closed when the other router has identified itself
 	done       chan struct{}   // closed when the connection has ended and err is set
@@ -38,7 +39,7 @@ type outbound struct {
 
 // startOutbound starts an AMQP connection on nc, on a goroutine of conns.
 func (p *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conns *sync.WaitGroup) *outbound {
-	x := &outbound{peer: p, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
+	x := &outbound{peer: p, transport: nc, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
 	cfg := p.peers.local.PeerConfig()
 	if tunnel.IsStream(nc) {
 		cfg = p.peers.tunneledConfig()
@@ -163,7 +164,8 @@ func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 		neighbor.BulkDetached(l)
 		return
 	}
-	out.markDetached(d.IsIdleTimeout())
+	// A tunneled connection has a long idle timeout (tunneledConfig), so its tunnel notices the silence first.
+	out.markDetached(d.IsIdleTimeout() || tunnel.HasTimedOut(out.transport))
 	// After a handover, the connection stays open for outcomes and large messages; see closeWhenIdle.
 	handedOver := l.Data() == wire.LinkControl && d.Response
 	if !d.Lost && !handedOver {

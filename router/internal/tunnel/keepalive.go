@@ -27,6 +27,7 @@ func (k *tunnel) watch(timeout time.Duration) {
 				alive = now
 			}
 			if now.Sub(alive) >= timeout {
+				k.timedOut.Store(true)
 				k.session.Close()
 				return
 			}

@@ -70,6 +70,13 @@ func IsStream(nc net.Conn) bool {
 	return ok
 }
 
+// HasTimedOut reports whether nc is a stream whose tunnel was closed because the neighbor was silent for Config.Timeout. It
+// covers only this router's own tunnel. If a later tunnel on the path times out, the stream ends as it does after any failure.
+func HasTimedOut(nc net.Conn) bool {
+	s, ok := nc.(*stream)
+	return ok && s.tunnel.timedOut.Load()
+}
+
 // BytesAcked returns the number of bytes that the neighbor has acknowledged on the whole tunnel, not only on this stream.
 func (s *stream) BytesAcked() (bytes uint64, ok bool) { return s.tunnel.bytesAcked(), true }
 

@@ -80,7 +80,8 @@ type tunnel struct {
 	buffers     *bufferAccount
 	streams     sync.Map // *stream by ID
 	queue       writeQueue
-	limitLogged time.Time // when the stream limit was last logged
+	timedOut    atomic.Bool // set before tunnel.watch closes the session because the neighbor is silent
+	limitLogged time.Time   // when the stream limit was last logged
 }
 
 // bytesAcked returns the number of bytes that the neighbor has acknowledged or, if that is unknown, the number of bytes written.
