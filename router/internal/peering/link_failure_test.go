@@ -293,7 +293,7 @@ func TestG08MessagesForASilentPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
 }
 
 // A router outside the cluster reaches its neighbors through tunnels, and the tunnel notices the silence instead of the connection.
-func TestG08MessagesForASilentPeerBehindATunnelAreNotReleased(t *testing.T) {
+func TestG08MessagesForASilentPeerBehindATunnelAreAcceptedWithinThreeSeconds(t *testing.T) {
 	for phase := time.Duration(0); phase < 3*time.Second; phase += 400 * time.Millisecond {
 		SimulateSubtest(t, phase.String(), func(t *testing.T) {
 			var isOff atomic.Bool
@@ -318,11 +318,11 @@ func TestG08MessagesForASilentPeerBehindATunnelAreNotReleased(t *testing.T) {
 			time.Sleep(phase)
 
 			isOff.Store(true)
-			Eventually(t, "a has noticed the silence", func() bool { return PeerOf(a, "b").Out == nil })
-			noticed := time.Now()
-			for time.Since(noticed) < 5*time.Second {
+			powerLoss := time.Now()
+			time.Sleep(3*time.Second + time.Millisecond)
+			for time.Since(powerLoss) < 10*time.Second {
 				if state := Send(t, s, "hello"); !Is[*goamqp.StateAccepted](state) {
-					t.Fatalf("%v after the tunnel timed out, got %T, want accepted", time.Since(noticed), state)
+					t.Fatalf("%v after the power loss, got %T, want accepted", time.Since(powerLoss), state)
 				}
 				time.Sleep(100 * time.Millisecond)
 			}

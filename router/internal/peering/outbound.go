@@ -179,11 +179,11 @@ func (out *outbound) Closed(*endpoint.Conn, error) {
 }
 
 // markDetached takes the connection out of use, and switches to the next connection if there is one.
-func (out *outbound) markDetached(isIdleTimeout bool) {
+func (out *outbound) markDetached(fellSilent bool) {
 	n := out.peer
 	n.mu.Lock()
 	out.detached = true
-	if isIdleTimeout && n.out == out {
+	if fellSilent && n.out == out {
 		n.fellSilent.Store(true)
 	}
 	if n.next == out {

@@ -5,6 +5,7 @@ import (
 	"net"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/libp2p/go-yamux/v5"
 
@@ -124,13 +125,15 @@ func (s *stream) untrack() bool {
 	return true
 }
 
-// meteredConn counts the bytes on a tunnel's connection, and parses the yamux frame headers to track each stream's unread bytes
+// meteredConn observes the traffic on a tunnel's connection, and parses the yamux frame headers to track each stream's unread bytes
 // and send window. The yamux session has one reading goroutine and one writing goroutine, which writes one frame per call.
 type meteredConn struct {
 	net.Conn
 	tunnel  *tunnel
 	written atomic.Uint64
-	read    atomic.Uint64
+
+	opened   time.Time
+	lastRead atomic.Int64 // the time.Duration from opened to the latest read that returned data
 
 	// State of the incoming frame.
 	head      [12]byte
@@ -158,7 +161,9 @@ func (c *meteredConn) Write(b []byte) (int, error) {
 
 func (c *meteredConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.read.Add(uint64(n))
+	if n > 0 {
+		c.lastRead.Store(int64(time.Since(c.opened)))
+	}
 	// A read may end anywhere in a frame, so the position in the frame carries over to the next read.
 	for b := b[:n]; len(b) > 0; {
 		if c.remaining > 0 {

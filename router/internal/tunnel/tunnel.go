@@ -142,7 +142,7 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 	}
 	other, err := c.handshake(nc, dialed, cost)
 	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1), dialed: dialed,
-		nc: &meteredConn{Conn: nc}, cfg: &c.cfg, buffers: &c.buffers}
+		nc: &meteredConn{Conn: nc, opened: time.Now()}, cfg: &c.cfg, buffers: &c.buffers}
 	k.nc.tunnel = k
 	k.queue.wake = make(chan struct{})
 	k.queue.limit = minQueue
@@ -174,6 +174,9 @@ func (c *Manager) serve(ctx context.Context, k *tunnel) error {
 	defer context.AfterFunc(ctx, func() { k.session.Close() })()
 	for {
 		s, err := k.session.AcceptStream()
+		if err != nil && k.timedOut.Load() {
+			return fmt.Errorf("tunnel to router %s: the router has been silent for %v", k.neighbor, c.cfg.Timeout)
+		}
 		if err != nil {
 			return fmt.Errorf("tunnel to router %s: %w", k.neighbor, err)
 		}
@@ -244,7 +247,7 @@ func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 	cfg.EnableKeepAlive = false // tunnel.watch replaces yamux's keepalive
 	// tunnel.watch sends no new ping while a ping is outstanding. So a blocked ping must fail within half a ping interval, or the
 	// neighbor could time out before the next ping arrives.
-	cfg.ConnectionWriteTimeout = c.cfg.Timeout / checksPerTimeout / 2
+	cfg.ConnectionWriteTimeout = c.cfg.Timeout / pingsPerTimeout / 2
 	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // Keep the window fixed. yamux would let it grow to 16 MiB.
 	// yamux resets any stream above MaxIncomingStreams, without giving a reason. Set that limit above MaxStreams, so that
 	// serveStream gets the excess streams and can refuse them with an error message.
