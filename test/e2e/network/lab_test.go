@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -151,24 +152,26 @@ func TestSplitRingWorksInHalvesAndRejoins(t *testing.T) {
 	l.end()
 }
 
-// Two hosts lose one direction of their cable. Neither accepts a message whose only subscriber is at the other.
+// Two hosts lose one direction of their cable. With "unrouted: release", neither accepts a message whose only subscriber is at the
+// other.
 func TestOneWayCableAcceptsNoUndeliverableMessage(t *testing.T) {
 	l := inLab(t, cluster.LabNode{Name: "a", Waypoint: true}, cluster.LabNode{Name: "b", To: []string{"a"}})
 	a, b := l.Named("a"), l.Named("b")
+	policy := admin.PolicyDocument{Rules: []model.Rule{{Pattern: "news-for-b.#", Unrouted: model.UnroutedRelease}}}
+	if _, err := a.API().SetPolicy(t.Context(), admin.SetPolicyRequest{Policy: policy}); err != nil {
+		t.Fatal(err)
+	}
+	// Node b needs no rule, because b is the partitioned side.
 	for i, x := range [][2]*cluster.Node{{a, b}, {b, a}} {
 		from, to := x[0], x[1]
 		news := l.Name("news-for-" + to.Name)
 		screen := l.Receive(fmt.Sprint("screen", i), to, news, 0)
-		reached := func() bool {
-			var p admin.NetworkPaths
-			return from.Get(admin.PathNetworkPaths+"?address="+news, &p) == nil && len(p.To) == 1 && len(p.To[0].Path) > 0
-		}
 		for _, lost := range [][2]string{{"a", "b"}, {"b", "a"}} {
-			l.Eventually(reached, func() string { return "the network has not converged" })
+			l.Eventually(func() bool { return hasPath(from, news) }, func() string { return "the network has not converged" })
 			l.Reaches(fmt.Sprint("press", i, lost[0]), from, news, screen)
 			l.Step("drop packets from %s to %s", lost[0], lost[1])
 			l.Lose(lost[0], lost[1], 100)
-			l.Eventually(func() bool { return !reached() }, func() string { return from.Name + " still has a path" })
+			l.Eventually(func() bool { return !hasPath(from, news) }, func() string { return from.Name + " still has a path" })
 			p := l.Publish("nobody", from, news, actor.Load{Count: 100, MayBeReleased: true, MayBeRefused: true})
 			p.Wait()
 			if n := p.Accepted(); n > 0 {
@@ -178,6 +181,33 @@ func TestOneWayCableAcceptsNoUndeliverableMessage(t *testing.T) {
 		}
 	}
 	l.End()
+}
+
+// A member cannot tell a silent router from a dead router. By default, the silent router's subscribers must not make the member's
+// publishers fail, and each message that those subscribers miss is counted.
+func TestG08MessagesForASilentRouterAreAcceptedAndCounted(t *testing.T) {
+	l := inLab(t, cluster.LabNode{Name: "a", Waypoint: true}, cluster.LabNode{Name: "b", To: []string{"a"}})
+	a, news := l.Named("a"), l.Name("news")
+	l.Reaches("press", a, news, l.Receive("screen", l.Named("b"), news, 0))
+	l.Step("drop packets from b to a")
+	l.Lose("b", "a", 100)
+	l.Eventually(func() bool { return !hasPath(a, news) }, func() string { return "a still has a path" })
+
+	const metric, messages = `posthouse_router_dropped_total{cause="no-path"}`, 100
+	before, _ := a.Metric(metric)
+	p := l.Publish("nobody", a, news, actor.Load{Count: messages, MayBeReleased: true})
+	p.Wait()
+	if after, _ := a.Metric(metric); p.Accepted() != messages || after-before != messages {
+		t.Errorf("of %d messages, %d were accepted and %v were counted as dropped", messages, p.Accepted(), after-before)
+	}
+	l.Reconnect("a", "b")
+	l.End()
+}
+
+// hasPath reports whether a node has a path to the only router that subscribes to an address.
+func hasPath(from *cluster.Node, address string) bool {
+	var p admin.NetworkPaths
+	return from.Get(admin.PathNetworkPaths+"?address="+address, &p) == nil && len(p.To) == 1 && len(p.To[0].Path) > 0
 }
 
 // A killed node is replaced by an empty one with the same name.
