@@ -280,14 +280,7 @@ func TestG08MessagesForASilentPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
 			time.Sleep(phase)
 
 			isOff.Store(true)
-			powerLoss := time.Now()
-			time.Sleep(3*time.Second + time.Millisecond)
-			for time.Since(powerLoss) < 10*time.Second {
-				if state := Send(t, s, "hello"); !Is[*goamqp.StateAccepted](state) {
-					t.Fatalf("%v after the power loss, got %T, want accepted", time.Since(powerLoss), state)
-				}
-				time.Sleep(100 * time.Millisecond)
-			}
+			checkAcceptedThreeSecondsAfterPowerLoss(t, s)
 		})
 	}
 }
@@ -318,15 +311,22 @@ func TestG08MessagesForASilentPeerBehindATunnelAreAcceptedWithinThreeSeconds(t *
 			time.Sleep(phase)
 
 			isOff.Store(true)
-			powerLoss := time.Now()
-			time.Sleep(3*time.Second + time.Millisecond)
-			for time.Since(powerLoss) < 10*time.Second {
-				if state := Send(t, s, "hello"); !Is[*goamqp.StateAccepted](state) {
-					t.Fatalf("%v after the power loss, got %T, want accepted", time.Since(powerLoss), state)
-				}
-				time.Sleep(100 * time.Millisecond)
-			}
+			checkAcceptedThreeSecondsAfterPowerLoss(t, s)
 		})
+	}
+}
+
+// checkAcceptedThreeSecondsAfterPowerLoss checks that every message that s sends between 3 and 10 seconds after a power loss is
+// accepted. The caller must simulate the power loss immediately before the call.
+func checkAcceptedThreeSecondsAfterPowerLoss(t *testing.T, s *goamqp.Sender) {
+	t.Helper()
+	powerLoss := time.Now()
+	time.Sleep(3*time.Second + time.Millisecond)
+	for time.Since(powerLoss) < 10*time.Second {
+		if state := Send(t, s, "hello"); !Is[*goamqp.StateAccepted](state) {
+			t.Fatalf("%v after the power loss, got %T, want accepted", time.Since(powerLoss), state)
+		}
+		time.Sleep(100 * time.Millisecond)
 	}
 }
 

@@ -32,7 +32,8 @@ type peer struct {
 	addedAt time.Time
 	// aliveAfter is the time.Duration from addedAt to the latest routing tick that found the peer connected or reachable.
 	aliveAfter atomic.Int64
-	// fellSilent is set if the last outbound connection that was in use has ended with an idle timeout, its own or its tunnel's.
+	// fellSilent is set if the last outbound connection that was in use ended because the peer was silent. Either the connection
+	// reached its idle timeout, or the tunnel that carried the connection timed out.
 	fellSilent atomic.Bool
 	guards     multicast.OrderGuards // detect reordered direct messages that originate at this peer
 

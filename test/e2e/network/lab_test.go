@@ -172,7 +172,7 @@ func TestOneWayCableAcceptsNoUndeliverableMessage(t *testing.T) {
 			l.Step("drop packets from %s to %s", lost[0], lost[1])
 			l.Lose(lost[0], lost[1], 100)
 			l.Eventually(func() bool { return !hasPath(from, news) }, func() string { return from.Name + " still has a path" })
-			p := l.Publish("nobody", from, news, actor.Load{Count: 100, MayBeReleased: true, MayBeRefused: true})
+			p := l.Publish("isolated-press", from, news, actor.Load{Count: 100, MayBeReleased: true, MayBeRefused: true})
 			p.Wait()
 			if n := p.Accepted(); n > 0 {
 				t.Errorf("%d undeliverable messages were accepted at %s", n, from.Name)
@@ -195,7 +195,7 @@ func TestG08MessagesForASilentRouterAreAcceptedAndCounted(t *testing.T) {
 
 	const metric, messages = `posthouse_router_dropped_total{cause="no-path"}`, 100
 	before, _ := a.Metric(metric)
-	p := l.Publish("nobody", a, news, actor.Load{Count: messages, MayBeReleased: true})
+	p := l.Publish("isolated-press", a, news, actor.Load{Count: messages, MayBeReleased: true})
 	p.Wait()
 	if after, _ := a.Metric(metric); p.Accepted() != messages || after-before != messages {
 		t.Errorf("of %d messages, %d were accepted and %v were counted as dropped", messages, p.Accepted(), after-before)

@@ -204,7 +204,8 @@ func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int6
 		}
 		// t.firstStart is the seq at which the feed's earliest subscription starts. A message at or before that seq was stored
 		// for no current subscription, so it does not make k a duplicate.
-		if page.filter.mayContain(hash) && page.contains(k.ID, t.firstStart) && !page.expired(now) {
+		isStored := page.filter.mayContain(hash) && page.contains(k.ID, t.firstStart)
+		if isStored && !page.expired(now) {
 			return true, 0
 		}
 		total += len(page.seqs)

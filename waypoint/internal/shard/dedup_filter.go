@@ -38,8 +38,8 @@ func (f idFilter) mayContain(h idHash) bool {
 	return len(f) > 0 && f[h.word(f)]&h.bits() == h.bits()
 }
 
-// bits returns a mask of the ID's three bits in its word. The lowest 18 bits of the hash choose them.
+// bits returns a mask of the ID's three bits in its word. The positions of the bits come from the lowest 18 bits of the hash.
 func (h idHash) bits() uint64 { return 1<<(h&63) | 1<<(h>>6&63) | 1<<(h>>12&63) }
 
-// word returns the index of the ID's word in f. The upper half of the hash chooses it.
+// word returns the index of the ID's word in f. The index comes from the upper half of the hash.
 func (h idHash) word(f idFilter) int { return int(h>>32) & (len(f) - 1) }
