@@ -117,7 +117,7 @@ type Config struct {
 	Internal bool
 	// Trunk marks a connection that carries the messages of many clients, which are throttled by the routers that they connect
 	// to. The reader of a trunk pauses only when the Budget is exhausted. A trunk has no flood control, and no timeout for partly
-	// received messages.
+	// received messages. Like an internal connection, a trunk counts any received byte as activity for IdleTimeout.
 	Trunk bool
 }
 

@@ -239,7 +239,7 @@ func (rd *reader) fill() bool {
 	rd.noteReadSize(n)
 	rd.w += n
 	rd.bytes += uint64(n)
-	if n > 0 && c.cfg.Internal {
+	if isBetweenNodes := c.cfg.Internal || c.cfg.Trunk; isBetweenNodes && n > 0 {
 		// On a connection between nodes, count any byte as activity, because on a slow network one large frame can take longer
 		// than the idle timeout.
 		rd.lastFrame = time.Now()

@@ -56,13 +56,13 @@ func (rd *reader) checkSilenceLocked(now time.Time) {
 		rd.busyUntil = now.Add(min(c.cfg.IdleTimeout/idleChecks, c.cfg.BusyTimeout-silence))
 		return
 	}
-	condition := amqp.ErrCondResourceLimitExceeded
+	condition, advice := amqp.ErrCondResourceLimitExceeded, ""
 	if c.cfg.BusyTimeout > 0 {
 		// The client should reconnect, and the libraries Proton and rhea do so only after this condition.
 		condition = amqp.ErrCondConnectionForced
+		advice = "; send heartbeats also during long jobs"
 	}
-	err := amqp.Errorf(condition, "local-idle-timeout expired: no frame for %v; send heartbeats also during long jobs",
-		silence.Round(time.Millisecond))
+	err := amqp.Errorf(condition, "local-idle-timeout expired: no frame for %v%s", silence.Round(time.Millisecond), advice)
 	err.Info = map[amqp.Symbol]any{"reason": reasonIdle}
 	c.failLocked(err)
 }

@@ -360,8 +360,13 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		x.detached(d)
 		l.Session().End(nil)
 	default: // Close the connection if it has lost a control, packet or direct link. A link for large messages may end without harm.
-		in, ok := x.(*forward.Inbound)
-		if !d.Lost && !(ok && in.IsBulk()) {
+		in, isInbound := x.(*forward.Inbound)
+		isBulk := isInbound && in.IsBulk()
+		switch {
+		case d.IsIdleTimeout():
+			// A silent router will not respond to the close frame, and waiting for the response would delay the failover by 5 s.
+			uc.conn.Abort()
+		case !d.Lost && !isBulk:
 			uc.conn.Close(nil)
 		}
 	}

@@ -3,9 +3,11 @@ package edge
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"time"
 
@@ -32,6 +34,10 @@ const (
 	failbackInterval = 15 * time.Second
 	// dialStagger is the delay before the next uplink is dialed in parallel.
 	dialStagger = 300 * time.Millisecond
+	// readyTimeoutFactor times the idle timeout is how long a new connection may take to become ready, 15 s by default. That takes
+	// several round trips and the transfer of all policies and users, so the idle timeout is too short for a satellite link. A
+	// router that is silent is still given up sooner, by the connection's own handshake timeout and idle timeout.
+	readyTimeoutFactor = 5
 )
 
 // Run keeps a connection to an interior router until ctx is done, and returns when all connections have ended.
@@ -214,10 +220,10 @@ func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *u
 // the contexts.
 func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 	cfg := u.local
-	timed, cancel := context.WithTimeout(search, cfg.IdleTimeout)
+	dialing, cancel := context.WithTimeout(search, cfg.IdleTimeout)
 	defer cancel()
 	address := u.cfg.Uplinks[x.index]
-	nc, err := u.cfg.Dial(timed, address)
+	nc, err := u.cfg.Dial(dialing, address)
 	if err == nil {
 		if _, err = io.WriteString(nc, wire.EdgePreface); err != nil {
 			nc.Close()
@@ -247,6 +253,7 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 			u.handshakeFailed(a, err)
 		}
 	})
+	readyTimeout := readyTimeoutFactor * cfg.IdleTimeout
 	select {
 	case <-a.ready:
 		u.mu.Lock()
@@ -254,15 +261,15 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 		u.mu.Unlock()
 		return a
 	case <-a.done:
-	case <-timed.Done():
-		if search.Err() == nil {
-			// The search is still running, so this is a timeout and not a cancellation.
-			u.logFailure(address, "", errors.New("handshake timed out; check that the address is a node's cluster or edge port"))
-		}
-		a.aborted.Store(true)
-		a.conn.Abort()
-		<-a.done
+		return nil
+	case <-time.After(readyTimeout):
+		u.logFailure(address, "", fmt.Errorf("the router's policies did not arrive within %v; check the network and the router's log",
+			readyTimeout))
+	case <-search.Done():
 	}
+	a.aborted.Store(true)
+	a.conn.Abort()
+	<-a.done
 	return nil
 }
 
@@ -279,6 +286,8 @@ func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 	case errors.As(err, &peerErr), errors.As(err, &localErr):
 		// One end has closed the connection with a reason. Each new reason is worth logging.
 		u.logFailure(a.address, err.Error(), err)
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		u.logFailure(a.address, "", errors.New("handshake timed out; check that the address is a running node's cluster or edge port"))
 	case err != nil && !a.aborted.Load():
 		// This is a network error. An error that results from dial aborting the handshake is not logged.
 		u.logFailure(a.address, "", err)

@@ -267,7 +267,7 @@ func TestG08MessagesForASilentPeerAreAcceptedWithinThreeSeconds(t *testing.T) {
 				c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
 					nc, err := DialPeer(ctx, p)
 					if involvesB := c.Node == "b" || p.Name == "b"; involvesB && err == nil {
-						nc = silenceableConn{nc, &isOff}
+						nc = Silenceable(nc, &isOff)
 					}
 					return nc, err
 				}
@@ -301,7 +301,7 @@ func TestG08MessagesForASilentPeerBehindATunnelAreAcceptedWithinThreeSeconds(t *
 					if err != nil {
 						return nil, err
 					}
-					return silenceableConn{nc, &isOff}, nil
+					return Silenceable(nc, &isOff), nil
 				}
 			})
 			a := routers[0]
@@ -328,27 +328,6 @@ func checkAcceptedThreeSecondsAfterPowerLoss(t *testing.T, s *goamqp.Sender) {
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
-}
-
-// silenceableConn discards the data in both directions while isSilent is set.
-type silenceableConn struct {
-	net.Conn
-	isSilent *atomic.Bool
-}
-
-func (c silenceableConn) Read(p []byte) (int, error) {
-	for {
-		if n, err := c.Conn.Read(p); err != nil || !c.isSilent.Load() {
-			return n, err
-		}
-	}
-}
-
-func (c silenceableConn) Write(p []byte) (int, error) {
-	if c.isSilent.Load() {
-		return len(p), nil
-	}
-	return c.Conn.Write(p)
 }
 
 // Traffic tunneled through a third node is counted against that node.

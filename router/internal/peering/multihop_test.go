@@ -359,7 +359,7 @@ func TestSlowLinkStaysUp(t *testing.T) {
 				c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
 					nc, err := dial(ctx, p)
 					if err == nil {
-						nc = throttle{20}.wrap(nc)
+						nc = Throttle(nc, 20)
 					}
 					return nc, err
 				}

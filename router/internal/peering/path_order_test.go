@@ -62,29 +62,6 @@ func (l *latency) wrap(nc net.Conn) net.Conn {
 	return near
 }
 
-// throttle limits the bandwidth of a connection in both directions, with small buffers.
-type throttle struct{ bytesPerMS int }
-
-func (x throttle) wrap(nc net.Conn) net.Conn {
-	near, far := net.Pipe()
-	for _, pipe := range [][2]net.Conn{{nc, far}, {far, nc}} {
-		go func() {
-			defer pipe[0].Close()
-			defer pipe[1].Close()
-			for b := make([]byte, 10*x.bytesPerMS); ; time.Sleep(10 * time.Millisecond) {
-				n, err := pipe[0].Read(b)
-				if err != nil {
-					return
-				}
-				if _, err := pipe[1].Write(b[:n]); err != nil {
-					return
-				}
-			}
-		}()
-	}
-	return near
-}
-
 // twoRoutes starts a network in which a reaches d through c, with the returned latency. Calling join adds a shorter
 // route through b.
 func twoRoutes(t *testing.T, flushTimeout time.Duration) (a, d *Router, join func(), slow *latency) {
@@ -189,7 +166,7 @@ func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
-		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, throttle{1000}.wrap)
+		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, func(nc net.Conn) net.Conn { return Throttle(nc, 1000) })
 		normal, urgent := Receiver(t, d, "news", 10_000), Receiver(t, d, "alarms", 10_000)
 		Reaches(t, a, "news", 1)
 		Reaches(t, a, "alarms", 1)

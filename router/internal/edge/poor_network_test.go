@@ -1,0 +1,95 @@
+package edge_test
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router"
+	. "github.com/posthouse/posthouse/router/internal/routertest"
+)
+
+// withDefaultTimeout gives a router the idle timeout that a real node uses for its connections to other nodes.
+func withDefaultTimeout(c *router.Config) { c.PeerIdleTimeout = 3 * time.Second }
+
+// startEdgeBehind runs an edge whose connections to the first parent pass through wrap, and returns the edge and its log.
+func startEdgeBehind(t *testing.T, wrap func(net.Conn) net.Conn, parents ...*Router) (*Router, *LogBuffer) {
+	t.Helper()
+	log := new(LogBuffer)
+	e := BuildEdgeWith(t, "e", nil, func(c *router.Config) {
+		withDefaultTimeout(c)
+		c.Logger = slog.New(slog.NewTextHandler(log, nil))
+		c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
+			nc, err := DialPeer(ctx, p)
+			if err == nil && p.Address == c.Edge.Uplinks[0] {
+				nc = wrap(nc)
+			}
+			return nc, err
+		}
+	}, parents...)
+	RunEdge(t, e)
+	return e, log
+}
+
+// A router that loses power neither resets the connection nor responds to the edge's close frame.
+func TestG08EdgeLeavesASilentRouterAfterTheIdleTimeout(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		// A router without power cannot close the connection, so router a must not be the first to time out.
+		patient := func(c *router.Config) { c.PeerIdleTimeout = time.Minute }
+		var isOff atomic.Bool
+		routers := Start(t, patient, withDefaultTimeout)
+		e, _ := startEdgeBehind(t, func(nc net.Conn) net.Conn { return Silenceable(nc, &isOff) }, routers...)
+
+		isOff.Store(true)
+		powerLoss := time.Now()
+		Eventually(t, "the edge has failed over", func() bool { return e.Parent() == "b" })
+		if took := time.Since(powerLoss); took > 4*time.Second {
+			t.Errorf("the failover took %v, want the idle timeout of 3 s and less than a second more", took)
+		}
+	})
+}
+
+// At 64 kbit/s, one frame of a 100 KB message takes longer than the idle timeout to arrive.
+func TestSlowUplinkCarriesLargeMessages(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		a := Start(t, withDefaultTimeout)[0]
+		e, log := startEdgeBehind(t, func(nc net.Conn) net.Conn { return Throttle(nc, 8) }, a)
+		body := strings.Repeat("x", 100_000)
+		for _, path := range []struct {
+			address  string
+			from, to *Router
+		}{{"up", e, a}, {"down", a, e}} {
+			receiver := Receiver(t, path.to, path.address, 1)
+			Reaches(t, a, path.address, 1)
+			if state := Send(t, Sender(t, path.from, path.address, nil), body); !Is[*goamqp.StateAccepted](state) {
+				t.Fatalf("%s: got %T, want accepted", path.address, state)
+			}
+			if got := Text(Receive(t, receiver)); got != body {
+				t.Errorf("%s: received %d bytes, want %d", path.address, len(got), len(body))
+			}
+		}
+		if strings.Contains(log.Text(), "disconnected from interior router") {
+			t.Errorf("the edge lost its connection:\n%s", log.Text())
+		}
+	})
+}
+
+// The handshake takes several round trips, which together exceed the idle timeout on a satellite link.
+func TestEdgeConnectsDespiteHighLatency(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		a := Start(t, withDefaultTimeout)[0]
+		AddLatency(a.Config.Nodes, 500*time.Millisecond)
+		e, _ := startEdgeBehind(t, func(nc net.Conn) net.Conn { return nc }, a)
+		receiver := Receiver(t, a, "news", 1)
+		Send(t, Sender(t, e, "news", nil), "hello")
+		if got := Text(Receive(t, receiver)); got != "hello" {
+			t.Errorf("received %q, want hello", got)
+		}
+	})
+}
