@@ -121,6 +121,9 @@ type Config struct {
 	Trunk bool
 }
 
+// isBetweenNodes reports whether the peer is another node, and not a client.
+func (c *Config) isBetweenNodes() bool { return c.Internal || c.Trunk }
+
 // Credentials are the SASL credentials of a client.
 type Credentials struct {
 	// User is the user name. If User is empty, the client uses ANONYMOUS. Otherwise the client uses the first of SCRAM-SHA-512,

@@ -104,7 +104,8 @@ func (c *Conn) Abort() {
 	c.closing.byApplication = true
 	c.markDeadLocked(net.ErrClosed)
 	c.mu.Unlock()
-	_ = c.socket.Close()
+	// Closing a TLS connection writes an alert, which can block for 5 s if the peer is silent.
+	_ = belowTLS(c.socket).Close()
 }
 
 // markDeadLocked records that the socket is unusable and wakes all waiters.

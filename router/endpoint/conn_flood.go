@@ -67,7 +67,7 @@ func (rd *reader) limitFlood() {
 	idle := frames == 0 && rd.requests.Load() == 0
 	// Never throttle a trunk (a connection that carries many clients' messages), because a single client could then stall all the
 	// others. Each client is limited by the router that it connects to.
-	if idle || c.cfg.Internal || c.cfg.Trunk {
+	if idle || c.cfg.isBetweenNodes() {
 		return
 	}
 	wait, expired := rd.flood.spend(frames, time.Now())

@@ -239,9 +239,10 @@ func (rd *reader) fill() bool {
 	rd.noteReadSize(n)
 	rd.w += n
 	rd.bytes += uint64(n)
-	if isBetweenNodes := c.cfg.Internal || c.cfg.Trunk; isBetweenNodes && n > 0 {
+	if n > 0 && c.cfg.isBetweenNodes() {
 		// On a connection between nodes, count any byte as activity, because on a slow network one large frame can take longer
-		// than the idle timeout.
+		// than the idle timeout. With TLS, a read returns only whole records of up to 16 KiB, so an idle timeout of 3 s still
+		// requires about 44 kbit/s.
 		rd.lastFrame = time.Now()
 	}
 	if err == nil || n > 0 {

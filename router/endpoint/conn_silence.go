@@ -70,7 +70,8 @@ func (rd *reader) checkSilenceLocked(now time.Time) {
 const reasonIdle = "idle-timeout"
 
 // IsIdleTimeout reports whether the link ended because the peer had sent no frame for Config.IdleTimeout. [Conn.Run] reports the
-// same cause, but only several seconds later, because Run first waits for the peer's close frame.
+// same cause, but only several seconds later, because Run first waits for the peer's close frame. A Handler can
+// skip that wait by calling [Conn.Abort].
 func (d Detached) IsIdleTimeout() bool {
 	return d.Lost && d.Err != nil && d.Err.Info["reason"] == reasonIdle
 }

@@ -36,7 +36,7 @@ func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 	c := s.session.conn
 	window := int64(s.session.remoteWindow)
 	deliveries, bytes = int64(c.cfg.SendQueue), c.cfg.SendQueueBytes
-	if isClient := !c.cfg.Internal && !c.cfg.Trunk; isClient && c.cfg.Budget.Exhausted() {
+	if isClient := !c.cfg.isBetweenNodes(); isClient && c.cfg.Budget.Exhausted() {
 		return min(deliveries, exhaustedSendQueue), bytes
 	}
 	return deliveries + min(window, maxWindowFactor*deliveries), bytes + min(window*int64(c.limits.maxFrameSize), maxWindowFactor*bytes)

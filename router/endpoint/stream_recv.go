@@ -59,7 +59,7 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	// pressureStreamThreshold anyway. But another router may have accepted a longer head, up to its own threshold, so a message
 	// from a router must wait until the whole head has arrived.
 	cfg := &r.session.conn.cfg
-	isClient := !cfg.Internal && !cfg.Trunk
+	isClient := !cfg.isBetweenNodes()
 	hasHead := r.streamHead > 0 && before >= r.streamHead
 	mayStartEarly := hasHead || (isClient && after > pressureStreamThreshold)
 	return mayStartEarly && r.isShortOfMemoryLocked()

@@ -19,14 +19,15 @@ import (
 // which are the cluster's stores) and a direct link (for messages that are routed without being stored).
 type uplinkConn struct {
 	endpoint.BaseHandler
-	uplink  *Uplink
-	number  uint64 // unique within the Uplink
-	address string
-	index   int // in Options.Uplinks
-	conn    *endpoint.Conn
-	ready   chan struct{}   // closed when the first policies have arrived, which completes the handshake
-	done    chan struct{}   // closed when the connection has ended
-	leave   syncutil.Signal // notified when the interior router asks the edge to leave
+	uplink   *Uplink
+	number   uint64 // unique within the Uplink
+	address  string
+	index    int       // in Options.Uplinks
+	dialedAt time.Time // when the socket was connected
+	conn     *endpoint.Conn
+	ready    chan struct{}   // closed when the first policies have arrived, which completes the handshake
+	done     chan struct{}   // closed when the connection has ended
+	leave    syncutil.Signal // notified when the interior router asks the edge to leave
 	// The edge is about to switch routers, and has withdrawn the subscriptions' credit; see finishDeliveries.
 	finishing     atomic.Bool
 	quiescing     atomic.Bool // The switch is imminent: no new publishes are sent, and no deliveries are passed on to clients.
@@ -359,7 +360,7 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *subscription:
 		x.detached(d)
 		l.Session().End(nil)
-	default: // Close the connection if it has lost a control, packet or direct link. A link for large messages may end without harm.
+	default:
 		in, isInbound := x.(*forward.Inbound)
 		isBulk := isInbound && in.IsBulk()
 		switch {
@@ -367,6 +368,7 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 			// A silent router will not respond to the close frame, and waiting for the response would delay the failover by 5 s.
 			uc.conn.Abort()
 		case !d.Lost && !isBulk:
+			// The connection cannot work without its control, packet and direct links. A link for large messages may end without harm.
 			uc.conn.Close(nil)
 		}
 	}

@@ -34,10 +34,13 @@ const (
 	failbackInterval = 15 * time.Second
 	// dialStagger is the delay before the next uplink is dialed in parallel.
 	dialStagger = 300 * time.Millisecond
-	// readyTimeoutFactor times the idle timeout is how long a new connection may take to become ready, 15 s by default. That takes
-	// several round trips and the transfer of all policies and users, so the idle timeout is too short for a satellite link. A
-	// router that is silent is still given up sooner, by the connection's own handshake timeout and idle timeout.
-	readyTimeoutFactor = 5
+	// A new connection must become ready within readyTimeoutFactor times the idle timeout (12 s by default). Becoming ready takes
+	// several round trips and the transfer of all policies and users, which can exceed the idle timeout on a satellite link. The
+	// handshake timeout and the idle timeout detect a silent router sooner.
+	//
+	// The limit must stay below wire.DuplicateNameTimeout (see maxFinishTimeout). A longer limit would also delay the failover,
+	// because dialAny waits for its slowest attempt before any uplink is dialed again.
+	readyTimeoutFactor = 4
 )
 
 // Run keeps a connection to an interior router until ctx is done, and returns when all connections have ended.
@@ -88,7 +91,7 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 	// Let the consumers settle their deliveries, except in two cases. A router that asks the edge to leave has already given them
 	// time to do so, and a router without a quorum cannot commit their outcomes.
 	if leave != nil && a.partitionedAt.Load() == 0 {
-		u.finishDeliveries(a)
+		u.finishDeliveries(a, better.dialedAt)
 	}
 	u.quiesce(a)
 	a.conn.Close(nil) // Close the old connection before Run activates the new connection, so that no message arrives over both.
@@ -97,13 +100,13 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 }
 
 // maxFinishTimeout bounds Config.FinishTimeout, the time that consumers get to settle before a switch. The edge is connected to
-// two interior routers during that time. If that lasted for wire.DuplicateNameTimeout, it would be reported as two edges with the
-// same name.
+// two interior routers during that time, and also during the new connection's handshake, so the bound includes the handshake. If
+// both connections lasted for wire.DuplicateNameTimeout, they would be reported as two edges with the same name.
 const maxFinishTimeout = wire.DuplicateNameTimeout * 2 / 3
 
 // finishDeliveries stops new deliveries on a connection, and waits until the clients have settled their open deliveries. A
-// delivery that is still unsettled at the switch is redelivered.
-func (u *Uplink) finishDeliveries(a *uplinkConn) {
+// delivery that is still unsettled at the switch is redelivered. nextDialedAt is when the connection that replaces a was dialed.
+func (u *Uplink) finishDeliveries(a *uplinkConn, nextDialedAt time.Time) {
 	a.finishing.Store(true)
 	_, subs, _ := u.snapshot()
 	// Stop new deliveries: now that a.finishing is set, creditLocked withdraws each subscription's credit.
@@ -112,7 +115,7 @@ func (u *Uplink) finishDeliveries(a *uplinkConn) {
 		sub.creditLocked()
 		sub.mu.Unlock()
 	}
-	timeout := time.After(min(u.cfg.FinishTimeout, maxFinishTimeout))
+	timeout := time.After(min(u.cfg.FinishTimeout, maxFinishTimeout-time.Since(nextDialedAt)))
 	for slices.ContainsFunc(subs, (*subscription).hasOpenDeliveries) {
 		select {
 		case <-a.done:
@@ -235,7 +238,7 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 		}
 		return nil
 	}
-	a := &uplinkConn{uplink: u, number: u.connSeq.Add(1), address: address, index: x.index,
+	a := &uplinkConn{uplink: u, number: u.connSeq.Add(1), address: address, index: x.index, dialedAt: time.Now(),
 		ready: make(chan struct{}), done: make(chan struct{}), leave: syncutil.NewSignal()}
 	c := u.local.EdgeConfig()
 	c.Properties[wire.PropEdgeSince] = uint64(time.Now().UnixMicro())
@@ -283,6 +286,9 @@ func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 	default:
 	}
 	switch {
+	case endpoint.IsUnresponsive(err):
+		// Treat this as a network error, because the text includes the length of the silence, and so differs between attempts.
+		u.logFailure(a.address, "", err)
 	case errors.As(err, &peerErr), errors.As(err, &localErr):
 		// One end has closed the connection with a reason. Each new reason is worth logging.
 		u.logFailure(a.address, err.Error(), err)

@@ -18,8 +18,8 @@ import (
 // withDefaultTimeout gives a router the idle timeout that a real node uses for its connections to other nodes.
 func withDefaultTimeout(c *router.Config) { c.PeerIdleTimeout = 3 * time.Second }
 
-// startEdgeBehind runs an edge whose connections to the first parent pass through wrap, and returns the edge and its log.
-func startEdgeBehind(t *testing.T, wrap func(net.Conn) net.Conn, parents ...*Router) (*Router, *LogBuffer) {
+// buildEdgeBehind builds an edge whose connections to the first parent pass through wrap, and returns the edge and its log.
+func buildEdgeBehind(t *testing.T, wrap func(net.Conn) net.Conn, parents ...*Router) (*Router, *LogBuffer) {
 	t.Helper()
 	log := new(LogBuffer)
 	e := BuildEdgeWith(t, "e", nil, func(c *router.Config) {
@@ -33,7 +33,6 @@ func startEdgeBehind(t *testing.T, wrap func(net.Conn) net.Conn, parents ...*Rou
 			return nc, err
 		}
 	}, parents...)
-	RunEdge(t, e)
 	return e, log
 }
 
@@ -44,7 +43,8 @@ func TestG08EdgeLeavesASilentRouterAfterTheIdleTimeout(t *testing.T) {
 		patient := func(c *router.Config) { c.PeerIdleTimeout = time.Minute }
 		var isOff atomic.Bool
 		routers := Start(t, patient, withDefaultTimeout)
-		e, _ := startEdgeBehind(t, func(nc net.Conn) net.Conn { return Silenceable(nc, &isOff) }, routers...)
+		e, _ := buildEdgeBehind(t, func(nc net.Conn) net.Conn { return Silenceable(nc, &isOff) }, routers...)
+		RunEdge(t, e)
 
 		isOff.Store(true)
 		powerLoss := time.Now()
@@ -59,7 +59,8 @@ func TestG08EdgeLeavesASilentRouterAfterTheIdleTimeout(t *testing.T) {
 func TestSlowUplinkCarriesLargeMessages(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		a := Start(t, withDefaultTimeout)[0]
-		e, log := startEdgeBehind(t, func(nc net.Conn) net.Conn { return Throttle(nc, 8) }, a)
+		e, log := buildEdgeBehind(t, func(nc net.Conn) net.Conn { return Throttle(nc, 8) }, a)
+		RunEdge(t, e)
 		body := strings.Repeat("x", 100_000)
 		for _, path := range []struct {
 			address  string
@@ -85,11 +86,41 @@ func TestEdgeConnectsDespiteHighLatency(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		a := Start(t, withDefaultTimeout)[0]
 		AddLatency(a.Config.Nodes, 500*time.Millisecond)
-		e, _ := startEdgeBehind(t, func(nc net.Conn) net.Conn { return nc }, a)
+		e, _ := buildEdgeBehind(t, func(nc net.Conn) net.Conn { return nc }, a)
+		RunEdge(t, e)
 		receiver := Receiver(t, a, "news", 1)
-		Send(t, Sender(t, e, "news", nil), "hello")
+		if state := Send(t, Sender(t, e, "news", nil), "hello"); !Is[*goamqp.StateAccepted](state) {
+			t.Fatalf("got %T, want accepted", state)
+		}
 		if got := Text(Receive(t, receiver)); got != "hello" {
 			t.Errorf("received %q, want hello", got)
 		}
 	})
+}
+
+// An edge whose handshake cannot complete logs the cause once, however often it dials again.
+func TestEdgeLogsAHandshakeThatTimesOut(t *testing.T) {
+	var isSilent atomic.Bool
+	isSilent.Store(true)
+	for name, x := range map[string]struct {
+		wrap func(net.Conn) net.Conn
+		want string
+	}{
+		"silent router":  {func(nc net.Conn) net.Conn { return Silenceable(nc, &isSilent) }, "handshake timed out"},
+		"large policies": {func(nc net.Conn) net.Conn { return Throttle(nc, 8) }, "policies did not arrive within 12s"},
+	} {
+		SimulateSubtest(t, name, func(t *testing.T) {
+			largePolicies := map[string]bool{strings.Repeat("x", 200_000): true}
+			a := Start(t, WithStore(&FakeStore{Release: largePolicies}))[0]
+			e, log := buildEdgeBehind(t, x.wrap, a)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			if err := e.Run(ctx); err != nil {
+				t.Fatal(err)
+			}
+			if n := strings.Count(log.Text(), "cannot connect to interior router"); n != 1 || !strings.Contains(log.Text(), x.want) {
+				t.Errorf("got %d connection warnings, want one with %q:\n%s", n, x.want, log.Text())
+			}
+		})
+	}
 }

@@ -37,7 +37,7 @@ func (p *peer) disconnect() {
 	defer p.mu.Unlock()
 	for _, out := range []*outbound{p.out, p.next} {
 		if out != nil {
-			go out.conn.Abort() // closing a TLS connection can block
+			go out.conn.Abort() // closing a stream of a tunnel can block
 		}
 	}
 	for _, in := range p.inbounds {
