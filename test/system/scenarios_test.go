@@ -132,9 +132,10 @@ func holdBrokenLinks(a actor, s *simulation, members int, failures []linkFailure
 		a.awaitHealth(func(view admin.Cluster) bool { return len(view.Nodes) == members && len(view.Moves) == 0 })
 		a.history.stamp(&growth.ended)
 	}
-	a.publishOne(new(flow), "links.greeting") // the check of idle nodes needs the metrics of a user
 	for _, how := range failures {
 		s.linkFailures = []linkFailure{how}
 		a.holdFaults(BrokenLink, pick(a.random, s.Members()))
 	}
+	// The check of idle nodes needs the metrics of a user. Publish after the faults, because a node that restarts loses those metrics.
+	a.publishOne(new(flow), "links.greeting")
 }
