@@ -11,6 +11,7 @@ import (
 	"math/big"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -213,6 +214,31 @@ func TestExternalAcceptsOnlyATrustedUserAsItself(t *testing.T) {
 			_ = conn.Close()
 		})
 	}
+}
+
+// Closing a TLS connection in the usual way writes an alert, which blocks if the peer has stopped reading. A net.Pipe has no
+// buffer, so it behaves like a socket whose buffers are full.
+func TestAbortDoesNotWaitForASilentTLSPeer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ours := selfSigned(t, "server")
+		near, far := net.Pipe()
+		defer far.Close()
+		server := tls.Server(near, &tls.Config{Certificates: []tls.Certificate{ours}, SessionTicketsDisabled: true})
+		c := Accept(server, testConfig(), BaseHandler{})
+		ended := make(chan error)
+		go func() { ended <- c.Run(t.Context()) }()
+		if err := tls.Client(far, &tls.Config{RootCAs: pool(ours), ServerName: "server"}).Handshake(); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+
+		start := time.Now()
+		c.Abort()
+		<-ended
+		if took := time.Since(start); took > 0 {
+			t.Errorf("the connection ended %v after Abort was called, want no delay", took)
+		}
+	})
 }
 
 // openNotifier sends each opened connection on a channel.

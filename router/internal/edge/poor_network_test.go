@@ -2,6 +2,8 @@ package edge_test
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"strings"
@@ -12,7 +14,9 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/router/common/store"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // withDefaultTimeout gives a router the idle timeout that a real node uses for its connections to other nodes.
@@ -123,4 +127,55 @@ func TestEdgeLogsAHandshakeThatTimesOut(t *testing.T) {
 			}
 		})
 	}
+}
+
+// During a failback, an edge is connected to two routers, first for the handshake and then while its consumers settle their
+// deliveries. If both steps together lasted for wire.DuplicateNameTimeout, the routers would report two edges with the same name.
+func TestSlowHandshakeShortensTheWaitForConsumersAtAFailback(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		joins := make(PendingSubs, 2)
+		subscribe := func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+			sub := &FakeSubscription{Consumer: c}
+			joins <- PendingSub{Request: r, Consumer: c, Sub: sub}
+			return sub
+		}
+		// At 64 kbit/s, these policies take about 8 s to arrive.
+		largePolicies := map[string]bool{strings.Repeat("x", 48_000): true}
+		routers := Start(t, WithStore(&FakeStore{OnSubscribe: subscribe, Release: largePolicies}),
+			WithStore(&FakeStore{OnSubscribe: subscribe}))
+		var isPreferredUp atomic.Bool
+		dialedAt := make(chan time.Time, 1)
+		e := BuildEdgeWith(t, "e", nil, func(c *router.Config) {
+			withDefaultTimeout(c)
+			c.Drain = 10 * time.Second
+			c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
+				if p.Address != c.Edge.Uplinks[0] {
+					return DialPeer(ctx, p)
+				}
+				if !isPreferredUp.CompareAndSwap(true, false) {
+					return nil, errors.New("the preferred router accepts only one connection, when the test allows it")
+				}
+				nc, err := DialPeer(ctx, p)
+				if err != nil {
+					return nil, err
+				}
+				dialedAt <- time.Now()
+				return Throttle(nc, 8), nil
+			}
+		}, routers...)
+		RunEdge(t, e)
+
+		// The consumer never settles its delivery, so the edge waits for as long as it may.
+		var first PendingSub
+		receiver := first.Attach(t, Session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
+		first.Sub.Has(t, "credit", "1", func() string { return fmt.Sprint(first.Sub.LinkCredit) })
+		first.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1")})
+		Receive(t, receiver)
+
+		isPreferredUp.Store(true)
+		Eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
+		if overlap := time.Since(<-dialedAt); overlap < 10*time.Second || overlap >= wire.DuplicateNameTimeout {
+			t.Errorf("the edge was connected to both routers for %v, want at least 10s and less than %v", overlap, wire.DuplicateNameTimeout)
+		}
+	})
 }
