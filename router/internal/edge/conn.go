@@ -401,7 +401,10 @@ func (uc *uplinkConn) Closed(_ *endpoint.Conn, err error) {
 		clear(u.endedUpdates)
 		u.mu.Unlock()
 		u.cfg.OnChange()
-		u.local.Logger.Warn("disconnected from interior router", "node", uc.name, "error", err)
+		// A clean close during a planned switch is not a fault, and keepConn has already logged the switch.
+		if isPlanned := err == nil && uc.quiescing.Load(); !isPlanned {
+			u.local.Logger.Warn("disconnected from interior router", "node", uc.name, "error", err)
+		}
 		u.partition.begin(time.Now())
 		u.onChange() // Wake the publishes that wait for an address's status.
 	}

@@ -88,6 +88,7 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 			stop()
 		}
 	}
+	u.local.Logger.Info("switching to another interior router", "from", a.name, "to", better.name)
 	// Let the consumers settle their deliveries, except in two cases. A router that asks the edge to leave has already given them
 	// time to do so, and a router without a quorum cannot commit their outcomes.
 	if leave != nil && a.partitionedAt.Load() == 0 {

@@ -144,10 +144,12 @@ func TestSlowHandshakeShortensTheWaitForConsumersAtAFailback(t *testing.T) {
 		routers := Start(t, WithStore(&FakeStore{OnSubscribe: subscribe, Release: largePolicies}),
 			WithStore(&FakeStore{OnSubscribe: subscribe}))
 		var isPreferredUp atomic.Bool
+		var log LogBuffer
 		dialedAt := make(chan time.Time, 1)
 		e := BuildEdgeWith(t, "e", nil, func(c *router.Config) {
 			withDefaultTimeout(c)
 			c.Drain = 10 * time.Second
+			c.Logger = slog.New(slog.NewTextHandler(&log, nil))
 			c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
 				if p.Address != c.Edge.Uplinks[0] {
 					return DialPeer(ctx, p)
@@ -176,6 +178,10 @@ func TestSlowHandshakeShortensTheWaitForConsumersAtAFailback(t *testing.T) {
 		Eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
 		if overlap := time.Since(<-dialedAt); overlap < 10*time.Second || overlap >= wire.DuplicateNameTimeout {
 			t.Errorf("the edge was connected to both routers for %v, want at least 10s and less than %v", overlap, wire.DuplicateNameTimeout)
+		}
+		isAnnounced := strings.Contains(log.Text(), `level=INFO msg="switching to another interior router" from=b to=a`)
+		if !isAnnounced || strings.Contains(log.Text(), "disconnected from interior router") {
+			t.Errorf("want the failback logged as a planned switch, and not as a lost connection:\n%s", log.Text())
 		}
 	})
 }
