@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -84,12 +85,14 @@ func run(t *testing.T, nodes int, list ...attack) {
 	alice := &bystander{t: t, near: c.Nodes[0], far: c.Nodes[nodes-1]}
 	services := alice.services()
 
-	ctx, cancel := context.WithTimeout(t.Context(), *duration)
-	defer cancel()
+	ctx, stopAttacks := context.WithCancel(t.Context())
+	defer stopAttacks()
 	var group sync.WaitGroup
+	var attackers []*attacker
 	for _, attack := range list {
+		mallory := &attacker{ctx: ctx, near: alice.near, far: alice.far, address: "mallory/" + attack.name}
+		attackers = append(attackers, mallory)
 		group.Go(func() {
-			mallory := &attacker{ctx: ctx, near: alice.near, far: alice.far, address: "mallory/" + attack.name}
 			attack.start(mallory)
 			mallory.workers.Wait()
 			<-ctx.Done()
@@ -99,12 +102,19 @@ func run(t *testing.T, nodes int, list ...attack) {
 			}
 		})
 	}
-	// Alice goes on after the attack, because releasing all that mallory held is work too.
-	end := time.Now().Add(*duration + *duration/6)
+	var isOver atomic.Bool
 	waits := make([]time.Duration, len(services))
 	for i, service := range services {
-		group.Go(func() { waits[i] = useUntil(t, service, end) })
+		group.Go(func() { waits[i] = useUntil(t, service, isOver.Load) })
 	}
+	time.Sleep(*duration)
+	if isLoneDiskAttack := len(list) == 1 && slices.Contains(diskAttacks, list[0].name); isLoneDiskAttack {
+		awaitFullStrength(attackers[0], list[0])
+	}
+	stopAttacks()
+	// Alice goes on after the attack, because releasing all that mallory held is work too.
+	time.Sleep(*duration / 6)
+	isOver.Store(true)
 	group.Wait()
 	longest := slices.Max(waits)
 	t.Logf("alice's longest wait: %.2f s, for a %s", longest.Seconds(), services[slices.Index(waits, longest)].name)
@@ -117,6 +127,15 @@ func run(t *testing.T, nodes int, list ...attack) {
 	c.WaitReady(time.Minute)
 	alice.checkBacklog()
 	checkNodes(t, c, "after the restart")
+}
+
+// awaitFullStrength lets an attack continue until it has caused attack.atLeast events, or until patience has passed. A disk attack
+// must fill a part of the volume, and the time that this takes depends on the speed of the machine.
+func awaitFullStrength(mallory *attacker, attack attack) {
+	deadline := time.Now().Add(patience)
+	for mallory.tally.counts[attack.event].Load() < attack.atLeast && time.Now().Before(deadline) {
+		time.Sleep(100 * time.Millisecond)
+	}
 }
 
 func startCluster(t *testing.T, nodes int, list []attack) *cluster.Cluster {
@@ -155,11 +174,11 @@ func limitVolumes(t *testing.T, options *cluster.Options) {
 	options.Env["POSTHOUSE_TEST_FAULTS"] = filepath.Join(dir, "$NODE")
 }
 
-// useUntil uses a service four times a second, and returns the longest time that one use took.
-func useUntil(t *testing.T, service service, end time.Time) (longest time.Duration) {
+// useUntil uses a service four times a second until isOver returns true, and returns the longest time that one use took.
+func useUntil(t *testing.T, service service, isOver func() bool) (longest time.Duration) {
 	ticker := time.NewTicker(250 * time.Millisecond)
 	defer ticker.Stop()
-	for time.Now().Before(end) {
+	for !isOver() {
 		<-ticker.C
 		ctx, cancel := context.WithTimeout(t.Context(), patience)
 		start := time.Now()

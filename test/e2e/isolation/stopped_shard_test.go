@@ -143,7 +143,8 @@ func planOutage(t *testing.T, c *cluster.Cluster) (o *outage, holders []*cluster
 func useAll(t *testing.T, services []service) {
 	turn := *duration / time.Duration(len(services))
 	for _, service := range services {
-		longest := useUntil(t, service, time.Now().Add(turn))
+		end := time.Now().Add(turn)
+		longest := useUntil(t, service, func() bool { return !time.Now().Before(end) })
 		t.Logf("%s: at most %v", service.name, longest.Round(time.Millisecond))
 	}
 }
