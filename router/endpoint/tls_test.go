@@ -225,7 +225,7 @@ func TestAbortDoesNotWaitForASilentTLSPeer(t *testing.T) {
 		defer far.Close()
 		server := tls.Server(near, &tls.Config{Certificates: []tls.Certificate{ours}, SessionTicketsDisabled: true})
 		c := Accept(server, testConfig(), BaseHandler{})
-		ended := make(chan error)
+		ended := make(chan error, 1)
 		go func() { ended <- c.Run(t.Context()) }()
 		if err := tls.Client(far, &tls.Config{RootCAs: pool(ours), ServerName: "server"}).Handshake(); err != nil {
 			t.Fatal(err)

@@ -401,7 +401,7 @@ func (uc *uplinkConn) Closed(_ *endpoint.Conn, err error) {
 		clear(u.endedUpdates)
 		u.mu.Unlock()
 		u.cfg.OnChange()
-		// A clean close during a planned switch is not a fault, and keepConn has already logged the switch.
+		// The edge itself closes the connection during a planned switch. keepConn logs the switch, and warns if the close is slow.
 		if isPlanned := err == nil && uc.quiescing.Load(); !isPlanned {
 			u.local.Logger.Warn("disconnected from interior router", "node", uc.name, "error", err)
 		}

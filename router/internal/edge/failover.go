@@ -95,10 +95,19 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 		u.finishDeliveries(a, better.dialedAt)
 	}
 	u.quiesce(a)
+	closeStart := time.Now()
 	a.conn.Close(nil) // Close the old connection before Run activates the new connection, so that no message arrives over both.
 	<-a.done
+	if delay := time.Since(closeStart); delay > slowCloseThreshold {
+		u.local.Logger.Warn("the switch was delayed because the previous interior router was slow to respond", "node", a.name,
+			"delay", delay.Round(time.Millisecond))
+	}
 	return better
 }
+
+// slowCloseThreshold is how long closing the old connection may take during a switch before the edge logs a warning. A close
+// normally takes one round trip.
+const slowCloseThreshold = 2 * time.Second
 
 // maxFinishTimeout bounds Config.FinishTimeout, the time that consumers get to settle before a switch. The edge is connected to
 // two interior routers during that time, and also during the new connection's handshake, so the bound includes the handshake. If

@@ -129,59 +129,103 @@ func TestEdgeLogsAHandshakeThatTimesOut(t *testing.T) {
 	}
 }
 
+// failback is an edge that has begun to switch from router b back to router a, and is waiting for a consumer that never settles
+// its delivery.
+type failback struct {
+	edge        *Router
+	log         LogBuffer
+	dialedAt    time.Time   // when the edge dialed router a
+	next        net.Conn    // the connection to router a
+	isOldSilent atomic.Bool // silences the connection to router b
+}
+
+// startFailback returns when the handshake with router a, which takes about 8 s, has completed.
+func startFailback(t *testing.T) *failback {
+	t.Helper()
+	joins := make(PendingSubs, 10)
+	subscribe := func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+		sub := &FakeSubscription{Consumer: c}
+		joins <- PendingSub{Request: r, Consumer: c, Sub: sub}
+		return sub
+	}
+	largePolicies := map[string]bool{strings.Repeat("x", 48_000): true}
+	routers := Start(t, WithStore(&FakeStore{OnSubscribe: subscribe, Release: largePolicies}),
+		WithStore(&FakeStore{OnSubscribe: subscribe}))
+	f := new(failback)
+	var mayDialPreferred atomic.Bool
+	f.edge = BuildEdgeWith(t, "e", nil, func(c *router.Config) {
+		withDefaultTimeout(c)
+		c.Drain = 10 * time.Second
+		c.Logger = slog.New(slog.NewTextHandler(&f.log, nil))
+		c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
+			isPreferred := p.Address == c.Edge.Uplinks[0]
+			if isPreferred && !mayDialPreferred.CompareAndSwap(true, false) {
+				return nil, errors.New("the preferred router accepts only one connection, when the test allows it")
+			}
+			nc, err := DialPeer(ctx, p)
+			if err != nil {
+				return nil, err
+			}
+			if !isPreferred {
+				return Silenceable(nc, &f.isOldSilent), nil
+			}
+			f.dialedAt, f.next = time.Now(), nc
+			return Throttle(nc, 8), nil
+		}
+	}, routers...)
+	RunEdge(t, f.edge)
+
+	var first PendingSub
+	receiver := first.Attach(t, Session(t, f.edge), joins, goamqp.ReceiverOptions{Credit: 1})
+	first.Sub.Has(t, "credit", "1", func() string { return fmt.Sprint(first.Sub.LinkCredit) })
+	first.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1")})
+	Receive(t, receiver)
+
+	mayDialPreferred.Store(true)
+	f.awaitLog(t, `level=INFO msg="switching to another interior router" from=b to=a`)
+	if took := time.Since(f.dialedAt); took < 7*time.Second || took > 9*time.Second {
+		t.Fatalf("the handshake took %v, want about 8s; adjust the size of the policies", took)
+	}
+	return f
+}
+
+func (f *failback) awaitLog(t *testing.T, text string) {
+	t.Helper()
+	Eventually(t, "the edge has logged "+text, func() bool { return strings.Contains(f.log.Text(), text) })
+}
+
 // During a failback, an edge is connected to two routers, first for the handshake and then while its consumers settle their
 // deliveries. If both steps together lasted for wire.DuplicateNameTimeout, the routers would report two edges with the same name.
 func TestSlowHandshakeShortensTheWaitForConsumersAtAFailback(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		joins := make(PendingSubs, 2)
-		subscribe := func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-			sub := &FakeSubscription{Consumer: c}
-			joins <- PendingSub{Request: r, Consumer: c, Sub: sub}
-			return sub
-		}
-		// At 64 kbit/s, these policies take about 8 s to arrive.
-		largePolicies := map[string]bool{strings.Repeat("x", 48_000): true}
-		routers := Start(t, WithStore(&FakeStore{OnSubscribe: subscribe, Release: largePolicies}),
-			WithStore(&FakeStore{OnSubscribe: subscribe}))
-		var isPreferredUp atomic.Bool
-		var log LogBuffer
-		dialedAt := make(chan time.Time, 1)
-		e := BuildEdgeWith(t, "e", nil, func(c *router.Config) {
-			withDefaultTimeout(c)
-			c.Drain = 10 * time.Second
-			c.Logger = slog.New(slog.NewTextHandler(&log, nil))
-			c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
-				if p.Address != c.Edge.Uplinks[0] {
-					return DialPeer(ctx, p)
-				}
-				if !isPreferredUp.CompareAndSwap(true, false) {
-					return nil, errors.New("the preferred router accepts only one connection, when the test allows it")
-				}
-				nc, err := DialPeer(ctx, p)
-				if err != nil {
-					return nil, err
-				}
-				dialedAt <- time.Now()
-				return Throttle(nc, 8), nil
-			}
-		}, routers...)
-		RunEdge(t, e)
-
-		// The consumer never settles its delivery, so the edge waits for as long as it may.
-		var first PendingSub
-		receiver := first.Attach(t, Session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
-		first.Sub.Has(t, "credit", "1", func() string { return fmt.Sprint(first.Sub.LinkCredit) })
-		first.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1")})
-		Receive(t, receiver)
-
-		isPreferredUp.Store(true)
-		Eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
-		if overlap := time.Since(<-dialedAt); overlap < 10*time.Second || overlap >= wire.DuplicateNameTimeout {
+		f := startFailback(t)
+		Eventually(t, "the edge has failed back", func() bool { return f.edge.Parent() == "a" })
+		if overlap := time.Since(f.dialedAt); overlap < 10*time.Second || overlap >= wire.DuplicateNameTimeout {
 			t.Errorf("the edge was connected to both routers for %v, want at least 10s and less than %v", overlap, wire.DuplicateNameTimeout)
 		}
-		isAnnounced := strings.Contains(log.Text(), `level=INFO msg="switching to another interior router" from=b to=a`)
-		if !isAnnounced || strings.Contains(log.Text(), "disconnected from interior router") {
-			t.Errorf("want the failback logged as a planned switch, and not as a lost connection:\n%s", log.Text())
+	})
+}
+
+func TestFailbackLogsAWarningOnlyIfAConnectionFails(t *testing.T) {
+	const lostNext = `level=WARN msg="disconnected from interior router" node=a`
+	SimulateSubtest(t, "new connection fails after the switch", func(t *testing.T) {
+		f := startFailback(t)
+		Eventually(t, "the edge has failed back", func() bool { return f.edge.Parent() == "a" })
+		if _, sinceSwitch, _ := strings.Cut(f.log.Text(), "switching"); strings.Contains(sinceSwitch, "level=WARN") {
+			t.Errorf("the planned switch logged a warning:\n%s", f.log.Text())
 		}
+		f.next.Close()
+		f.awaitLog(t, lostNext)
+	})
+	SimulateSubtest(t, "new connection fails during the switch", func(t *testing.T) {
+		f := startFailback(t)
+		f.next.Close()
+		f.awaitLog(t, lostNext)
+	})
+	SimulateSubtest(t, "old connection falls silent during the switch", func(t *testing.T) {
+		f := startFailback(t)
+		time.Sleep(time.Second) // Otherwise the idle timeout could expire before the edge closes the connection.
+		f.isOldSilent.Store(true)
+		f.awaitLog(t, `level=WARN msg="the switch was delayed because the previous interior router was slow to respond" node=b`)
 	})
 }

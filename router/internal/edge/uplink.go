@@ -201,7 +201,9 @@ func (u *Uplink) activate(a *uplinkConn) {
 	u.onChange() // blocked publishes may proceed
 	// If the connection closed before u.conn.Store above, uplinkConn.Closed did not start the outage, so start it here.
 	if a.closed.Load() {
-		u.conn.CompareAndSwap(a, nil)
+		if u.conn.CompareAndSwap(a, nil) {
+			u.local.Logger.Warn("disconnected from interior router", "node", a.name, "error", "the connection ended before it was used")
+		}
 		u.partition.begin(time.Now())
 	}
 }

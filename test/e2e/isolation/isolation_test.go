@@ -25,7 +25,7 @@ import (
 
 var (
 	memoryMiB = flag.Int64("memory", 256, "each node's memory setting, in MiB")
-	duration  = flag.Duration("duration", testenv.Size(3*time.Second, 12*time.Second), "how long each attack lasts")
+	duration  = flag.Duration("duration", testenv.Size(3*time.Second, 12*time.Second), "how long each attack lasts at least")
 	pairs     = flag.String("pairs", "", "attacks to combine instead of seeded pairs, such as links+queues,churn+sessions")
 )
 
