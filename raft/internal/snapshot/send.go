@@ -146,10 +146,14 @@ func (o *Sender) begin(to string, index uint64) *transfer {
 	s := o.transfers[to]
 	if s == nil || s.index != index {
 		// Only a retry for the same snapshot can resume the old transfer.
-		if s != nil {
-			s.closeExport()
-		}
+		old := s
 		s = &transfer{index: index, attempt: make(chan struct{}, 1)}
+		if old != nil {
+			old.closeExport()
+			// Keep the log pinned while the follower is dialed again. The follower may have just installed a complete copy, and would
+			// need a second copy if the leader truncated its log now.
+			s.lastActive = old.lastActive
+		}
 		o.transfers[to] = s
 	}
 	s.phase = phaseCopying

@@ -55,6 +55,23 @@ func TestRemovedOrUnreachedReplicaDoesNotPinTheLog(t *testing.T) {
 	}
 }
 
+// If the leader took a snapshot just before a transfer pinned the log, Raft sends that newer snapshot after the transfer. The
+// follower already has the state, and needs no second copy as long as the log stays pinned between the two transfers.
+func TestLogStaysPinnedWhenANewerSnapshotReplacesATransfer(t *testing.T) {
+	o := NewSender(Config{}, deposedLeader{"b/1.0": {}})
+	o.end(o.begin("b/1.0", 6))
+	first := o.begin("b/1.0", 7)
+	if o.NeedsRecord() {
+		t.Error("the log is pinned for a follower that was never reached")
+	}
+	o.enter(first, phaseReplaying)
+	o.end(first)
+	o.begin("b/1.0", 9)
+	if !o.NeedsRecord() {
+		t.Error("the log is not pinned while the follower is dialed for the newer snapshot")
+	}
+}
+
 // An export that storage has invalidated is replaced. A follower that requests none of its chunks would otherwise never
 // be offered a new one.
 func TestClosedExportIsReplaced(t *testing.T) {
