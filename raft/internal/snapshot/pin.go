@@ -201,7 +201,7 @@ func (s *transfer) observe(r Progress, leads bool) {
 	}
 }
 
-// reached reports whether the follower has ever responded.
+// reached reports whether the follower has responded during this transfer, or during a transfer that this one replaced.
 func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
 
 // NeedsRecord reports whether a transfer still needs the current snapshot record (the index and term of the latest snapshot), so

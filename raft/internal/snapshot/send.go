@@ -77,15 +77,18 @@ type transfer struct {
 	index   uint64        // the index of the snapshot
 	attempt chan struct{} // A semaphore that serializes attempts, because an attempt from an older term may still be running.
 
-	phase      transferPhase
-	export     *storage.Export
-	chunks     uint64    // how many different chunks of the export were requested
-	sent       int64     // the total bytes of these chunks
-	recounted  bool      // chunks and sent were reset because the follower started over
-	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
-	lastActive time.Time // The time of the follower's last progress. If zero, the follower was never reached, and nothing is pinned.
-	attempts   int       // number of calls to Sender.Deliver that are in progress
-	term       uint64    // the Raft term in which the latest offer was sent, or 0
+	// lastActive is the time of the follower's last progress. A transfer that replaces another transfer inherits the time. If the
+	// time is zero, the follower was never reached, and nothing is pinned.
+	lastActive time.Time
+
+	phase     transferPhase
+	export    *storage.Export
+	chunks    uint64 // how many different chunks of the export were requested
+	sent      int64  // the total bytes of these chunks
+	recounted bool   // chunks and sent were reset because the follower started over
+	replayed  uint64 // where the follower's log ends; 0 before phaseReplaying
+	attempts  int    // number of calls to Sender.Deliver that are in progress
+	term      uint64 // the Raft term in which the latest offer was sent, or 0
 }
 
 // Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for that

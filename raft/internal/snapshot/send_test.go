@@ -66,9 +66,15 @@ func TestLogStaysPinnedWhenANewerSnapshotReplacesATransfer(t *testing.T) {
 	}
 	o.enter(first, phaseReplaying)
 	o.end(first)
-	o.begin("b/1.0", 9)
+	lastProgress := time.Now().Add(-time.Minute)
+	first.lastActive = lastProgress
+	second := o.begin("b/1.0", 9)
 	if !o.NeedsRecord() {
 		t.Error("the log is not pinned while the follower is dialed for the newer snapshot")
+	}
+	// A new snapshot is not progress by the follower, so it must not postpone the expiry of the pin.
+	if !second.lastActive.Equal(lastProgress) {
+		t.Errorf("the follower's last progress is at %v, want %v", second.lastActive, lastProgress)
 	}
 }
 
