@@ -31,6 +31,8 @@ type instance struct {
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
+	logLimiter logLimiter
+
 	configMu sync.Mutex // serializes instance.reconfigure
 
 	mu      sync.Mutex

@@ -19,7 +19,6 @@ import (
 var libraryFaults = map[string]string{
 	"failed to list snapshots":             "cannot read the snapshot record",
 	"failed to open snapshot":              "cannot read the snapshot record",
-	"failed to install snapshot":           "cannot transfer a snapshot; the leader will retry",
 	"failed to create snapshot to install": "cannot install a snapshot from the leader",
 	"failed to finalize snapshot":          "cannot install a snapshot from the leader",
 	"failed to restore snapshot":           "cannot install a snapshot from the leader",

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"slices"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -76,8 +77,25 @@ func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
 // Reach returns how well this replica is connected to the other members, for its heartbeat responses; see reach.go.
 func (inst *instance) Reach() transport.Reach { return inst.group.reach() }
 
-// SendSnapshot transfers the state to a follower, and then calls install.
+// SendSnapshot transfers the state to a follower, and then calls install. SendSnapshot logs a failure itself, because the
+// transport returns the error to the Raft library only when the follower is reachable again, which can be hours later.
 func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error {
+	err := inst.deliverSnapshot(to, args, install)
+	if err == nil {
+		return nil
+	}
+	// After a shutdown, a change of leader or the follower's removal, the failure is expected, and this replica does not retry.
+	if isInterruption(err) || !inst.Leads(hraft.ServerID(to), args.Term) {
+		return err
+	}
+	const msg = "cannot transfer a snapshot; the leader will retry"
+	if _, ok := inst.logLimiter.allow(msg, time.Now()); ok {
+		inst.group.logger.Warn(msg, "replica", to, "error", err)
+	}
+	return err
+}
+
+func (inst *instance) deliverSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error {
 	g := inst.group
 	if g.isDamaged() {
 		return errWitness

@@ -3,6 +3,8 @@ package sim
 import (
 	"math/rand/v2"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -61,6 +63,39 @@ func TestSnapshotStartsOverAtOnceAfterCrash(t *testing.T) {
 		l.Stop()
 		c.Settle(1)
 		c.Check(1)
+	})
+}
+
+// The leader warns about a failed snapshot transfer while the follower is still down, and does not warn again when the follower
+// returns.
+func TestFailedSnapshotTransferIsLoggedWhenItFails(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var warnings atomic.Int64
+		c := Start(t, Options{Tune: shortLog, Logged: func(line string) {
+			if strings.Contains(line, "cannot transfer a snapshot") {
+				warnings.Add(1)
+			}
+		}})
+		l := c.StartLoad(1, "l", 200)
+		l.AwaitMore(50)
+		c.Crash("c", 0, 1)
+		c.Wipe("c")
+		l.AwaitMore(200)
+		l.Stop()
+		time.Sleep(time.Minute) // so that an earlier warning cannot make the rate limit suppress the next one
+		warnings.Store(0)
+		dead := c.CrashAt("c", "import.before", 0, 100, 1)
+		c.Up("c")
+		c.CrashTo("c", await(t, "the snapshot import", dead))
+		time.Sleep(2 * time.Minute)
+		if warnings.Swap(0) == 0 {
+			t.Error("got no warning while c was down")
+		}
+		c.Up("c")
+		c.Await("c has caught up", func() bool { return c.Node("c").Group(1).CaughtUp() })
+		if got := warnings.Load(); got != 0 {
+			t.Errorf("got %d warnings after c returned, want none", got)
+		}
 	})
 }
 

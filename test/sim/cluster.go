@@ -39,6 +39,8 @@ type Options struct {
 	// Fatal is called where a process would exit. By default the test fails.
 	Fatal func(node, msg string, err error)
 	Log   slog.Level // default: slog.LevelWarn
+	// Logged, if set, is called with each line that a node logs. It must not call the Cluster.
+	Logged func(line string)
 	// Think is the pause between two commands of a load. The default is 10 ms.
 	Think time.Duration
 }
@@ -510,6 +512,9 @@ func (w logWriter) Write(p []byte) (int, error) {
 	defer w.c.mu.Unlock()
 	if !w.c.closed {
 		w.c.T.Logf("%s: %s", w.name, p)
+	}
+	if logged := w.c.opts.Logged; logged != nil {
+		logged(string(p))
 	}
 	return len(p), nil
 }
