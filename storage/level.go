@@ -20,9 +20,13 @@ const ForkInheritanceLevel = 2
 // distinguishes a real jump from time that passed while the group was down; see clustertime.Jump.Observed.
 const ObservedJumpsLevel = 2
 
+// SafeDefaultsLevel is the feature level from which default settings lose no message (G19). A backlog has only the limits that
+// someone has set, and closing a link keeps its subscription.
+const SafeDefaultsLevel = 3
+
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for files, commands
 // and records. "Changing a format" in CONTRIBUTING.md explains how to add a level.
-const FeatureLevel = ExchangesLevel
+const FeatureLevel = SafeDefaultsLevel
 
 // ErrNewer is wrapped by every error for data in a format that this build does not support. The data is intact, and a
 // newer build can read it.
