@@ -38,11 +38,11 @@ bench-compare: ## Posthouse beside NATS and RabbitMQ 4, about 45 minutes; needs 
 bench-scale: ## rates and memory as backlog, subscriptions and message size grow; takes ARGS too
 	go -C test/compare run . scale $(ARGS)
 docs: ## regenerate the reference pages in deploy/docs
-	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/... ./test/docs
+	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/...
 	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./test/compat # it reads those pages
 screenshots: ## regenerate the console's pictures in deploy/docs, about 3 minutes; needs chromium
 	POSTHOUSE_TEST_UPDATE=1 go -C test/e2e/console test -count=1 -v -run '^TestScreenshots$$' .
-site: ## the documentation site, in ./dist/site; needs mkdocs and mkdocs-material
+site: ## the documentation site, in ./dist/site; needs Go, mkdocs and mkdocs-material
 	mkdocs build
 
 .PHONY: image up

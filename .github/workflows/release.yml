@@ -51,7 +51,7 @@ jobs:
       - uses: actions/checkout@v4
       - name: Build the site with Debian 12's MkDocs, as the gate does
         run: |
-          docker run --rm --volume "$PWD:/src" --workdir /src debian:12 sh -ec '
+          docker run --rm --volume "$PWD:/src" --workdir /src golang:1.27-bookworm sh -ec '
             apt-get update
             apt-get install -y --no-install-recommends make mkdocs mkdocs-material python3-pygments python3-pymdownx
             make site'

@@ -2,16 +2,20 @@
 
 - The navigation is read from the home page, so there is only one list of pages.
 - Files outside deploy/docs that the pages link to become part of the site, under project/.
+- The help of every command is appended to the CLI reference. That needs Go.
 - GitHub's lists and tables are adapted to Python-Markdown.
 - Every link and anchor of the finished site is checked. MkDocs 1.4 checks neither anchors nor the navigation.
 
 A warning fails the build, because mkdocs.yml sets `strict`.
 """
 
+import functools
 import json
 import logging
 import os
 import re
+import subprocess
+import tempfile
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -23,6 +27,7 @@ log = logging.getLogger("mkdocs.hooks")
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "deploy/docs"
 HOME = DOCS / "README.md"
+CLI_REFERENCE = DOCS / "reference/cli.md"
 
 CODE_BLOCK = re.compile(r"(^ *```.*?^ *```$)", re.MULTILINE | re.DOTALL)
 LINK_PATH = re.compile(r"(?<=\]\()[^):#\s]+(?=[#)])")  # of a relative link, without its anchor
@@ -85,11 +90,33 @@ def on_nav(nav, config, files):
             log.warning("%s is not in the navigation; add it to a list in %s", file.src_uri, HOME.relative_to(ROOT))
 
 
+# The CLI reference
+
+
+@functools.cache  # `mkdocs serve` builds the site again after each edit
+def help_of_all_commands():
+    """Builds posthouse, and returns its help as Markdown. As in the tests, POSTHOUSE_TEST_BINARY can name a binary to use instead."""
+
+    def go(command, *args):
+        # Git refuses to describe a checkout that belongs to another user, as it does in a container.
+        line = ["go", command, "-buildvcs=false", *args]
+        return subprocess.run(line, cwd=ROOT, check=True, stdout=subprocess.PIPE, encoding="utf-8").stdout
+
+    with tempfile.TemporaryDirectory() as directory:
+        binary = os.environ.get("POSTHOUSE_TEST_BINARY")
+        if not binary:
+            binary = os.path.join(directory, "posthouse")
+            go("build", "-o", binary, "./cmd/posthouse")
+        return go("run", "./test/docs/clihelp", binary)
+
+
 # From GitHub's Markdown to Python-Markdown
 
 
 def on_page_markdown(markdown, page, config, files):
     source = Path(page.file.abs_src_path)
+    if source.resolve() == CLI_REFERENCE:
+        markdown += help_of_all_commands()
 
     def relink(link):
         return os.path.relpath(site_path(source.parent / link[0]), Path(page.file.src_uri).parent)

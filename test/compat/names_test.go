@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage/protocol"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -18,7 +19,7 @@ import (
 // reference pages, which other tests compare with the code.
 func currentNames(t *testing.T) []string {
 	reference := func(file string) string { return readFile(t, testenv.Root(), "deploy/docs/reference", file) }
-	names := slices.Concat(apiNames(t, reference("openapi.yaml")), commandNames(reference("cli.md")), clientNames(t))
+	names := slices.Concat(apiNames(t, reference("openapi.yaml")), commandNames(cluster.CLIReference(t)), clientNames(t))
 	row := regexp.MustCompile("(?m)^\\| `([^`]+)` \\|([^|]*)")
 	for _, m := range row.FindAllStringSubmatch(reference("configuration.md"), -1) {
 		names = append(names, "setting "+m[1])

@@ -3,9 +3,7 @@
 package docs
 
 import (
-	"fmt"
 	"os"
-	"os/exec"
 	"path"
 	"path/filepath"
 	"regexp"
@@ -17,40 +15,6 @@ import (
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
-
-// TestCLIReference generates the CLI reference from the help of every command.
-func TestCLIReference(t *testing.T) {
-	commandList := regexp.MustCompile(`(?m)^(?:Commands|[\w ]+ commands):\n(?:  .*\n)+`)
-	subcommand := regexp.MustCompile(`(?m)^  ([\w-]+) `)
-	helpOf := func(args ...string) string {
-		cmd := exec.Command(cluster.Binary(t), append(slices.Clone(args), "--help")...)
-		cmd.Env = []string{}
-		out, err := cmd.Output()
-		if err != nil {
-			t.Fatalf("%v: %v", cmd, err)
-		}
-		help, _, _ := strings.Cut(string(out), "\nUse \"posthouse")
-		return help
-	}
-	var b strings.Builder
-	b.WriteString("# Command line\n\nThis page is generated from `posthouse --help`. The flags of `posthouse` itself apply to every command.\n")
-	var describe func(args ...string)
-	describe = func(args ...string) {
-		help := helpOf(args...)
-		if len(args) == 0 {
-			help += "\n" + helpOf("options")
-		}
-		fmt.Fprintf(&b, "\n## %s\n\n```\n%s\n```\n", strings.TrimSpace("posthouse "+strings.Join(args, " ")), strings.TrimSpace(help))
-		commands := strings.Join(commandList.FindAllString(help, -1), "")
-		for _, m := range subcommand.FindAllStringSubmatch(commands, -1) {
-			if m[1] != "completion" {
-				describe(append(slices.Clone(args), m[1])...)
-			}
-		}
-	}
-	describe()
-	testenv.Golden(t, "deploy/docs/reference/cli.md", b.String())
-}
 
 func TestPolicyFieldsAreDocumented(t *testing.T) {
 	policy, limits := read(t, "deploy/docs/reference/policy.md"), read(t, "deploy/docs/concepts/limits.md")
@@ -93,7 +57,9 @@ func TestNamesMatchTheCode(t *testing.T) {
 			}
 		}
 	}
-	for file, text := range pages(t) {
+	documents := pages(t)
+	documents["the help of a command"] = cluster.CLIReference(t)
+	for file, text := range documents {
 		for _, n := range name.FindAllString(text, -1) {
 			if !known[n] {
 				t.Errorf("%s mentions %s, which does not exist", file, n)

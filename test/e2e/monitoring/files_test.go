@@ -14,6 +14,7 @@ import (
 
 	"github.com/goccy/go-yaml"
 
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -23,6 +24,12 @@ const (
 	configFile    = "deploy/prometheus/prometheus.yaml"
 	runbookFile   = "deploy/docs/guides/alerts.md"
 )
+
+func TestMain(m *testing.M) {
+	code := m.Run()
+	cluster.RemoveBinaries()
+	os.Exit(code)
+}
 
 var dashboardFiles = []string{"deploy/grafana/cluster.json", "deploy/grafana/subscriptions.json"}
 
@@ -88,7 +95,7 @@ func TestEveryRuleHasARunbook(t *testing.T) {
 // Every command and flag that the runbook names is in the CLI reference. Most of them need a fault, so test/docs cannot
 // run them.
 func TestRunbookCommandsExist(t *testing.T) {
-	reference := read(t, "deploy/docs/reference/cli.md")
+	reference := cluster.CLIReference(t)
 	command, flag := regexp.MustCompile("`(posthouse(?: [a-z]+)+)([^`]*)`"), regexp.MustCompile(`--[a-z-]+`)
 	for _, m := range command.FindAllStringSubmatch(strings.ReplaceAll(read(t, runbookFile), "\n", " "), -1) {
 		_, help, ok := strings.Cut(reference, "\n## "+m[1]+"\n")

@@ -3,7 +3,6 @@
 package monitoring
 
 import (
-	"os"
 	"os/exec"
 	"strings"
 	"testing"
@@ -12,12 +11,6 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
-
-func TestMain(m *testing.M) {
-	code := m.Run()
-	cluster.RemoveBinaries()
-	os.Exit(code)
-}
 
 // routers are an interior router that is no member, and an edge.
 var routers = []cluster.Router{
