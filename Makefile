@@ -25,7 +25,7 @@ check-container: ## the CI gate in a Debian 12 container; needs only Docker; STE
 	docker run --rm --init --privileged --shm-size 8g --volume /var/lib/docker --volume "$(CURDIR):/checkout:ro" \
 		--volume posthouse-gate-cache:/cache --env GOCACHE=/cache/build --env GOMODCACHE=/cache/modules $(DOCKER_FLAGS) \
 		$(GATE_IMAGE) sh -c 'cp -R /checkout /src && cd /src && bash .ci/run $(if $(STEPS),install $(STEPS))'
-soak: ## the soak tests, over 6 hours
+soak: ## the whole soak, over 6 hours; CONTRIBUTING.md names a short one
 	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo

@@ -46,7 +46,7 @@ func (r row) runs(o *options) int { return o.rounds * max(1, r.repeat) }
 
 // floor is the worst result of Posthouse in one metric that does not yet count as a regression.
 //
-// Each floor is the published result (see "Published ratios and profiles" in test/README.md), made worse by the usual spread
+// Each floor is the published result (see "Regression floors" in test/README.md), made worse by the usual spread
 // between runs. That spread is 15% for most results. It is a third for those that have varied more:
 // the rates of publishing 1 KiB or more (except on the slow disk), the rates with subscribers, the p99.9 latency, and the idle CPU
 // time. If lower is better for the metric, the spread is added instead of subtracted.
