@@ -51,15 +51,18 @@ image: ## the container image, posthouse:local
 up: ## three nodes with TLS and logins, in Docker Compose
 	deploy/compose/up
 
-# GoReleaser has its own module, and takes some minutes to compile the first time. It replaces ./dist.
-# The umask lets the image's user run the binary.
+# GoReleaser replaces ./dist. The umask lets the image's user run the binary.
+# A release uses the version that deploy/packages/tools pins. `make packages` prefers an installed one, to save the compilation.
 TOOL = CGO_ENABLED=0 go -C deploy/packages/tools tool -n
-GORELEASER = umask 022 && goreleaser=$$($(TOOL) goreleaser) && "$$goreleaser" release --clean
+PINNED_GORELEASER = { echo 'Compiling GoReleaser, which takes many minutes the first time.' >&2 && $(TOOL) goreleaser; }
+FIND_GORELEASER = $(PINNED_GORELEASER)
+GORELEASER = umask 022 && goreleaser=$$($(FIND_GORELEASER)) && "$$goreleaser" release --clean
 WITH_SBOM = cyclonedx=$$($(TOOL) cyclonedx-gomod) && PATH=$$(dirname "$$cyclonedx"):$$PATH &&
 
 .PHONY: packages snapshot release
 packages: export PACKAGES_ONLY = true
-packages: ## deb and rpm for amd64 and arm64, in ./dist
+packages: FIND_GORELEASER = command -v goreleaser || $(PINNED_GORELEASER)
+packages: ## deb and rpm for amd64 and arm64, in ./dist; first compiles GoReleaser for many minutes, unless it is installed
 	$(GORELEASER) --snapshot --skip=archive,docker,sbom,sign
 snapshot: ## a whole release in ./dist, not published; needs Docker, and Python with pip, setuptools and wheel
 	$(WITH_SBOM) $(GORELEASER) --snapshot --skip=sign
