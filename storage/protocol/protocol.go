@@ -10,7 +10,7 @@ package protocol
 import "fmt"
 
 // Version is the newest version that this build supports. Raise it by one for each minor release.
-const Version = 2
+const Version = 3
 
 // Range is an inclusive range of versions. A peer that sends no range has the zero Range, which is compatible with no build.
 type Range struct {

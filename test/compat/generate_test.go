@@ -77,7 +77,7 @@ func generate(t *testing.T, dir string) {
 	writeFile(t, dir, dataFile, pack(t, d.directories()))
 	checkFlushedRecords(t, d.hub)
 
-	writeFile(t, dir, namesFile, []byte(strings.Join(releaseNames(t), "\n")+"\n"))
+	writeFile(t, dir, namesFile, []byte(strings.Join(currentNames(t), "\n")+"\n"))
 	for _, script := range []string{readScript, membersScript} {
 		writeFile(t, dir, script, []byte(readFile(t, generatorDir, script)))
 	}

@@ -90,5 +90,5 @@ func commandNames(page string) (names []string) {
 
 // The file makes every new or removed name show in a diff.
 func TestNamesReference(t *testing.T) {
-	testenv.Golden(t, "test/compat/names.txt", strings.Join(releaseNames(t), "\n")+"\n")
+	testenv.Golden(t, "test/compat/names.txt", strings.Join(currentNames(t), "\n")+"\n")
 }

@@ -56,8 +56,8 @@ var allFeatures = []feature{
 	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns,
 }
 
-// levelTwoFeatures need feature level 2, or a fix that was released with it.
-var levelTwoFeatures = []feature{exchanges, exclusiveQueues, oversized, resends}
+// levelThreeFeatures need feature level 3, or a fix that was released with it.
+var levelThreeFeatures = []feature{}
 
 // random is a generator for one goroutine.
 type random struct{ *rand.Rand }

@@ -67,8 +67,8 @@ func Run(system System, o Options) *Report {
 	if o.Everything {
 		features, faults = allFeatures, faultKinds
 	}
-	if o.FeatureLevel != 0 && o.FeatureLevel < storage.ExchangesLevel {
-		features = slices.DeleteFunc(slices.Clone(features), func(f feature) bool { return slices.Contains(levelTwoFeatures, f) })
+	if o.FeatureLevel != 0 && o.FeatureLevel < storage.SafeDefaultsLevel {
+		features = slices.DeleteFunc(slices.Clone(features), func(f feature) bool { return slices.Contains(levelThreeFeatures, f) })
 	}
 	if !slices.Contains(faults, Kill) && len(faults) < 3 {
 		faults = append(faults, Kill) // every system supports it

@@ -122,6 +122,16 @@ func (u *upgrade) end() {
 		s.CatchUp()
 	}
 	u.End()
+	compareReplicas(u.t, u.Cluster)
+}
+
+// compareReplicas fails unless all replicas are equal. They differ if the two releases apply a command differently, which no
+// client notices until another replica leads.
+func compareReplicas(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	if out, err := c.Nodes[0].Command("cluster", "compare"); err != nil {
+		t.Errorf("compare the replicas: %v\n%s", err, out)
+	}
 }
 
 // An upgrade can be rolled back until the operator finishes it. Afterwards the older build is refused without harm.

@@ -65,6 +65,7 @@ func TestG12NodesOneReleaseApartCarryTraffic(t *testing.T) {
 			s.Publish("pump", site, "tele.pump", actor.Load{Count: 100}).Wait()
 			forwarded.Until(100)
 			s.End()
+			compareReplicas(t, s.Cluster)
 		})
 	}
 }

@@ -140,12 +140,7 @@ func (p *processes) Dial(ctx context.Context, node string) (net.Conn, error) {
 	return dialer.DialContext(ctx, "tcp", p.node(node).AMQPS)
 }
 
-func (p *processes) Admin(node string) *admin.Client {
-	if p.first == previous {
-		return withRenamedFields(p.node(node).API())
-	}
-	return p.node(node).API()
-}
+func (p *processes) Admin(node string) *admin.Client { return p.node(node).API() }
 
 func (p *processes) Metrics(_ context.Context, node string) (text string, err error) {
 	err = p.node(node).Get(admin.PathMetrics, &text)

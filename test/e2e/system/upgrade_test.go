@@ -84,6 +84,7 @@ func (u *upgrade) perform(m system.Maintenance) {
 	m.CompareReplicas()
 	u.roll(m, current, []string{system.Edge})
 	u.readArchive(a)
+	m.CompareReplicas()
 }
 
 // roll restarts nodes with a release, one at a time. It compares the replicas after each member.

@@ -58,8 +58,8 @@ func Binary(t testing.TB, tags ...string) string {
 
 // The commit or tag from which users upgrade to this build, and its storage.FeatureLevel; see test/compat/README.md.
 const (
-	PreviousRelease      = "ff873f68dc2807b3a90bea8eb969edc6fe29c61e"
-	PreviousFeatureLevel = 1
+	PreviousRelease      = "48a8b9f0c10bf244b499952e065799dfb93d94c3"
+	PreviousFeatureLevel = 2
 )
 
 // PreviousBinary is like Binary, but builds PreviousRelease. It needs Git, and a clone with that commit.

@@ -19,7 +19,7 @@ func init() {
 	if Version != "" {
 		return
 	}
-	Version = "0.1.0-dev" // for `go run`, and a build outside a repository
+	Version = "0.2.0-dev" // for `go run`, and a build outside a repository
 	if info, ok := debug.ReadBuildInfo(); ok && strings.HasPrefix(info.Main.Version, "v") {
 		Version = info.Main.Version
 	}
