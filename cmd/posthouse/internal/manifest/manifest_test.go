@@ -220,9 +220,15 @@ func TestSchemaAcceptsExportsAndExamplesButNotMistakes(t *testing.T) {
 		Format(new(everything())), Format(&admin.Manifest{Sections: admin.Sections()}), repositoryFile(t, "deploy/policy/openstack.yaml"),
 		"users: [{name: a, roles: [], password: keep}]",
 	}
-	example := regexp.MustCompile("(?s)```yaml\n(# (?:manifest|policy).yaml\n.*?)```")
-	for _, page := range []string{"guides/gitops.md", "guides/policy.md", "reference/manifest.md"} {
-		valid = append(valid, example.FindStringSubmatch(repositoryFile(t, "deploy/docs/"+page))[1])
+	example := regexp.MustCompile("(?s)```yaml\n(# (?:manifest|all-sections|policy).yaml\n.*?)```")
+	for _, page := range []string{"guides/gitops.md", "guides/policy.md"} {
+		matches := example.FindAllStringSubmatch(repositoryFile(t, "deploy/docs/"+page), -1)
+		if len(matches) == 0 {
+			t.Errorf("%s has no example of a manifest", page)
+		}
+		for _, m := range matches {
+			valid = append(valid, m[1])
+		}
 	}
 	for _, text := range valid {
 		if errs := validate(text); len(errs) > 0 {
@@ -240,7 +246,7 @@ func TestSchemaAcceptsExportsAndExamplesButNotMistakes(t *testing.T) {
 }
 
 func TestReferenceNamesEverySectionAndField(t *testing.T) {
-	page := repositoryFile(t, "deploy/docs/reference/manifest.md")
+	page := repositoryFile(t, "deploy/docs/guides/gitops.md")
 	inOtherPages := regexp.MustCompile(`^max-|^keep-dropped|^(ack-timeout|redelivery-delay|overflow)$`)
 	for _, s := range sections {
 		names := []string{s.name}
