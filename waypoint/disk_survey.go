@@ -163,7 +163,7 @@ func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.Upl
 func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
 	case s.space == spaceSufficient:
-		s.disk.survey.Store(noShortage)
+		s.disk.survey.Store(d.withUnbounded(noShortage, s))
 		s.disk.share.Store(nil)
 	case s.space == spaceUnknown:
 		s.disk.survey.Store(nil)
@@ -171,10 +171,10 @@ func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	case c == nil:
 		s.disk.survey.Store(nil)
 	case quorumFree(s.disks) < d.low+(d.warn-d.low)/2:
-		s.disk.survey.Store(c.survey)
+		s.disk.survey.Store(d.withUnbounded(c.survey, s))
 		s.disk.share.Store(c.share)
 	default:
-		s.disk.survey.Store(c.survey)
+		s.disk.survey.Store(d.withUnbounded(c.survey, s))
 		s.disk.share.Store(nil)
 	}
 }

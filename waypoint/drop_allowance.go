@@ -56,8 +56,14 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 	spareExtents := recoverableExtents - min(sum.RecoverableExtents+reserve, recoverableExtents)
 	part := func(whole, others uint64) uint64 { return max(whole-min(others, whole), whole/uint64(len(shards))) }
 	for i, s := range shards {
+		bytes := part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes)
+		if previous := s.disk.drops.Load(); !a.lacksSpaceForCopies(s.disks) && previous != nil {
+			// Unbounded backlogs stop before the disks are this full, and must not cost other subscriptions the messages that are
+			// already recoverable. So until then, a shrinking allowance only keeps a shard from using more.
+			bytes = max(bytes, min(used[i].Bytes, previous.Bytes, quorumVolume(s.disks)/10))
+		}
 		s.disk.drops.Store(&leader.DropAllowance{
-			Bytes:              part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
+			Bytes:              bytes,
 			RecoverableExtents: part(recoverableExtents, sum.RecoverableExtents-used[i].RecoverableExtents),
 			ClosedExtents:      part(closedExtents, sum.ClosedExtents-used[i].ClosedExtents),
 			SpareExtents:       spareExtents,
@@ -78,7 +84,7 @@ func (a *dropAllocator) diskSpace(disks []raft.Report) uint64 {
 // Redeliveries stop when the free space falls to 1.25 times disk.warn. The margin is needed because the reports of free space
 // lag.
 func (a *dropAllocator) lacksSpaceForCopies(disks []raft.Report) bool {
-	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < a.warn+a.warn/4
+	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < erasingPoint(a.warn)
 }
 
 // quorumRoom returns the highest value of room that a majority of the voters' disks reach. A disk whose space is unknown counts

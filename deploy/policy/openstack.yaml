@@ -11,19 +11,28 @@ policies:
     type: queue
     # Notifications often have no listener, which must not make the services fail.
     default-overflow: drop-oldest
+    default-max-messages: 100000
+    default-max-bytes: 1GiB
     default-max-age: 7d
   # Calls and casts are stored until a server takes them. A full queue rejects them.
   - pattern: "openstack.org/om/rpc/queue/#"
     type: queue
+    default-max-messages: 100000
+    default-max-bytes: 1GiB
     # The queue of a host that is gone for good becomes empty after this time, and is removed a day later.
     default-max-age: 7d
   # Each server has a durable subscription for the fanouts of its topic.
   - pattern: "openstack.org/om/rpc/fanout/#"
     distribution: multicast
+    default-max-messages: 100000
+    default-max-bytes: 1GiB
+    default-max-age: 7d
   # After a failure, servers record here which of them runs a request. Nothing consumes these messages; they expire.
   - pattern: "openstack.org/om/rpc/claims/#"
     type: queue
     default-overflow: drop-oldest
+    default-max-messages: 100000
+    default-max-bytes: 1GiB
   # Direct requests: to all servers of a topic, to a specific one, or to any one. Replies use unicast addresses too,
   # or temporary ones with amqp://.
   - pattern: "openstack.org/om/rpc/multicast/#"

@@ -1119,6 +1119,18 @@ var mutants = []mutant{
 		assertion: `the large backlog has dropped`,
 	},
 	{
+		name: "system-built-in-limits", guarantee: "G19",
+		edits: []edit{{"waypoint/internal/meta/machine.go", `m.policy = policy.WithoutBuiltinSizes()`, `m.policy = policy.WithBuiltinSizes()`}},
+		pkg:   systemPkg, test: "TestG06RetentionIsExact",
+		assertion: `has a limit or mode that no one has chosen`,
+	},
+	{
+		name: "stopped-backlog-drops", guarantee: "G19",
+		edits: []edit{{"router/common/model/limits.go", `cmp.Or(l.Overflow, OverflowReject)`, `cmp.Or(l.Overflow, OverflowDropOldest)`}},
+		pkg:   "./test/sim", test: "TestG19ForgottenSubscriptionStopsOnlyItsOwnAddress",
+		assertion: `forgotten has not stopped`,
+	},
+	{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
 		pkg:   "./test/e2e/auth", test: "TestG13CompromisedRouterCannotExceedItsGrant",

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
@@ -52,10 +53,10 @@ func startOnVolumes(t *testing.T, size int64, tuneStore func(*storage.Config), t
 	return volumeCluster{c, rand.NewChaCha8([32]byte{})}
 }
 
-// subscribe creates a subscription that is named after its address.
+// subscribe creates a subscription that is named after its address, with a max-bytes that exceeds the volume.
 func (c volumeCluster) subscribe(name string) {
 	c.T.Helper()
-	request := admin.CreateSubscriptionRequest{Name: name, Address: name}
+	request := admin.CreateSubscriptionRequest{Name: name, Address: name, Limits: model.Limits{MaxBytes: 1 << 30}}
 	if _, err := c.Node("a").Admin().CreateSubscription(c.T.Context(), anonymous, request); err != nil {
 		c.T.Fatal(err)
 	}

@@ -20,6 +20,7 @@ func (c checker) retentionHolds(b *backlog) {
 	for _, s := range c.statusesOf[b] {
 		c.countersAddUp(s)
 		c.overflowIsAsPlanned(s)
+		c.limitsWereChosen(s)
 		c.oldestIsWithinMaxAge(s)
 	}
 	for _, i := range c.intervals(b) {
@@ -152,8 +153,24 @@ func (c checker) countersAddUp(s status) {
 
 // G6: a bound queue has the overflow mode that was set for it, or else that of its bindings.
 func (c checker) overflowIsAsPlanned(s status) {
-	if b := s.backlog; b.isBound && s.Limits.Overflow != b.overflow() {
-		c.violation(fmt.Sprintf("G6: %s has the overflow mode %v, but should have %v:\n    %v", b.name, s.Limits.Overflow, b.overflow(), s))
+	b, got := s.backlog, s.Limits.Enforced().Overflow
+	if want := b.overflowIf(s.Limits.IsBounded()); b.isBound && got != want {
+		c.violation(fmt.Sprintf("G6: %s has the overflow mode %v, but should have %v:\n    %v", b.name, got, want, s))
+	}
+}
+
+// G19: a backlog has no limit on its size or age that the plan has not given it, and no mode that drops without a size limit.
+func (c checker) limitsWereChosen(s status) {
+	if !c.hasVirtualTime {
+		return // a run among processes may begin with the previous release, which has built-in limits
+	}
+	b, l := s.backlog, s.Limits
+	hasOtherSize := (l.MaxMessages > 0 && b.limits.MaxMessages == 0) || (l.MaxBytes > 0 && b.limits.MaxBytes == 0)
+	hasOtherAge := l.MaxAgeMS > 0 && b.limits.MaxAgeMS == 0
+	hasOtherMode := !b.hasSizeLimit() && l.Enforced().Overflow != b.overflow()
+	// At the end of the run, the operator raises the limits.
+	if s.at <= c.reported && (hasOtherSize || hasOtherAge || hasOtherMode) {
+		c.violation(fmt.Sprintf("G19: %s has a limit or mode that no one has chosen:\n    %v", b.name, s))
 	}
 }
 

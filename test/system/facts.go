@@ -286,7 +286,7 @@ func (f *facts) canDrop(b *backlog, cause string, within period) bool {
 	case "expired":
 		return b.mayExpire()
 	case "disk":
-		return f.quorumMayLackSpace(within)
+		return overflowDrops && f.quorumMayLackSpace(within)
 	case "limit-in-flight":
 		return slices.ContainsFunc([]string{"max-messages", "max-bytes", "max-age", "expired", "disk"}, func(limit string) bool {
 			return f.canDrop(b, limit, within)

@@ -126,8 +126,10 @@ func (b *backlog) holdsDeadLetters() bool { return b.flow == nil }
 // mayExpire reports whether a backlog can have messages with a time to live. Dead letters have none.
 func (b *backlog) mayExpire() bool { return b.flow != nil && b.flow.hasTTL }
 
-// overflow returns the overflow mode that is in force.
-func (b *backlog) overflow() model.Overflow {
+// overflow returns the overflow mode that is in force. A backlog without a size limit or a chosen mode drops nothing (G19).
+func (b *backlog) overflow() model.Overflow { return b.overflowIf(b.hasSizeLimit()) }
+
+func (b *backlog) overflowIf(isBounded bool) model.Overflow {
 	switch {
 	case b.limits.Overflow != model.OverflowUnset:
 		return b.limits.Overflow
@@ -135,6 +137,8 @@ func (b *backlog) overflow() model.Overflow {
 		return model.OverflowReject
 	case !b.isQueue && b.flow.overflow != model.OverflowUnset:
 		return b.flow.overflow
+	case !isBounded:
+		return model.OverflowReject
 	}
 	return model.OverflowDropOldest
 }

@@ -45,6 +45,8 @@ type MemberChange struct {
 	Moves    []ReplicaMove `json:"moves,omitempty" doc:"The replicas that have to move, including those of earlier changes."`
 	Warnings []string      `json:"warnings,omitempty" doc:"Weaknesses of the placement once the change has finished."`
 
+	Unbounded []LimitsChange `json:"unbounded,omitempty" doc:"The backlogs and histories that have no size limit at the new feature level."`
+
 	ToleratedBefore int `json:"failuresToleratedBefore" doc:"How many more failures the cluster tolerated before the change."`
 	ToleratedAfter  int `json:"failuresToleratedAfter" doc:"How many it tolerates after the change, if no member fails or returns."`
 }

@@ -37,7 +37,7 @@ type Retention struct {
 	Pattern     string `json:"pattern" doc:"The rule's pattern."`
 	Shard       uint32 `json:"shard" doc:"The shard that stores the messages."`
 	RetainAge   string `json:"retainAge,omitempty" doc:"The age limit. Absent if there is none."`
-	RetainBytes uint64 `json:"retainBytes" doc:"The size limit."`
+	RetainBytes uint64 `json:"retainBytes" doc:"The size limit, or 0 if there is none."`
 
 	Messages  uint64 `json:"messages" doc:"Number of retained messages."`
 	Bytes     uint64 `json:"bytes" doc:"Their size."`

@@ -266,7 +266,7 @@ func (p *Policy) checkBrokerRules() error {
 			err = fmt.Errorf("the queue %q feeds it, and must remain a queue; remove the rule first", r.Address)
 		}
 		for _, rule := range p.Rules {
-			if _, retains := rule.Retention(); retains && r.Direct() && Match(rule.Pattern, r.Address) {
+			if rule.Retains() && r.Direct() && Match(rule.Pattern, r.Address) {
 				err = fmt.Errorf("%q is not stored, so the policy of %q cannot retain it; "+
 					"feed an out rule from a queue or a subscription instead", r.Address, rule.Pattern)
 			}

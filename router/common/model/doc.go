@@ -24,7 +24,8 @@
 //     fields from the "default rule", Policy.Default.
 //   - conflict: two rules match the same address, and neither pattern is more specific ([Conflict]).
 //   - unset, built-in: a zero field is unset, and takes its value from the next source: operator, client, policy, and finally the
-//     built-in value ([BuiltinRule]). Unlimited and [Off] are explicit values.
+//     built-in value ([Policy.BuiltinRule]). Unlimited and [Off] are explicit values.
+//   - bounded: a backlog that has max-messages or max-bytes ([Limits.IsBounded]).
 //   - effective limits: the requested limits after [Policy.Resolve] has filled in the defaults and applied the caps.
 //   - prepared: [Policy.Prepare] has resolved inheritance and built the indexes. The policy must not change afterwards.
 //   - live subscriber: a non-durable subscriber.

@@ -52,7 +52,7 @@ type Field struct {
 	Values []string
 	// Get returns the value in the form that Set parses, or "" if the field is unset.
 	Get func(*Rule) string
-	// Unset is the text to show when no rule sets the field, not even BuiltinRule.
+	// Unset is the text to show when no rule sets the field, not even Policy.BuiltinRule.
 	Unset string
 	// Set parses and stores a value. The error message is suitable for users.
 	Set func(*Rule, string) error

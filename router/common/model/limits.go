@@ -66,22 +66,20 @@ const (
 
 // limitFields describes every numeric field of Limits.
 //
-// The size and age of a backlog are limited by default. In contrast, max-deliveries, ack-timeout and expires-after are Unlimited
-// by default, for two reasons: the backlog limits already bound the cost, and a message that failed ten times during a database
-// outage is not a poison message.
+// Every limit that can drop a message is Unlimited by default (G19); builtin.go has the exceptions.
 var limitFields = []LimitField{
 	{
-		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
+		Name: "max-messages", number: 1, Unit: Count, Default: Unlimited, Cap: Unlimited,
 		Usage: "maximum number of waiting messages; with overflow reject, in-flight messages count too",
 		At:    func(l *Limits) *uint64 { return &l.MaxMessages },
 	},
 	{
-		Name: "max-bytes", number: 2, Unit: Bytes, Default: 1 << 30, Cap: 100 << 30,
+		Name: "max-bytes", number: 2, Unit: Bytes, Default: Unlimited, Cap: Unlimited,
 		Usage: "maximum size of the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxBytes },
 	},
 	{
-		Name: "max-age", number: 3, Unit: Millis, Default: 7 * dayMS, Cap: Unlimited,
+		Name: "max-age", number: 3, Unit: Millis, Default: Unlimited, Cap: Unlimited,
 		Usage: "retention period: maximum age of a message in the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
 	},
@@ -116,7 +114,7 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.MaxActiveConsumers },
 	},
 	{
-		Name: "keep-dropped", number: 150, Unit: Millis, Default: dayMS, Cap: 7 * dayMS, HasOff: true,
+		Name: "keep-dropped", number: 150, Unit: Millis, Default: 4 * dayMS, Cap: 7 * dayMS, HasOff: true,
 		Usage: "how long dropped messages stay recoverable",
 		At:    func(l *Limits) *uint64 { return &l.KeepDroppedMS },
 	},
@@ -231,10 +229,9 @@ func Bound(limit uint64) uint64 {
 }
 
 // VolumeWarning returns a warning if the named limit exceeds the size of the disk volume, and "" otherwise. Both sizes are in
-// bytes. A limit of 0 means unlimited, and a volume of 0 means that the size is unknown.
+// bytes. There is no warning without a limit, nor for a volume of 0, which means that the size is unknown.
 func VolumeWarning(name string, limit, volume uint64) string {
-	limit = cmp.Or(limit, Unlimited)
-	if volume == 0 || limit <= volume {
+	if volume == 0 || Bound(limit) <= volume {
 		return ""
 	}
 	return fmt.Sprintf("%s (%s) exceeds the disk volume (%dMiB), so the disk becomes the limit first; lower %[1]s, or add disk space",
@@ -316,10 +313,17 @@ func (l Limits) Bounds() Limits {
 	return l
 }
 
+// IsBounded reports whether l limits the size of a backlog, with max-messages or max-bytes.
+func (l Limits) IsBounded() bool { return Bound(l.MaxMessages) != 0 || Bound(l.MaxBytes) != 0 }
+
 // Enforced returns l in the form that a shard stores and enforces: zero is the only value that means "no bound", and Overflow is
-// always set.
+// always set. An unbounded backlog without a mode overflows only if low disk space stops it, and then rejects publishes (G19).
 func (l Limits) Enforced() Limits {
-	l.Overflow = cmp.Or(l.Overflow, OverflowDropOldest)
+	if l.IsBounded() {
+		l.Overflow = cmp.Or(l.Overflow, OverflowDropOldest)
+	} else {
+		l.Overflow = cmp.Or(l.Overflow, OverflowReject)
+	}
 	return l.Bounds()
 }
 
@@ -337,7 +341,7 @@ func (l Limits) LoweredBy(next Limits) string {
 			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Format(from), f.Format(to)))
 		}
 	}
-	if l.Overflow == OverflowReject && next.Overflow != OverflowReject {
+	if l.Overflow == OverflowReject && next.Enforced().Overflow != OverflowReject {
 		lowered = append(lowered, fmt.Sprintf("overflow from %s to %s", l.Overflow, next.Overflow))
 	}
 	return strings.Join(lowered, ", ")
@@ -378,6 +382,9 @@ func (o Overflow) String() string {
 	}
 	return "overflow-" + strconv.Itoa(int(o))
 }
+
+// Format returns the name, or "none" for OverflowUnset. Use it to show a mode that is in force.
+func (o Overflow) Format() string { return cmp.Or(o.String(), "none") }
 
 // MarshalText returns the name.
 func (o Overflow) MarshalText() ([]byte, error) { return []byte(o.String()), nil }

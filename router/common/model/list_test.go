@@ -48,7 +48,7 @@ func TestListCombinesThePoliciesOfItsElements(t *testing.T) {
 	for list, want := range map[string]Limits{
 		"a.big,a.capped":  {MaxMessages: 10, Overflow: OverflowDropOldest},
 		"a.big,a.small":   {MaxMessages: 500_000, Overflow: OverflowReject},
-		"a.other,a.small": {MaxMessages: 100_000, Overflow: OverflowDropOldest},
+		"a.other,a.small": {MaxMessages: Unlimited},
 	} {
 		if got, _ := p.Resolve(list, Limits{}); got.MaxMessages != want.MaxMessages || got.Overflow != want.Overflow {
 			t.Errorf("%s: got %d and %s, want %d and %s", list, got.MaxMessages, got.Overflow, want.MaxMessages, want.Overflow)

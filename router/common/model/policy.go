@@ -23,6 +23,8 @@ type Policy struct {
 	// section.
 	BrokerRules []BrokerRule
 
+	builtins builtinLimits // neither encoded nor compared; see builtin.go
+
 	// Prepare sets the fields below.
 	tree             *PatternMap[*Rule]
 	deadLetterQueues *PatternMap[string] // the dead-letter addresses, keyed by deadLetterPattern

@@ -26,33 +26,33 @@ func IsReaderName(name string) bool {
 	return strings.HasPrefix(name, ReaderPrefix) && !strings.Contains(name, "/")
 }
 
-// DefaultRetainBytes bounds the history of a rule that sets only retain-age.
-const DefaultRetainBytes = 1 << 30
-
 func retentionField(name string, number protowire.Number, unit Unit, at func(*Rule) *uint64) Field {
 	f := ruleOnly(numberField(name, number, unit, at))
 	f.Unset = "none"
 	return f
 }
 
-// Retention returns the limits of the rule's history, or false if the rule retains nothing. No limit in the result is unset.
-func (r *Rule) Retention() (Limits, bool) {
+// Retains reports whether the rule has a history.
+func (r *Rule) Retains() bool { return r.RetainAgeMS != 0 || r.RetainBytes != 0 }
+
+// Retention returns the limits of the history of r, which must retain messages. No limit in the result is unset.
+func (p *Policy) Retention(r *Rule) Limits {
 	l := Limits{
-		MaxAgeMS: cmp.Or(r.RetainAgeMS, Unlimited), MaxBytes: cmp.Or(r.RetainBytes, DefaultRetainBytes), Overflow: OverflowDropOldest,
+		MaxAgeMS: r.RetainAgeMS, MaxBytes: cmp.Or(r.RetainBytes, p.builtins.defaults.MaxBytes), Overflow: OverflowDropOldest,
 		KeepDroppedMS: Off, KeepDroppedBytes: Off, LastValue: Off, PriorityDelivery: Off,
 	}
 	for _, f := range limitFields {
 		*f.At(&l) = cmp.Or(*f.At(&l), Unlimited)
 	}
-	return l, r.RetainAgeMS != 0 || r.RetainBytes != 0
+	return l
 }
 
 // Retentions returns the limits of each history, keyed by the rule's pattern.
 func (p *Policy) Retentions() map[string]Limits {
 	all := map[string]Limits{}
 	for i := range p.Rules {
-		if limits, ok := p.Rules[i].Retention(); ok {
-			all[p.Rules[i].Pattern] = limits
+		if r := &p.Rules[i]; r.Retains() {
+			all[r.Pattern] = p.Retention(r)
 		}
 	}
 	return all
@@ -60,14 +60,14 @@ func (p *Policy) Retentions() map[string]Limits {
 
 // checkRetention requires the addresses of each retaining rule to be stored in one shard.
 func (p *Policy) checkRetention() error {
-	if _, ok := p.Default.Retention(); ok {
+	if p.Default.Retains() {
 		return fmt.Errorf("default policy: retain-age and retain-bytes need a rule with a pattern, such as %q", "orders.#")
 	}
 	prepared := *p
 	prepared.Prepare()
 	for i := range p.Rules {
 		r := &p.Rules[i]
-		if _, ok := r.Retention(); !ok {
+		if !r.Retains() {
 			continue
 		}
 		err := prepared.CheckStoredPattern(r.Pattern)

@@ -10,39 +10,6 @@ import (
 // link to the shard's new leader, so their number must be bounded.
 const maxInFlight = 1_000_000
 
-// BuiltinRule returns the values that apply where neither a rule nor the policy's default sets a field.
-func BuiltinRule() Rule {
-	r := Rule{
-		Type: Topic, Isolated: IsolatedDirect, Unrouted: UnroutedAccept, Settlement: SettlementOnEnqueue, Distribution: Multicast,
-		Priority: PriorityOwn, AutoCreateQueues: "true", Defaults: Limits{Overflow: OverflowDropOldest},
-		Deduplicate: DeduplicateProducer, DedupWindowMS: DefaultDedupWindow.Millis, DedupMessages: DefaultDedupWindow.Messages,
-		NamespaceDepth: 1, Outage: OutageWait,
-	}
-	for _, f := range limitFields {
-		*f.At(&r.Defaults), *f.At(&r.Caps) = f.Default, f.Cap
-	}
-	return r
-}
-
-var builtin = BuiltinRule()
-
-// WithoutBuiltinLimits returns r after unsetting each default and cap that equals the built-in value. Use it to compare two
-// policies, so that a spelled-out built-in value equals an unset field.
-func (r Rule) WithoutBuiltinLimits() Rule {
-	for _, f := range limitFields {
-		if v := f.At(&r.Defaults); *v == f.Default {
-			*v = 0
-		}
-		if v := f.At(&r.Caps); *v == f.Cap {
-			*v = 0
-		}
-	}
-	if r.Defaults.Overflow == builtin.Defaults.Overflow {
-		r.Defaults.Overflow = OverflowUnset
-	}
-	return r
-}
-
 // Adjustment records that the policy did not grant a requested limit.
 type Adjustment struct {
 	Limit     string // the limit's name
@@ -57,14 +24,14 @@ func (a Adjustment) String() string {
 
 // Resolve returns the effective limits of a subscription on address. For each limit, such as max-bytes, the policy has a default
 // and may have a cap, which is the highest value allowed. Unset limits take the defaults, and limits above the caps are lowered
-// and listed as adjustments. Every field of the result is set.
+// and listed as adjustments. Every field of the result is set, except that an unbounded backlog may have no overflow mode.
 func (p *Policy) Resolve(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
-	return p.resolve(address, requested, &builtin)
+	return p.resolve(address, address, requested, new(p.BuiltinRule()))
 }
 
 // ResolveQueue is like Resolve for the queue at address, and takes the built-in values from BuiltinQueueRule.
 func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
-	return p.resolve(address, requested, new(p.BuiltinQueueRule(address)))
+	return p.resolve(address, address, requested, new(p.BuiltinQueueRule(address)))
 }
 
 // ResolveBoundQueue is like ResolveQueue for a queue that is bound to exchanges. bindings is the queue's list of addresses and
@@ -74,32 +41,18 @@ func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limit
 // With reject, the default for queues, a full queue would reject all publishes that its bindings select. Any user who may read an
 // exchange could then block the exchange for all other users by letting a queue fill up (G15).
 func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (effective Limits, adjusted []Adjustment) {
-	asSubscription, refusedMode := p.Resolve(bindings, Limits{Overflow: requested.Overflow})
-	requested.Overflow = OverflowUnset
-	effective, adjusted = p.ResolveQueue(address, requested)
-	effective.Overflow = asSubscription.Overflow
-	return effective, append(adjusted, refusedMode...)
+	fallback := p.BuiltinQueueRule(address)
+	fallback.Defaults.Overflow = builtin.Defaults.Overflow
+	return p.resolve(address, bindings, requested, &fallback)
 }
 
-// BuiltinQueueRule is like BuiltinRule for the queue at address. A queue holds work, so by default a queue drops no messages.
-func (p *Policy) BuiltinQueueRule(address string) Rule {
-	r := builtin
-	r.Defaults.MaxAgeMS = Unlimited
-	// A full queue rejects publishers. A dead-letter queue drops its oldest messages instead, so that a dead-letter queue without
-	// consumers does not block the subscriptions that send to it.
-	if !p.IsDeadLetterAddress(address) {
-		r.Defaults.Overflow = OverflowReject
-	}
-	return r
-}
-
-func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effective Limits, adjusted []Adjustment) {
+// resolve takes the overflow mode from the rule for modeAddress, and all other limits from the rule for address.
+func (p *Policy) resolve(address, modeAddress string, requested Limits, fallback *Rule) (effective Limits, adjusted []Adjustment) {
 	rule := p.limitsRule(address)
 	chosen := rule.Defaults.Or(p.Default.Defaults)
-	defaults := chosen.Or(fallback.Defaults)
 	caps := p.capsOf(rule, fallback.Caps.RaisedTo(chosen))
 
-	effective = requested.Or(defaults)
+	effective = requested.Or(chosen).Or(fallback.Defaults)
 	if min(effective.MaxDeliveries, caps.MaxDeliveries) != Unlimited {
 		effective.applyDefaultBackoff(requested.Or(chosen), caps)
 	}
@@ -115,11 +68,22 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 			adjusted = append(adjusted, Adjustment{f.Name, f.Get(&requested), granted, reason})
 		}
 	}
-	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
-		effective.Overflow = defaults.Overflow
+
+	builtinMode := fallback.Defaults.Overflow
+	if builtinMode != OverflowReject && !effective.IsBounded() && !fallback.Defaults.IsBounded() {
+		// Choosing a size limit includes the mode that drops. Without that choice, nothing may be dropped (G19).
+		builtinMode = OverflowUnset
+	}
+	if modeAddress != address {
+		rule = p.limitsRule(modeAddress)
+	}
+	defaultMode := cmp.Or(rule.Defaults.Overflow, p.Default.Defaults.Overflow, builtinMode)
+	effective.Overflow = cmp.Or(requested.Overflow, defaultMode)
+	if requested.Overflow == OverflowReject && !rule.AllowReject && defaultMode != OverflowReject {
+		effective.Overflow = defaultMode
 		reason := fmt.Sprintf("the %s does not allow reject; set allow-reject: true in %s, or choose another mode",
-			rule.name(), rulesToChange(address))
-		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
+			rule.name(), rulesToChange(modeAddress))
+		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaultMode.Format(), reason})
 	}
 	return effective, adjusted
 }
@@ -207,7 +171,7 @@ func (r *Rule) checkDefaults() error {
 func (p *Policy) LoweredDefaults() (lowered []string) {
 	for _, rule := range append([]Rule{p.Default}, p.Rules...) {
 		chosen := rule.Defaults.Or(p.Default.Defaults)
-		caps := p.capsOf(&rule, builtin.Caps.RaisedTo(chosen))
+		caps := p.capsOf(&rule, p.BuiltinRule().Caps.RaisedTo(chosen))
 		for _, f := range limitFields {
 			// If a rule inherits both the default and the cap, the pair is reported only once, for the default rule.
 			hasOwnValue := *f.At(&rule.Defaults) != 0 || *f.At(&rule.Caps) != 0
@@ -231,20 +195,23 @@ func (p *Policy) limitsRule(address string) *Rule {
 	}
 	combined := &Rule{Pattern: address, AllowReject: true}
 	modes := map[Overflow]bool{}
+	fallback := p.BuiltinRule()
 	for element := range Elements(address) {
 		rule := p.For(element)
 		defaults := rule.Defaults.Or(p.Default.Defaults)
-		combined.relaxDefaults(defaults)
+		combined.relaxDefaults(defaults, fallback.Defaults)
 		combined.AllowReject = combined.AllowReject && (rule.AllowReject || defaults.Overflow == OverflowReject)
 		combined.Defaults.Overflow = defaults.Overflow
 		modes[defaults.Overflow] = true
 	}
 	for element := range Elements(address) {
-		combined.lowerCaps(p.capsOf(p.For(element), builtin.Caps.RaisedTo(combined.Defaults)))
+		combined.lowerCaps(p.capsOf(p.For(element), fallback.Caps.RaisedTo(combined.Defaults)))
 	}
 	switch {
 	case modes[OverflowReject] && combined.AllowReject:
 		combined.Defaults.Overflow = OverflowReject // the only mode that drops nothing
+	case modes[OverflowUnset]:
+		combined.Defaults.Overflow = OverflowUnset // the mode of one address must not drop the messages of another
 	case len(modes) > 1:
 		combined.Defaults.Overflow = builtin.Defaults.Overflow
 	}
@@ -252,14 +219,14 @@ func (p *Policy) limitsRule(address string) *Rule {
 }
 
 // relaxDefaults merges the defaults of another list element into r.Defaults, and keeps the looser value of each limit.
-func (r *Rule) relaxDefaults(defaults Limits) {
+func (r *Rule) relaxDefaults(defaults, builtinDefaults Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
 		// An element that sets no default normally contributes the built-in default. But for a limit that only affects the timing
 		// of deliveries, such an element is ignored, because a strict value drops no messages. For example, if one element sets
 		// max-active-consumers: 1 and another sets nothing, the list gets 1, not the built-in Unlimited.
 		if !f.onlyAffectsTiming {
-			value = cmp.Or(value, f.Default)
+			value = cmp.Or(value, *f.At(&builtinDefaults))
 		}
 		combined := f.At(&r.Defaults)
 		switch {

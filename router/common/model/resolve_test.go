@@ -19,9 +19,9 @@ func TestResolve(t *testing.T) {
 		},
 	}
 	builtin := func(change func(*Limits)) Limits {
-		l := Limits{MaxMessages: 5000, MaxBytes: 1 << 30, MaxAgeMS: hour, MaxInFlight: 1000, Overflow: OverflowDropOldest,
+		l := Limits{MaxMessages: 5000, MaxBytes: Unlimited, MaxAgeMS: hour, MaxInFlight: 1000, Overflow: OverflowDropOldest,
 			MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited, RedeliveryDelayMS: 10, MaxRedeliveryDelayMS: 5000,
-			MaxActiveConsumers: Unlimited, KeepDroppedMS: dayMS, KeepDroppedBytes: 128 << 20, LastValue: Off, PriorityDelivery: Off}
+			MaxActiveConsumers: Unlimited, KeepDroppedMS: 4 * dayMS, KeepDroppedBytes: 128 << 20, LastValue: Off, PriorityDelivery: Off}
 		change(&l)
 		return l
 	}
@@ -36,7 +36,7 @@ func TestResolve(t *testing.T) {
 		{"in flight as requested", "x", Limits{MaxMessages: 100, MaxInFlight: 100},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 100 }), ""},
 		{"above the caps", "x", Limits{MaxMessages: 20_001, MaxBytes: 1 << 50, MaxAgeMS: 2 * hour, MaxInFlight: 1 << 40},
-			builtin(func(l *Limits) { l.MaxMessages, l.MaxBytes, l.MaxInFlight = 20_000, 100<<30, 10_000 }), "max-messages max-bytes max-age max-in-flight"},
+			builtin(func(l *Limits) { l.MaxMessages, l.MaxBytes, l.MaxInFlight = 20_000, 1<<50, 10_000 }), "max-messages max-age max-in-flight"},
 		{"unlimited is above any cap", "x", Limits{MaxMessages: Unlimited}, builtin(func(l *Limits) { l.MaxMessages = 20_000 }), "max-messages"},
 		{"unlimited if the policy allows it", "orders/eu/1", Limits{MaxMessages: Unlimited, Overflow: OverflowReject},
 			builtin(func(l *Limits) { l.MaxMessages, l.Overflow = Unlimited, OverflowReject }), ""},
@@ -70,14 +70,16 @@ func TestResolve(t *testing.T) {
 	}
 }
 
-func TestEmptyPolicyStillBoundsSubscriptions(t *testing.T) {
-	got, _ := (&Policy{}).Resolve("x", Limits{})
+// A cluster below feature level 3 must resolve limits exactly as release 0.1.0 does.
+func TestG12BuiltinSizesAreThoseOfTheFirstRelease(t *testing.T) {
+	p := new(Policy).WithBuiltinSizes()
+	got, _ := p.Resolve("x", Limits{})
 	if got != (Limits{MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: 7 * dayMS, MaxInFlight: 1000, Overflow: OverflowDropOldest,
 		MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited, RedeliveryDelayMS: 10, MaxRedeliveryDelayMS: 5000,
 		MaxActiveConsumers: Unlimited, KeepDroppedMS: dayMS, KeepDroppedBytes: 128 << 20, LastValue: Off, PriorityDelivery: Off}) {
 		t.Errorf("%+v", got)
 	}
-	got, _ = (&Policy{}).Resolve("x", Limits{MaxMessages: Unlimited, MaxBytes: Unlimited, MaxAgeMS: Unlimited})
+	got, _ = p.Resolve("x", Limits{MaxMessages: Unlimited, MaxBytes: Unlimited, MaxAgeMS: Unlimited})
 	if got.MaxMessages == Unlimited || got.MaxBytes == Unlimited {
 		t.Errorf("got %+v, want max-messages and max-bytes bounded", got)
 	}
@@ -98,7 +100,7 @@ func TestG18MaxAgeHasNoBuiltInCap(t *testing.T) {
 }
 
 func TestG18RefusalsAndLoweredRequestsNameThePolicyField(t *testing.T) {
-	p := &Policy{Default: Rule{Caps: Limits{MaxAgeMS: dayMS, MaxInFlight: Unlimited}}}
+	p := &Policy{Default: Rule{Caps: Limits{MaxMessages: 10, MaxAgeMS: dayMS, MaxInFlight: Unlimited}}}
 	for requested, remedy := range map[Limits]string{
 		{MaxAgeMS: 2 * dayMS}:    "raise max-age in the policy",
 		{MaxMessages: Unlimited}: "raise max-messages in the policy",
@@ -117,6 +119,7 @@ func TestG18RefusalsAndLoweredRequestsNameThePolicyField(t *testing.T) {
 func TestG06QueuesHoldWork(t *testing.T) {
 	p := &Policy{Rules: []Rule{
 		{Pattern: "jobs", DeadLetterAddress: "failed"},
+		{Pattern: "failed", Defaults: Limits{MaxMessages: 10}},
 		{Pattern: "lossy", Defaults: Limits{Overflow: OverflowDropOldest, MaxAgeMS: 7 * dayMS}},
 		{Pattern: "capped", Caps: Limits{MaxAgeMS: 90 * dayMS}},
 	}}
@@ -178,6 +181,7 @@ func TestG18DefaultRaisesTheBuiltInCap(t *testing.T) {
 		{Pattern: "ledger", Defaults: Limits{MaxMessages: Unlimited}},
 	}}
 	p.Prepare()
+	p = p.WithBuiltinSizes()
 	for address, want := range map[string]uint64{"audit": many, "ledger": Unlimited, "audit,news": many, "news": 100_000} {
 		if got, _ := p.Resolve(address, Limits{}); got.MaxMessages != want {
 			t.Errorf("%s: got the max-messages %d, want %d", address, got.MaxMessages, want)

@@ -143,6 +143,19 @@ func TestG12UpgradeCanBeRolledBackUntilItIsFinished(t *testing.T) {
 	u := beginUpgrade(t)
 	a, b, c := u.Cluster.Nodes[0], u.Cluster.Nodes[1], u.Cluster.Nodes[2]
 
+	// Until the upgrade is finished, every leader must give a backlog the built-in limits of the previous release. Otherwise an
+	// older leader would cut back a backlog that a newer one had let grow.
+	hasMaxMessages := func(name, want string) bool {
+		out, err := a.Command("subscription", "show", name)
+		return err == nil && strings.Contains(out, "max-messages "+want)
+	}
+	create := func(name string) {
+		if _, err := a.Command("subscription", "create", name, u.Name(name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	create("by-older")
+
 	u.Step("upgrade two nodes, let them lead every group, and roll back")
 	u.roll(u.newer, a, b)
 	u.awaitLevel(oldLevel, fmt.Sprint("node c supports only level ", oldLevel))
@@ -151,6 +164,12 @@ func TestG12UpgradeCanBeRolledBackUntilItIsFinished(t *testing.T) {
 	}
 	u.stop(c)
 	u.Subscribe("mixed", a, actor.Subscription{Address: u.Name("other")}).Leave() // a command of meta
+	create("by-newer")
+	for _, name := range []string{"by-older", "by-newer"} {
+		if !hasMaxMessages(name, "100,000") {
+			t.Errorf("in a mixed cluster, %s lacks the built-in max-messages", name)
+		}
+	}
 	u.start(c, u.older)
 	u.roll(u.older, b, a)
 
@@ -168,12 +187,14 @@ func TestG12UpgradeCanBeRolledBackUntilItIsFinished(t *testing.T) {
 	u.Step("upgrade all nodes, and finish")
 	u.roll(u.newer, a, b, c)
 	u.awaitLevel(oldLevel)
-	for _, want := range []string{"finished the upgrade", "no upgrade to finish"} {
+	for _, want := range []string{`leaves the subscription "by-older" of anonymous without a size limit`, "no upgrade to finish"} {
 		if out, err := a.Command("cluster", "finish-upgrade", "--yes"); err != nil || !strings.Contains(out, want) {
 			t.Errorf("finish-upgrade: got %v and\n%s\nwant %q", err, out, want)
 		}
 		u.awaitLevel(newLevel)
 	}
+	cluster.Eventually(t, time.Minute, func() bool { return hasMaxMessages("by-older", "none") && hasMaxMessages("by-newer", "none") },
+		func() string { return "a backlog has kept its built-in limits after the upgrade" })
 	for _, metric := range []string{"posthouse_cluster_feature_level ", "posthouse_node_feature_level "} {
 		if got, _ := c.Metric(metric); got != newLevel {
 			t.Errorf("%sis %v, want %d", metric, got, newLevel)

@@ -77,7 +77,7 @@ func TestG15ChurnIsPaced(t *testing.T) {
 	const size = 512 << 10
 	var survey atomic.Pointer[disk.Survey]
 	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
-		large := ts.subscribe("news", model.Limits{})
+		large := ts.subscribe("news", model.Limits{Overflow: model.OverflowDropOldest})
 		small := ts.subscribe("jobs", model.Limits{})
 		fast := ts.connect("r1", 1)
 		fast.publishN("news", bodySet{count: 1, size: size})

@@ -9,8 +9,8 @@ import (
 )
 
 // CheckEdit returns an *rpc.Error if the address, selector or sharing of s may not be edited as the request asks. The parameter
-// requested holds the limits that the operator and the client have asked for on s, before the policy is applied.
-func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Limits, in *pb.EditSubscriptionRequest) error {
+// operator holds the limits that the operator has set on s, or is about to set.
+func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, operator model.Limits, in *pb.EditSubscriptionRequest) error {
 	refuse := func(format string, args ...any) error {
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, format, args...)
 	}
@@ -35,6 +35,7 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	if err := checkStorable(policy, in.Address); err != nil {
 		return err
 	}
+	edited := limitsRequestOf(s).withOperator(operator)
 	var addedBindings []string
 	for element := range model.Elements(in.Address) {
 		// A bound queue (s.Bound) is a queue that a client has bound to an exchange. Its address is a list of bindings, which are
@@ -51,8 +52,7 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	}
 	if len(addedBindings) > 0 {
 		rejectsWith := func(bindings string) bool {
-			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
-			return limits.Overflow == model.OverflowReject
+			return edited.at(bindings).limits(policy).Overflow == model.OverflowReject
 		}
 		// The overflow mode, which says what a full queue does, depends on the policy for the queue's bindings. Refuse a binding
 		// that would make a full queue drop messages when its users expect it to reject publishes. They expect that in three
@@ -62,7 +62,8 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		//   - The new bindings alone would reject. This makes the result independent of the order of binding.
 		//   - A client or operator has requested reject. The policy may have allowed that mode only for a binding that has since
 		//     been removed.
-		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
+		requestsReject := edited.requested().Overflow == model.OverflowReject
+		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requestsReject
 		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)
 		}
@@ -71,28 +72,26 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		return refuse("address: %.200q is outside the namespace %q, which has the backlog of %q; create another subscription for it",
 			in.Address, namespace, s.Name)
 	}
-	if lowered := loweredByMove(policy, s.Address, in.Address, requested); lowered != "" && !s.Bound {
+	if lowered := edited.loweredByMove(policy, in.Address); lowered != "" && !s.Bound {
 		return refuse("address: the policy for %.200q would lower the limits of %q: %s; "+
 			"first set those limits on the subscription, or change the policy", in.Address, s.Name, lowered)
 	}
 	return nil
 }
 
-// loweredByMove describes the limits that the policy would lower if a subscription moved between two addresses, or returns "" if
+// loweredByMove describes the limits that the policy would lower if a subscription moved to another address, or returns "" if
 // there are none. Callers refuse such a move, because an edit must not drop messages.
-func loweredByMove(policy *model.Policy, from, to string, requested model.Limits) string {
-	before, _ := policy.Resolve(from, requested)
-	after, _ := policy.Resolve(to, requested)
-	return before.LoweredBy(after)
+func (r limitsRequest) loweredByMove(policy *model.Policy, to string) string {
+	return r.limits(policy).LoweredBy(r.at(to).limits(policy))
 }
 
 // checkPendingEdit validates a new policy, or newly requested limits, while s is being moved to another address. It refuses the
 // change if the limits of s would then be lower at the new address than at the old address.
-func (s *Subscription) checkPendingEdit(policy *model.Policy, requested model.Limits) error {
+func (s *Subscription) checkPendingEdit(policy *model.Policy, r limitsRequest) error {
 	if s.Pending == nil || s.State == Removing || s.Identity.Bound {
 		return nil
 	}
-	if lowered := loweredByMove(policy, s.Address, s.Pending.Address, requested); lowered != "" {
+	if lowered := r.loweredByMove(policy, s.Pending.Address); lowered != "" {
 		return rpc.Errorf(amqp.ErrCondNotAllowed, "subscription %q is moving to %.200q, where this change would lower its limits: %s; "+
 			"try again when its state is no longer editing", s.Name(), s.Pending.Address, lowered)
 	}
@@ -113,7 +112,7 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 		return
 	}
 	policy, _ := as.machine.Policy()
-	if err := CheckEdit(policy, as.info(s), s.requested(), in); err != nil {
+	if err := CheckEdit(policy, as.info(s), s.OperatorLimits, in); err != nil {
 		q.fail(err)
 		return
 	}

@@ -67,17 +67,18 @@ func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.Me
 	if err != nil {
 		return nil, err
 	}
-	limits, adjusted := policy.Resolve(in.Address, rpc.Limits(in.Limits))
+	c := &pb.MetaCreate{
+		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
+		CreatedBy: createdByOperator, Start: start,
+	}
+	limits, adjusted := resolveCreation(policy, c)
 	if len(adjusted) > 0 {
 		return nil, errOverCap(adjusted)
 	}
 	if err := CheckPriority(rpc.Limits(in.Limits), limits, i.Shared); err != nil {
 		return nil, err
 	}
-	return &pb.MetaCreate{
-		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
-		Limits: limits.Encode(), CreatedBy: createdByOperator, Start: start,
-	}, nil
+	return c, nil
 }
 
 // continueCreate creates the subscription, or checks that the existing subscription of that name matches the request. It is
@@ -215,7 +216,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	if !in.Replace {
 		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
 	}
-	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
+	next := s.limitsRequest().withOperator(operator)
+	wanted, adjusted := next.resolve(policy)
 	// adjusted lists the limits that the policy's caps have lowered. Refuse only for limits in this request, because limits that
 	// were requested earlier may stay capped.
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
@@ -224,17 +226,17 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	if asked := rpc.Limits(in.Limits); s.Identity.Volatile && (asked.Overflow == model.OverflowReject || asked.KeepDroppedMS > model.Off) {
-		// Refuse the request, because restrictVolatile would silently replace the value.
+		// Refuse the request, because limitsRequest.resolve would silently replace the value.
 		q.fail(rpc.Errorf(amqp.ErrCondNotAllowed,
 			"%q is not durable, so it can have neither overflow reject nor keep-dropped; subscribe durably", s.Name()))
 		return
 	}
-	err = CheckPriority(operator.Or(s.ClientLimits), wanted, s.Identity.Shared || s.Identity.Queue)
+	err = CheckPriority(next.requested(), wanted, s.Identity.Shared || s.Identity.Queue)
 	if err != nil && affectsPriority(rpc.Limits(in.Limits)) {
 		q.fail(err)
 		return
 	}
-	limits, ok := as.lifecycle.planLimits(q, s, operator.Or(s.ClientLimits), wanted, func() { as.setLimits(q, in) })
+	limits, ok := as.lifecycle.planLimits(q, s, next, func() { as.setLimits(q, in) })
 	if !ok {
 		return
 	}

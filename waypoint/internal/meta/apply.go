@@ -282,7 +282,7 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 }
 
 func (a *applyContext) installPolicy(policy *model.Policy, encoded []byte) {
-	a.policy = policy
+	a.usePolicy(policy)
 	a.encodedPolicy = encoded
 	a.policyChanged = true
 	a.policyEpoch = a.index

@@ -80,19 +80,18 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 		Address:  in.Address, Terminus: neverExpiring(nil), CreatedBy: createdByLink, Replaces: queue.ID, ReplacesGen: queue.Gen,
 		Creator: queue.payer(), OperatorLimits: queue.OperatorLimits.Encode(), ClientLimits: queue.ClientLimits.Encode(),
 	}
-	limits, _ := resolveFor(policy, in.Address, queue.requested(), newSubscription(c).limitsKind())
+	limits, _ := resolveCreation(policy, c)
 	if queue.asksForReject(policy) && limits.Overflow != model.OverflowReject {
 		q.fail(errEndsReject(queue.Name(), in.Address))
 		return
 	}
-	c.Limits = limits.Encode()
 	if !as.admission.admit(q, c, false, func() { as.bind(q, in, 0) }) {
 		return
 	}
 	as.lifecycle.create(c, func(out outcome) {
-		if out.code == codeOK && limits.Overflow != queue.Limits.Overflow {
+		if out.code == codeOK && limits.Enforced().Overflow != queue.Limits.Enforced().Overflow {
 			as.log.Info("a queue takes the overflow mode of its first binding", "queue", queue.Name(), "binding", in.Address,
-				"overflow", limits.Overflow.String())
+				"overflow", limits.Overflow.Format())
 		}
 		as.bind(q, in, out.id)
 	})

@@ -162,6 +162,7 @@ func (c *controller) tick(now time.Time) {
 		c.fairQueue.dropFinished()
 	}
 	c.lifecycle.resumeUnfinished()
+	c.sweep.followFeatureLevel()
 	c.checker.poll(now)
 	c.expirer.expireSubscriptions(now)
 	c.expirer.purgeDeleted()

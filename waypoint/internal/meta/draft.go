@@ -47,8 +47,7 @@ func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.
 // Resolve returns the limits that an existing subscription would have if an operator set the given limits. The result combines
 // those limits with the client's limits and the policy, but ignores the user's caps.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
-	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), limitsKindOf(s))
-	return restrictVolatile(s.Volatile, limits)
+	return ResolveAt(d.policy, s, s.Address, operator)
 }
 
 // SetLimits replaces the operator's limits of an existing subscription.

@@ -270,19 +270,18 @@ func (lc *lifecycle) dropFinishedWaiters() {
 	}
 }
 
-// planLimits returns the limits in wanted, reduced to the quota of the user who is charged for s. The parameter requested serves
-// only for the check against a pending edit. If the result depends on pending operations, planLimits returns false and calls
-// retry later.
-func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
+// planLimits returns the limits that next resolves to, reduced to the quota of the user who is charged for s. If the result
+// depends on pending operations, planLimits returns false and calls retry later.
+func (lc *lifecycle) planLimits(q *request, s *Subscription, next limitsRequest, retry func()) (limits model.Limits, ok bool) {
 	policy, _ := lc.machine.Policy()
 	// An edit may be changing the address of s, and the policy may grant less of the requested limits at the new address. In that
 	// case, wait until the edit has finished, and then check the limits against the new address.
-	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil
+	dependsOnEdit := s.checkPendingEdit(policy, next) != nil
 	if _, changing := lc.changing[s.ID]; changing || dependsOnEdit {
 		lc.park(s.ID, q, retry)
 		return limits, false
 	}
-	return lc.quotas.admitLimits(q, s, wanted, retry)
+	return lc.quotas.admitLimits(q, s, next.limits(policy), retry)
 }
 
 // changeLimits commits o, an operation that gives s the given limits. Each change is computed from the previous limits, so
@@ -401,12 +400,12 @@ func cursorStart(s *Subscription) *pb.StartCursor {
 	}
 }
 
-// cursorLimits returns the mutable settings of a subscription's cursor. For a deleted subscription, the overflow mode reject
-// becomes drop-oldest, so that publishers are never blocked. Any other mode is kept, so that an undelete restores the messages
-// that the owner had chosen to keep.
+// cursorLimits returns the mutable settings of a subscription's cursor. A deleted subscription that could reject publishes
+// gets drop-oldest, so that publishers are never blocked. Any other mode is kept, so that an undelete restores the messages that
+// the owner had chosen to keep.
 func cursorLimits(s *Subscription) *pb.CursorLimits {
 	limits := s.Limits
-	if s.State == Deleted && limits.Overflow == model.OverflowReject {
+	if s.State == Deleted && limits.Enforced().Overflow == model.OverflowReject {
 		limits.Overflow = model.OverflowDropOldest
 	}
 	return &pb.CursorLimits{

@@ -80,9 +80,9 @@ func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
 		return
 	}
 	policy, _ := lc.machine.Policy()
-	limits, _ := resolveFor(policy, after.Address, after.requested(), after.limitsKind())
+	limits := after.limitsRequest().limits(policy)
 	if limits.Overflow != before.Limits.Overflow {
 		lc.log.Info("a queue takes the overflow mode of its changed bindings", "queue", after.Name(), "bindings", after.Address,
-			"overflow", limits.Overflow.String())
+			"overflow", limits.Overflow.Format())
 	}
 }

@@ -379,15 +379,15 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 		// too.
 		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
 	}
-	limits, _ := policy.Resolve(o.in.Address, requested)
 	terminus := o.in.Terminus
 	if isLifetimeUnspecified(terminus) && !o.in.Identity.Volatile {
 		terminus = neverExpiring(terminus)
 	}
 	c := &pb.MetaCreate{
 		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: requested.Encode(),
-		Limits: restrictVolatile(o.in.Identity.Volatile, limits).Encode(), CreatedBy: createdByLink, Start: o.in.Start,
+		CreatedBy: createdByLink, Start: o.in.Start,
 	}
+	resolveCreation(policy, c)
 	if old != nil {
 		c.Replaces = old.ID
 		c.ReplacesGen = old.Gen
@@ -417,10 +417,10 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 
 // applyClientLimits records the limits that a link requests. Each limit takes effect unless the operator has set the same limit.
 func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
-	policy, _ := ls.machine.Policy()
 	client := rpc.Limits(o.in.Limits).Or(s.ClientLimits)
-	wanted, _ := resolveFor(policy, s.Address, s.OperatorLimits.Or(client), s.limitsKind())
-	limits, ok := ls.lifecycle.planLimits(q, s, s.OperatorLimits.Or(client), wanted, func() { ls.continueOpen(q, o) })
+	next := s.limitsRequest()
+	next.client = client
+	limits, ok := ls.lifecycle.planLimits(q, s, next, func() { ls.continueOpen(q, o) })
 	if !ok {
 		return
 	}

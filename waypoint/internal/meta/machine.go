@@ -166,6 +166,7 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 		// The header records the highest feature level applied, so that an older version refuses to load this state.
 		m.header.MinVersion = level
 		a.headerChanged = true
+		m.usePolicy(m.policy)
 	}
 	for _, o := range ops {
 		r.outcomes = append(r.outcomes, a.applyOp(o))
@@ -208,6 +209,7 @@ func (m *Machine) Restore() error {
 	if err = errors.Join(err, loadErr); err != nil {
 		return err
 	}
+	m.usePolicy(m.policy)
 	// interestLog is not stored, so a router at an earlier epoch gets the full state.
 	m.trimmedEpoch = m.header.Epoch
 	for _, s := range m.subs {
@@ -221,6 +223,18 @@ func (m *Machine) Restore() error {
 	}
 	m.signalSeeded()
 	return nil
+}
+
+// usePolicy sets m.policy, with the built-in limits of the highest feature level that has been applied.
+//
+// The level that this node has heard of (Config.FeatureLevel) would not be safe. A new leader may not have heard of a higher level
+// yet, and would then cut back the backlogs that its predecessor has let grow.
+func (m *Machine) usePolicy(policy *model.Policy) {
+	if m.header.MinVersion < storage.SafeDefaultsLevel {
+		m.policy = policy.WithBuiltinSizes()
+	} else {
+		m.policy = policy.WithoutBuiltinSizes()
+	}
 }
 
 // Seeded returns a channel that is closed once the state has a policy and slots.

@@ -23,9 +23,11 @@ func policyVersion(encoded []byte) string {
 
 // getPolicy responds with the policy in force.
 func (as *adminService) getPolicy(q *request) {
-	_, encoded := as.machine.Policy()
+	policy, encoded := as.machine.Policy()
 	slots := as.machine.Slots()
-	q.respond(&pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded, Slots: slots[:]})
+	q.respond(&pb.PolicyResponse{
+		Version: policyVersion(encoded), Policy: encoded, Slots: slots[:], NoBuiltinSizes: !policy.HasBuiltinSizes(),
+	})
 }
 
 // CheckPolicy validates a policy that is to be put in force. The error is an *rpc.Error.
@@ -98,6 +100,9 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		q.fail(err)
 		return
 	}
+	if current, _ := as.machine.Policy(); current.HasBuiltinSizes() {
+		policy = policy.WithBuiltinSizes()
+	}
 	encoded := policy.Encode()
 	if as.machine.hasAppliedEdit(in.EditId) {
 		// This is a retry of a request that has already been applied, so skip the checks below. The previous policy is gone, so
@@ -127,7 +132,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	policy.Prepare()
 	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Pending != nil }) {
-		if err := s.checkPendingEdit(policy, s.requested()); err != nil {
+		if err := s.checkPendingEdit(policy, s.limitsRequest()); err != nil {
 			q.fail(err)
 			return
 		}

@@ -4,11 +4,14 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// policySweep brings the limits of all subscriptions in line with the policy, after a policy change and when a leader starts. A
-// sweep only compares the allowed limits with the limits in force, so a new leader can start over and no progress is stored. A
-// sweep need not cover the subscriptions that are created or changed while it runs, because lifecycle.advance checks those.
+// policySweep brings the limits of all subscriptions in line with the policy, after a policy change or a finished upgrade, and when
+// a leader starts. A sweep only compares the allowed limits with the limits in force, so a new leader can start over and no progress
+// is stored. A sweep need not cover the subscriptions that are created or changed while it runs, because lifecycle.advance checks
+// those.
 type policySweep struct {
 	*env
 	quotas    *quotaLedger
@@ -16,6 +19,8 @@ type policySweep struct {
 
 	pending []uint64 // subscriptions not checked yet
 	changed int
+	// hadBuiltinSizes is model.Policy.HasBuiltinSizes at the start of the latest sweep.
+	hadBuiltinSizes bool
 }
 
 const (
@@ -28,7 +33,22 @@ const (
 )
 
 // restart starts a sweep from the beginning.
-func (ps *policySweep) restart() { ps.pending = ps.machine.ids() }
+func (ps *policySweep) restart() {
+	policy, _ := ps.machine.Policy()
+	ps.hadBuiltinSizes = policy.HasBuiltinSizes()
+	ps.pending = ps.machine.ids()
+}
+
+// followFeatureLevel starts a sweep when a finished upgrade has removed the built-in size limits.
+func (ps *policySweep) followFeatureLevel() {
+	if !ps.hadBuiltinSizes || ps.cfg.FeatureLevel() < storage.SafeDefaultsLevel {
+		return
+	}
+	// The Machine learns of the level from the next command, and an idle cluster has none. So commit an operation that changes
+	// nothing, because it names no subscription.
+	ps.hadBuiltinSizes = false
+	ps.proposer.add(&pb.MetaRenew{}, func(outcome) { ps.restart() })
+}
 
 // step checks the next batch, and returns the time at which step must run again. Zero means that the loop need not wake for the
 // sweep.
@@ -63,7 +83,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 // warnOfLostReject logs a warning if s has the overflow mode reject, and the policy is about to replace that with a mode that
 // drops messages.
 func (ps *policySweep) warnOfLostReject(s *Subscription) {
-	allowed := ps.quotas.allowedLimits(s).Overflow
+	allowed := ps.quotas.allowedLimits(s).Enforced().Overflow
 	if s.Limits.Overflow == model.OverflowReject && allowed != model.OverflowReject {
 		ps.log.Warn("under the new policy a subscription drops messages when it is full, instead of rejecting publishes",
 			"subscription", s.Name(), "address", s.Address, "overflow", allowed)

@@ -3,7 +3,6 @@ package meta
 import (
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
@@ -57,31 +56,6 @@ func (s *Subscription) isRetiring() bool {
 	return hasQueueName(s.Identity) && s.State == Active && (!s.HasInterest || s.Retiring)
 }
 
-// limitsKind holds the properties of a subscription that determine which built-in limits apply; see resolveFor.
-type limitsKind struct {
-	queue       string // the queue's own address, even if the queue is bound; empty for a subscription
-	autoCreated bool
-	bound       bool
-	hasLength   bool // the client has declared max-messages for the queue
-}
-
-func (s *Subscription) limitsKind() limitsKind {
-	if !hasQueueName(s.Identity) {
-		return limitsKind{}
-	}
-	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), bound: s.Identity.Bound,
-		hasLength: s.ClientLimits.MaxMessages != 0}
-}
-
-// limitsKindOf is like Subscription.limitsKind, for a pb.SubscriptionInfo.
-func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
-	if !s.HasQueueName() {
-		return limitsKind{}
-	}
-	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, bound: s.Bound,
-		hasLength: rpc.Limits(s.ClientLimits).MaxMessages != 0}
-}
-
 // queueAllowedBy reports whether the queue s may stay in service under policy.
 func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 	rule := policy.For(s.queueAddress())
@@ -90,10 +64,6 @@ func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 
 // Operator is the owner of all queues except bound queues. It begins with $, which no user name does.
 const Operator = auth.QueueOwner
-
-// defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. The default keeps queues
-// with random names from filling the cluster.
-const defaultQueueExpiry = 24 * time.Hour
 
 func queueIdentity(address string) *pb.Identity {
 	return &pb.Identity{Owner: Operator, Name: model.QueueName(address), Queue: true}
@@ -140,6 +110,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 			// A user's dead-letter queue is charged to no user. Otherwise the quota of whichever user first needs the queue would
 			// decide its size. No quota is needed to limit the number of these queues, because each belongs to an existing user.
 			c.Creator = ""
+			resolveCreation(policy, c)
 		}
 		c.Identity.Claim = in.Claim
 		if in.Claim != nil && c.Creator == "" {
@@ -308,8 +279,7 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	if !declared || !named {
 		c.Creator = user
 	}
-	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: address, autoCreated: !declared})
-	c.Limits = limits.Encode()
+	resolveCreation(policy, c)
 	return c
 }
 
@@ -333,15 +303,11 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 		requested = withImpliedLimits(policy, c.Address, requested)
 		c.ClientLimits = requested.Encode()
 	}
-	limits, adjusted := resolveFor(policy, c.Address, requested, newSubscription(c).limitsKind())
+	limits, adjusted := resolveCreation(policy, c)
 	if len(adjusted) > 0 {
 		return errOverCap(adjusted)
 	}
-	if err := CheckPriority(requested, limits, true); err != nil {
-		return err
-	}
-	c.Limits = limits.Encode()
-	return nil
+	return CheckPriority(requested, limits, true)
 }
 
 // withImpliedLimits completes the limits that a client has declared. In RabbitMQ, a declared length limit is the queue's only
@@ -353,39 +319,6 @@ func withImpliedLimits(policy *model.Policy, address string, declared model.Limi
 	}
 	highest, _ := policy.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
 	return declared.Or(model.Limits{MaxMessages: highest.MaxMessages})
-}
-
-// ResolveQueue returns the limits that the policy gives a declared queue.
-func ResolveQueue(policy *model.Policy, address string) model.Limits {
-	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: address})
-	return limits
-}
-
-// resolveFor returns the effective limits, and lists the requested limits that the policy has adjusted.
-//
-// A declared queue expires after defaultQueueExpiry by default, which is safe because the next use recreates it. An auto-created
-// queue has no default expiry, because its address would silently turn into a topic.
-func resolveFor(policy *model.Policy, address string, requested model.Limits,
-	kind limitsKind) (limits model.Limits, adjusted []model.Adjustment) {
-	if kind.queue == "" {
-		return policy.Resolve(address, requested)
-	}
-	if kind.bound {
-		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
-	} else {
-		if kind.hasLength {
-			// A queue with a declared max-messages drops the oldest messages by default, as in RabbitMQ. This default is applied
-			// here instead of being stored in ClientLimits. If the client later binds the queue to an exchange, a stored value
-			// would override the policy's overflow mode for the bound addresses, which may be reject.
-			requested = requested.Or(model.Limits{Overflow: model.OverflowDropOldest})
-		}
-		limits, adjusted = policy.ResolveQueue(kind.queue, requested)
-	}
-	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
-	if !kind.autoCreated && expiryUnset {
-		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
-	}
-	return limits, adjusted
 }
 
 // retireIdle starts to retire the queues that a shard reports as unused: each is removed unless it turns out to be in use again.

@@ -107,7 +107,7 @@ func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 			history = max(history, limits.MaxBytes)
 		}
 	}
-	ordinary, _ := policy.Resolve(address, model.Limits{})
+	ordinary, _ := policy.WithBuiltinSizes().Resolve(address, model.Limits{})
 	wanted := ordinary.MaxBytes + min(history, model.Unlimited-ordinary.MaxBytes) // the sum stops at model.Unlimited
 	if quota := policy.CapsFor(owner).MaxBytes; quota != model.Unlimited {
 		return min(wanted, max(ql.machine.usageOf(owner).remaining(quota)/2, minGrantBytes))
@@ -123,12 +123,12 @@ func errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
 }
 
 // capLimits takes the limits that s is about to get, and restricts an increase of max-bytes to the unused quota of the user who
-// pays for s. If s is volatile, capLimits also applies restrictVolatile.
+// pays for s.
 func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Limits {
 	policy, _ := ql.machine.Policy()
 	used := ql.held(s.payer())
 	limits.MaxBytes = used.grant(policy.CapsFor(s.payer()), s.Limits.MaxBytes, limits.MaxBytes)
-	return restrictVolatile(s.Identity.Volatile, limits)
+	return limits
 }
 
 // overQuota returns the IDs of the deleted subscriptions that must be purged so that every user is within the caps. A deleted
@@ -164,8 +164,7 @@ func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	if s.isHistory() {
 		return retentionLimits(policy, s)
 	}
-	limits, _ := resolveFor(policy, s.Address, s.requested(), s.limitsKind())
-	return ql.capLimits(s, limits)
+	return ql.capLimits(s, s.limitsRequest().limits(policy))
 }
 
 // LoweredRequests returns the requested limits of s that a cap on the address or on the user has lowered.
@@ -180,7 +179,7 @@ func loweredRequests(i *pb.Identity, requested, granted model.Limits) []model.Lo
 		return nil
 	}
 	if i.Volatile {
-		// A volatile subscription never keeps dropped messages (restrictVolatile). No cap is the cause, so clear the request to
+		// A volatile subscription never keeps dropped messages (limitsRequest.resolve). No cap is the cause, so clear the request to
 		// leave it out of the report.
 		requested.KeepDroppedMS = 0
 	}

@@ -109,7 +109,7 @@ func TestUserCapsReduceLimits(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.capUsers(next.UserPolicy)
-			preview := PreviewLimits(&next, list.Subscriptions)
+			preview := PreviewLimits(next.WithBuiltinSizes(), list.Subscriptions)
 			c.until(fmt.Sprintf("the limits are adjusted to a cap of %d MiB", step.cap), func() bool {
 				one, _ := c.machine().find(&pb.Identity{Owner: "anna", ContainerId: "c", LinkName: "one"})
 				two, _ := c.machine().find(&pb.Identity{Owner: "anna", ContainerId: "c", LinkName: "two"})

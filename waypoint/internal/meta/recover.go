@@ -321,8 +321,7 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		address = c.Address
 	}
 	resolve := func(operator model.Limits) model.Limits {
-		limits, _ := resolveFor(policy, address, operator.Or(s.ClientLimits), s.limitsKind())
-		return limits
+		return s.limitsRequest().at(address).withOperator(operator).limits(policy)
 	}
 	// needed finds the limits in l that would drop part of the backlog, and returns the cursor's own values for them. The other
 	// fields of the result are unset.

@@ -156,10 +156,8 @@ func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done
 // retentionLimits returns the limits that the policy gives the history s. If the policy no longer retains the pattern of s, the
 // result is s.Limits, so that s stays unchanged until it is removed.
 func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
-	if rule := policy.For(s.Address); rule.Pattern == s.Address {
-		if limits, ok := rule.Retention(); ok {
-			return limits
-		}
+	if rule := policy.For(s.Address); rule.Pattern == s.Address && rule.Retains() {
+		return policy.Retention(rule)
 	}
 	return s.Limits
 }

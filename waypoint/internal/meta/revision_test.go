@@ -289,10 +289,10 @@ func TestG15EditsCountAgainstTheViewBounds(t *testing.T) {
 
 func TestRecoveryRaisesTheLimitsOfAnAdoptedAddress(t *testing.T) {
 	l := newLog(t)
-	policy := model.Policy{Rules: []model.Rule{{Pattern: "a.new", Defaults: model.Limits{MaxMessages: 1, LastValue: model.On}}}}
+	policy := &model.Policy{Rules: []model.Rule{{Pattern: "a.new", Defaults: model.Limits{MaxMessages: 1, LastValue: model.On}}}}
 	l.applyAll(&pb.MetaSetPolicy{Policy: policy.Encode()})
 	id := l.active("s", "a.old")
-	policy.Prepare()
+	policy, _ = l.m.Policy()
 	limits, _ := policy.Resolve("a.old", model.Limits{})
 	l.applyAll(&pb.MetaSetLimits{Id: id, Limits: limits.Encode()})
 	c := Cursor{Sub: id, Owner: "anna", Name: l.sub(id).Name(), Address: "a.new", BindingVersion: 1, Messages: 5, Limits: limits.Bounds()}

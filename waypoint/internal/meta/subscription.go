@@ -120,19 +120,6 @@ func isReader(i *pb.Identity) bool { return i.Volatile && !i.Shared }
 // the subscription.
 func hasExplicitName(i *pb.Identity) bool { return i.Name != "" && !i.NamedByLink }
 
-// restrictVolatile returns limits, adjusted if the subscription is volatile. A volatile (non-durable) subscription keeps no
-// dropped messages, and never rejects a publish (G9).
-func restrictVolatile(volatile bool, limits model.Limits) model.Limits {
-	if !volatile {
-		return limits
-	}
-	limits.KeepDroppedMS = model.Off
-	if limits.Overflow == model.OverflowReject {
-		limits.Overflow = model.OverflowDropOldest
-	}
-	return limits
-}
-
 // loss returns the sum of s.Losses.
 func (s *Subscription) loss() (m rpc.PartitionLoss) {
 	for _, g := range s.Losses {

@@ -193,8 +193,7 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 	used := usageByPayer(all)
 	out := make([]model.Limits, len(all))
 	for i := range all {
-		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), limitsKindOf(all[i]))
-		out[i] = restrictVolatile(all[i].Volatile, out[i])
+		out[i] = limitsRequestOf(all[i]).limits(policy)
 		if ended(all[i]) {
 			continue
 		}

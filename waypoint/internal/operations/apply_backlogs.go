@@ -235,7 +235,7 @@ func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error
 		return nil
 	}
 	mayReceive := b.a.receiveCheck(b.access)
-	err := cmp.Or(e.check(b.policy, operator.Or(rpc.Limits(e.from.ClientLimits))), e.authorize(b.caller, mayReceive))
+	err := cmp.Or(e.check(b.policy, operator), e.authorize(b.caller, mayReceive))
 	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
 		return errors.New(refusal.Description)
 	}
@@ -247,7 +247,7 @@ func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error
 // gives to the old address, and those limits may be stricter.
 func (b *backlogPlan) checkInterimLimits(e subscriptionEdit, operator model.Limits) error {
 	interim := b.draft.Resolve(e.from, operator)
-	final, _ := b.policy.Resolve(e.to.Address, operator.Or(rpc.Limits(e.from.ClientLimits)))
+	final := meta.ResolveAt(b.policy, e.from, e.to.Address, operator)
 	needed := limitsToHold(rpc.Limits(e.from.Limits), interim, final).Or(interim)
 	if lowered := needed.LoweredBy(interim); lowered != "" {
 		return fmt.Errorf("address: the file would lower the limits of %q until it has left %.200q: %s; apply in two steps, "+

@@ -253,7 +253,7 @@ func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.Broker
 		return
 	}
 	for i := range p.Rules {
-		if _, retains := p.Rules[i].Retention(); retains && change.Fills(p.Rules[i].Pattern) {
+		if p.Rules[i].Retains() && change.Fills(p.Rules[i].Pattern) {
 			change.OnlyHistory = p.Rules[i].Pattern
 		}
 	}

@@ -136,9 +136,13 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 		list = append(list, r)
 	}
 	if limit := i.Stats.GetDiskLimit(); limit > 0 {
-		list = append(list, admin.BlockedReason{Reason: rpc.StallDisk, Text: fmt.Sprintf(
-			"disk space is low and this backlog is among the largest, so %s applies at %d bytes: consume or purge it, or add disk space",
-			rpc.Limits(i.Limits).Enforced().Overflow, limit)})
+		limits := rpc.Limits(i.Limits)
+		text := fmt.Sprintf("disk space is low and this backlog is among the largest, so %s applies at %d bytes: "+
+			"consume or purge it, or add disk space", limits.Enforced().Overflow, limit)
+		if !limits.IsBounded() {
+			text += "; it has no size limit, and is stopped earlier than a backlog with max-bytes"
+		}
+		list = append(list, admin.BlockedReason{Reason: rpc.StallDisk, Text: text})
 	}
 	if i.QueueDisabled {
 		list = insertRootCause(list, admin.BlockedReason{

@@ -43,7 +43,7 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 		return result, err
 	}
 	mayReceive := a.receiveCheck(access)
-	if err := cmp.Or(e.check(&policy.Policy, rpc.Limits(e.from.RequestedLimits)), e.authorize(caller, mayReceive)); err != nil {
+	if err := cmp.Or(e.check(&policy.Policy, rpc.Limits(e.from.OperatorLimits)), e.authorize(caller, mayReceive)); err != nil {
 		return result, err
 	}
 	warnings := e.warnings(&policy.Policy, access)
@@ -167,7 +167,7 @@ func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (wa
 		warnings = append(warnings, warning)
 	}
 	isRetained := model.AnyElement(e.from.Address, func(address string) bool {
-		_, retains := policy.For(address).Retention()
+		retains := policy.For(address).Retains()
 		return retains
 	})
 	if isRetained && e.rebinds() {
@@ -185,7 +185,7 @@ func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (wa
 }
 
 // check returns an error unless the subscription can be edited in this way. See meta.CheckEdit.
-func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) error {
+func (e subscriptionEdit) check(policy *model.Policy, operator model.Limits) error {
 	s := e.from
 	feeds := slices.IndexFunc(policy.BrokerRules, func(r model.BrokerRule) bool { return r.IsFedBy(s.Owner, s.Name) })
 	switch {
@@ -203,7 +203,7 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 		// is already too long, and another change of address could extend it.
 		return admin.Errorf(admin.ErrConflict, "address: %q has messages of too many earlier addresses; consume or purge them first", s.Name)
 	}
-	return meta.CheckEdit(policy, s, requested, e.to)
+	return meta.CheckEdit(policy, s, operator, e.to)
 }
 
 // authorize returns an error if the edit would reveal messages to a user who lacks the receive permission (G13).

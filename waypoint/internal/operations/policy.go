@@ -42,6 +42,9 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 	if err != nil {
 		return p, slots, err
 	}
+	if !resp.NoBuiltinSizes {
+		policy = policy.WithBuiltinSizes()
+	}
 	p = admin.PolicyDocument{Version: resp.Version, Policy: *policy}
 	p.Prepare()
 	copy(slots[:], resp.Slots)
@@ -143,15 +146,13 @@ func (a *Admin) volume() uint64 {
 // in bytes.
 func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	check := func(rule *model.Rule, field string, limit uint64) {
-		if text := model.VolumeWarning(field, limit, volume); limit != 0 && text != "" {
+		if text := model.VolumeWarning(field, limit, volume); text != "" {
 			warnings = append(warnings, cmp.Or(rule.Pattern, "default")+": "+text)
 		}
 	}
 	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
 		check(&rule, "max-bytes", rule.Defaults.MaxBytes)
-		if history, ok := rule.Retention(); ok {
-			check(&rule, "retain-bytes", history.MaxBytes)
-		}
+		check(&rule, "retain-bytes", rule.RetainBytes)
 	}
 	return warnings
 }
@@ -282,7 +283,7 @@ func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) 
 	for _, s := range all {
 		hasBindings := s.Bound && !model.IsUnbound(s.Address) && s.State != meta.Removing.String()
 		if hasBindings && rpc.Limits(s.RequestedLimits).Overflow == model.OverflowUnset {
-			if limits, _ := policy.Resolve(s.Address, model.Limits{}); limits.Overflow != model.OverflowReject {
+			if meta.ResolveAt(policy, s, s.Address, rpc.Limits(s.OperatorLimits)).Enforced().Overflow != model.OverflowReject {
 				dropping = append(dropping, s)
 			}
 		}
@@ -384,7 +385,7 @@ func diffLimits(before, after *model.Limits) (changes []admin.FieldChange) {
 		}
 	}
 	if before.Overflow != after.Overflow {
-		changes = append(changes, admin.FieldChange{Name: "overflow", From: before.Overflow.String(), To: after.Overflow.String()})
+		changes = append(changes, admin.FieldChange{Name: "overflow", From: before.Overflow.Format(), To: after.Overflow.Format()})
 	}
 	return changes
 }
@@ -502,7 +503,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			e.NamespaceRule = r.Pattern
 		}
 		// Report the most specific of the matching rules that retain messages for replay.
-		if _, ok := r.Retention(); ok && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
+		if r.Retains() && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
 			retaining = r
 		}
 	}
@@ -511,7 +512,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	written.NamespaceDepth = depth
 	written.RetainAgeMS = retaining.RetainAgeMS
 	written.RetainBytes = retaining.RetainBytes
-	builtin := model.BuiltinRule()
+	builtin := p.BuiltinRule()
 	if effective.IsQueue() {
 		builtin = p.BuiltinQueueRule(address)
 	}
@@ -544,7 +545,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			field.Source = "dead-letter queue"
 		}
 		if f.Name == "retain-bytes" && retaining.Pattern != "" && retaining.RetainBytes == 0 {
-			field.Value = model.Bytes.Format(model.DefaultRetainBytes)
+			field.Value = model.Bytes.FormatLimit(p.Retention(&retaining).MaxBytes)
 		}
 		e.Fields = append(e.Fields, field)
 	}

@@ -52,7 +52,7 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 
 // withExpiryDefault returns the limits for a queue that an operator creates, with expires-after set to unlimited unless the
 // operator or the policy sets an expiry. If expires-after stayed unset, meta would give a queue that the policy declares the
-// default expiry. That queue would be removed after a day without use, together with the operator's limits.
+// default expiry, unless the operator has set some other limit. That queue would be removed after a day without use.
 func withExpiryDefault(policy *model.Policy, address string, limits model.Limits) model.Limits {
 	if defaults, _ := policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
 		return limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})

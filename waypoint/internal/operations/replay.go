@@ -63,7 +63,7 @@ func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error)
 		limits, stats := rpc.Limits(s.Limits), s.Stats
 		list[i] = admin.Retention{
 			Pattern: s.Address, Shard: s.Shard, RetainAge: model.Millis.FormatLimit(model.Bound(limits.MaxAgeMS)),
-			RetainBytes: limits.MaxBytes, Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
+			RetainBytes: model.Bound(limits.MaxBytes), Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
 		}
 		if r := &list[i]; r.Messages > 0 {
 			r.OldestAge = (time.Duration(stats.OldestAgeMs) * time.Millisecond).String()

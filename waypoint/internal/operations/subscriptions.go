@@ -102,7 +102,7 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 	if err != nil {
 		return preview, err
 	}
-	limits, _ := policy.Resolve(create.Address, req.Limits)
+	limits, _ := policy.ForUser(create.Owner).Resolve(create.Address, req.Limits)
 	added := backlog{name: create.Name, owner: create.Owner, limits: limits.Enforced()}
 	preview.BrokerRules, err = a.rulesPutAtRiskBy(ctx, &policy.Policy, create.Address, added)
 	return preview, err

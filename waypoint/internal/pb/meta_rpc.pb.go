@@ -2703,9 +2703,11 @@ type PolicyResponse struct {
 	// policy is an encoded model.Policy.
 	Policy []byte `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
 	// slots has the shard of each slot. It is set only in the response to a GetPolicyRequest or to a dry run.
-	Slots         []uint32 `protobuf:"varint,3,rep,packed,name=slots,proto3" json:"slots,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Slots []uint32 `protobuf:"varint,3,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	// no_builtin_sizes is set, along with slots, from feature level 3; see model.Policy.WithBuiltinSizes.
+	NoBuiltinSizes bool `protobuf:"varint,300,opt,name=no_builtin_sizes,json=noBuiltinSizes,proto3" json:"no_builtin_sizes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PolicyResponse) Reset() {
@@ -2757,6 +2759,13 @@ func (x *PolicyResponse) GetSlots() []uint32 {
 		return x.Slots
 	}
 	return nil
+}
+
+func (x *PolicyResponse) GetNoBuiltinSizes() bool {
+	if x != nil {
+		return x.NoBuiltinSizes
+	}
+	return false
 }
 
 // GetAuthRequest requests the users, roles and router grants. The response is an AuthUpdate.
@@ -3091,11 +3100,12 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x12\n" +
 	"\x04base\x18\x02 \x01(\tR\x04base\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x17\n" +
-	"\aedit_id\x18\x04 \x01(\x06R\x06editId\"X\n" +
+	"\aedit_id\x18\x04 \x01(\x06R\x06editId\"\x83\x01\n" +
 	"\x0ePolicyResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\fR\x06policy\x12\x14\n" +
-	"\x05slots\x18\x03 \x03(\rR\x05slots\"\x10\n" +
+	"\x05slots\x18\x03 \x03(\rR\x05slots\x12)\n" +
+	"\x10no_builtin_sizes\x18\xac\x02 \x01(\bR\x0enoBuiltinSizes\"\x10\n" +
 	"\x0eGetAuthRequest\"?\n" +
 	"\x0eSetAuthRequest\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\fR\x05state\x12\x17\n" +

@@ -39,6 +39,22 @@ func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit == 0 && c.diskBytes() >= minBytes })
 }
 
+// UnboundedWithoutDiskLimit is like WithoutDiskLimit for the unbounded backlogs of one feed. The result is not sorted.
+func (m *Machine) UnboundedWithoutDiskLimit(feed, minBytes uint64) (subs []uint64) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	t := m.feedsByID[feed]
+	if t == nil || t.stored().Bytes < minBytes {
+		return nil
+	}
+	for _, c := range t.cursors {
+		if !c.limits.IsBounded() && c.status.DiskLimit == 0 && c.diskBytes() >= minBytes {
+			subs = append(subs, c.sub)
+		}
+	}
+	return subs
+}
+
 func (c *cursor) diskBytes() uint64 { return c.backlog().Bytes + c.annotationBytes }
 
 // FeedSize measures the disk space of one feed's backlogs and histories (the messages retained for replay), in bytes. The sizes

@@ -73,7 +73,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 			"(%d bytes); send fewer of them at a time, or add disk space", r.Used, r.Limit)
 	case reason == model.ReasonDisk && r.Subscription != "":
 		e.Description = fmt.Sprintf("not stored: disk space is low, so the backlog of %s may not grow beyond %d bytes; "+
-			"consume or purge it, or add disk space", r.Subscription, r.Limit)
+			"consume, purge or remove it, lower its max-bytes, or add disk space", r.Subscription, r.Limit)
 	case reason == model.ReasonDisk && r.Nodes != "":
 		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"
 	case reason == model.ReasonRemoved:

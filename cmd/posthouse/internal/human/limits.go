@@ -1,7 +1,6 @@
 package human
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/common/model"
@@ -31,8 +30,8 @@ func Limits(l model.Limits) []NamedLimit {
 		}
 	}
 	overflow := NamedLimit{
-		Name: "overflow", Usage: "what happens at a backlog limit", Value: cmp.Or(l.Overflow.String(), "none"),
-		IsMain: true, IsSet: l.Overflow != model.OverflowDropOldest,
+		Name: "overflow", Usage: "what happens at a backlog limit", Value: l.Overflow.Format(),
+		IsMain: true, IsSet: l.Overflow != model.OverflowDropOldest && l.Overflow != model.OverflowUnset,
 	}
 	return slices.Concat(main, []NamedLimit{overflow}, others)
 }
@@ -46,7 +45,7 @@ func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
 		}
 	}
 	if before.Overflow != after.Overflow {
-		changes = append(changes, admin.FieldChange{Name: "overflow", From: before.Overflow.String(), To: after.Overflow.String()})
+		changes = append(changes, admin.FieldChange{Name: "overflow", From: before.Overflow.Format(), To: after.Overflow.Format()})
 	}
 	return changes
 }

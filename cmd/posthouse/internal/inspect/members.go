@@ -3,13 +3,16 @@ package inspect
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"slices"
 	"strconv"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -33,12 +36,28 @@ type memberChange struct {
 	DryRun  bool
 }
 
-// ChangeMembers sends a change to the meta group's leader, and retries during a failover. Retrying is safe because a change is
-// idempotent.
-func (s *Service) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
+// ChangeMembers changes the member list or the feature level.
+func (s *Service) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequest) (admin.MemberChange, error) {
 	if err := checkChange(req); err != nil {
-		return change, err
+		return admin.MemberChange{}, err
 	}
+	if req.FeatureLevel < storage.SafeDefaultsLevel {
+		return s.changeMembersAtLeader(ctx, req)
+	}
+	// List the backlogs first, because the new level erases the difference.
+	unbounded, listErr := waypoint.NewAdmin(s.cfg.Waypoint, s).BecomingUnbounded(ctx)
+	change, err := s.changeMembersAtLeader(ctx, req)
+	change.Unbounded = unbounded
+	if listErr != nil {
+		change.Warnings = append(change.Warnings, fmt.Sprintf("the list of backlogs that become unbounded is incomplete: %v; "+
+			"`posthouse subscription ls --output json` shows the limits of each", listErr))
+	}
+	return change, err
+}
+
+// changeMembersAtLeader sends a change to the meta group's leader, and retries during a failover. Retrying is safe because a
+// change is idempotent.
+func (s *Service) changeMembersAtLeader(ctx context.Context, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
 	outcome := "nothing was changed"
 	for start := time.Now(); ; {
 		err = admin.Errorf(admin.ErrUnavailable, "this node has no route to the cluster's leader; "+

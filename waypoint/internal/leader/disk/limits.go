@@ -21,6 +21,8 @@ package disk
 
 import (
 	"log/slog"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
@@ -33,7 +35,17 @@ import (
 type Survey struct {
 	// Threshold is the size in bytes at which a backlog must stop growing, or 0 if all backlogs may grow.
 	Threshold uint64
+	// StopUnbounded is the size at which an unbounded backlog (model.Limits.IsBounded) must stop growing, even below Threshold.
+	// Such a backlog then keeps its disk limit until it is smaller than ResumeUnbounded. In both fields, 0 means any size may grow.
+	StopUnbounded, ResumeUnbounded uint64
 }
+
+// stops reports whether a backlog must stop growing.
+func (s *Survey) stops(cur *shard.Cursor) bool {
+	return reaches(cur, s.Threshold) || (!cur.Limits.IsBounded() && reaches(cur, s.StopUnbounded))
+}
+
+func reaches(cur *shard.Cursor, size uint64) bool { return size != 0 && cur.DiskBytes >= size }
 
 const (
 	// One batch sets or removes at most maxDiskLimitChanges disk limits, and logs at most maxDiskLimitLogs of the changes.
@@ -69,6 +81,7 @@ type Limits struct {
 	limited  map[uint64]uint64 // maps each subscription that has a disk limit to its feed
 	feeds    map[uint64]int    // by feed, the number of subscriptions with a disk limit
 	survey   *Survey           // the latest survey
+	grown    map[uint64]bool   // the feeds that have stored a message since survey, if it has a StopUnbounded
 	pending  []uint64          // subscriptions that Collect has yet to compare with survey
 	proposed []uint64          // subscriptions whose disk limit the current batch sets or removes
 
@@ -77,7 +90,7 @@ type Limits struct {
 
 // NewLimits returns a Limits that starts with the disk limits that earlier leaders have set.
 func NewLimits(cfg LimitsConfig) *Limits {
-	d := &Limits{cfg: cfg, limited: map[uint64]uint64{}, feeds: map[uint64]int{}}
+	d := &Limits{cfg: cfg, limited: map[uint64]uint64{}, feeds: map[uint64]int{}, grown: map[uint64]bool{}}
 	for _, sub := range cfg.Machine.DiskLimited() {
 		feed, _ := cfg.Machine.FeedOf(sub)
 		d.add(sub, feed)
@@ -114,6 +127,14 @@ func (d *Limits) Remove(sub uint64) {
 // Affects reports whether a subscription of the feed has a disk limit.
 func (d *Limits) Affects(feed uint64) bool { return d.feeds[feed] > 0 }
 
+// Grows records that a batch stores messages in a feed. Only such feeds are searched for unbounded backlogs to stop, because a small
+// volume is always within the range where they may have to stop, and a search of all subscriptions would never end.
+func (d *Limits) Grows(feed uint64) {
+	if d.survey != nil && d.survey.StopUnbounded != 0 {
+		d.grown[feed] = true
+	}
+}
+
 // poll checks for a new survey, and lists the subscriptions whose disk limit must be set or removed.
 func (d *Limits) poll() {
 	survey := d.cfg.Survey()
@@ -128,6 +149,14 @@ func (d *Limits) poll() {
 	if survey.Threshold > 0 {
 		d.pending = d.cfg.Machine.WithoutDiskLimit(survey.Threshold)
 	}
+	if survey.StopUnbounded > 0 {
+		for _, feed := range slices.Sorted(maps.Keys(d.grown)) {
+			d.pending = append(d.pending, d.cfg.Machine.UnboundedWithoutDiskLimit(feed, survey.StopUnbounded)...)
+		}
+	}
+	clear(d.grown)
+	slices.Sort(d.pending)
+	d.pending = slices.Compact(d.pending)
 	for sub := range d.limited {
 		if cur, _ := d.cfg.Machine.Cursor(sub); survey.canRemoveLimit(&cur) {
 			d.pending = append(d.pending, sub)
@@ -136,8 +165,12 @@ func (d *Limits) poll() {
 }
 
 // canRemoveLimit reports whether a backlog no longer needs its disk limit: either disk space has recovered (Threshold is 0), or
-// the backlog has fallen below both Threshold and half of the limit on bytes that is in force.
+// the backlog has fallen below both Threshold and half of the limit on bytes that is in force. An unbounded backlog must also be
+// below ResumeUnbounded.
 func (s *Survey) canRemoveLimit(cur *shard.Cursor) bool {
+	if !cur.Limits.IsBounded() && reaches(cur, s.ResumeUnbounded) {
+		return false
+	}
 	return s.Threshold == 0 || cur.DiskBytes < min(s.Threshold, cur.SizeLimits().MaxBytes/2)
 }
 
@@ -166,7 +199,7 @@ func (d *Limits) Collect(b *batch.Batch) {
 		case cur.Status.DiskLimit != 0:
 			// poll has already checked that this limit can be removed.
 			b.EditStatus(&cur).DiskLimit = 0
-		case cur.DiskBytes >= d.survey.Threshold:
+		case d.survey.stops(&cur):
 			b.EditStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)
 		default:
 			continue // the backlog has shrunk since poll
@@ -194,7 +227,14 @@ func (d *Limits) Applied(b *batch.Batch) {
 		d.warnIfAboveVolume(b.Cmd.CreateCursor[i].Sub)
 	}
 	for i := range b.Cmd.SetLimits {
-		d.warnIfAboveVolume(b.Cmd.SetLimits[i].Sub)
+		sub := b.Cmd.SetLimits[i].Sub
+		d.warnIfAboveVolume(sub)
+		if _, isLimited := d.limited[sub]; isLimited {
+			// A stopped backlog that gets a size limit no longer needs the disk limit, and may now have a mode that drops. Read the
+			// survey again, so that the next batch removes the disk limit before that can drop a message.
+			d.survey = nil
+			d.pending = nil
+		}
 	}
 }
 

@@ -129,6 +129,7 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	for _, t := range in.proposedFeeds {
 		if len(t.Messages) > 0 {
 			in.limiter.Enforce(b, &t.FeedAppend, &t.near)
+			in.churn.limits.Grows(t.ID)
 			t.feed = in.dispatch.Appending(b, t.ID, t.Messages[len(t.Messages)-1].Seq)
 		}
 	}

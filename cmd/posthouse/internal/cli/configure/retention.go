@@ -19,10 +19,9 @@ import (
 
 func newPolicyRetention(env *command.Env) *cobra.Command {
 	return &cobra.Command{
-		Use:   "retention",
-		Short: "List the messages that are retained for replay",
-		Long: `List each rule with retain-age or retain-bytes, and what it retains now. A rule that sets only retain-age retains at most
-` + model.Bytes.Format(model.DefaultRetainBytes) + `.`,
+		Use:     "retention",
+		Short:   "List the messages that are retained for replay",
+		Long:    `List each rule with retain-age or retain-bytes, and what it retains now.`,
 		Example: "  posthouse policy retention",
 		Args:    cobra.NoArgs,
 		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.Retention, error) {
@@ -42,7 +41,7 @@ func printRetentions(w io.Writer, all []admin.Retention) {
 		if age, err := time.ParseDuration(r.OldestAge); err == nil {
 			oldest, seqs = model.FormatDuration(age.Round(time.Second)), fmt.Sprintf("%d-%d", r.FirstSeq, r.LastSeq)
 		}
-		t.Row(r.Pattern, cmp.Or(r.RetainAge, "none"), model.Bytes.Format(r.RetainBytes), human.Count(r.Messages),
+		t.Row(r.Pattern, cmp.Or(r.RetainAge, "none"), cmp.Or(model.Bytes.FormatLimit(r.RetainBytes), "none"), human.Count(r.Messages),
 			config.FormatSize(int64(r.Bytes)), oldest, seqs)
 	}
 	t.Flush()
