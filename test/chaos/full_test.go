@@ -102,7 +102,7 @@ func TestG10TwoNearlyFullDisksRejectStoredPublishes(t *testing.T) {
 	constrained, other := s.Cluster.Others(leader)[0], s.Cluster.Others(leader)[1]
 	billing.Leave()
 	screen := s.Receive("screen", constrained, prices, 0)
-	direct := s.Publish("direct", other, prices, actor.Load{Window: 50, Every: time.Millisecond})
+	direct := s.Publish("direct", other, prices, actor.Load{Topic: true, Window: 50, Every: time.Millisecond})
 	shop := s.Publish("shop", other, orders, actor.Load{Window: 50, Every: time.Millisecond, MayBeRefused: true})
 	shop.More(300)
 	pids := []int{leader.PID(), constrained.PID(), other.PID()}
@@ -185,7 +185,7 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: nodes})
 			billing.Leave()
 			screen := s.Receive("screen", nodes[0], prices, 0)
-			direct := s.Publish("direct", nodes[0], prices, actor.Load{Window: 50, Every: time.Millisecond, MayBeRefused: true})
+			direct := s.Publish("direct", nodes[0], prices, actor.Load{Topic: true, Window: 50, Every: time.Millisecond, MayBeRefused: true})
 			shop := s.Publish("shop", nodes[1], orders, actor.Load{Window: 20, Size: 300_000, MayBeRefused: true, MayBreak: true})
 			shop.More(20)
 			var pids []int

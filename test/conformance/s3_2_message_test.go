@@ -133,7 +133,7 @@ func TestS3_2_NothingInserted(t *testing.T) {
 func TestS3_2_1_DurableMessageWithoutStorage(t *testing.T) {
 	deviation(t, "a topic stores messages only for durable subscribers. Many libraries, including JMS, mark messages durable by default and could not use topics otherwise; other brokers accept them too",
 		"accepted", func(t testing.TB) {
-			snd := newSession(t).sender(freshAddress())
+			snd := newSession(t).attach(amqp.RoleSender, freshAddress(), func(a *amqp.Attach) { a.Target.Capabilities = []amqp.Symbol{"topic"} })
 			id := snd.send(described(ulong1(0x70), list8(yes)), text("message"))
 			switch state := snd.outcome(id).State.(type) {
 			case amqp.Rejected:

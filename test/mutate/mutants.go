@@ -37,6 +37,12 @@ var mutants = []mutant{
 		assertion: `want \["alice"\]`,
 	},
 	{
+		name: "unrouted-job-is-accepted", guarantee: "G19",
+		edits: []edit{{"router/internal/content/message.go", `m.durable = header.Durable`, ``}},
+		pkg:   systemPkg, test: "TestG19OnlyTopicsDiscardMessages",
+		assertion: `can reach no one was accepted`,
+	},
+	{
 		name: "lost-wake-up", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

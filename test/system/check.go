@@ -54,6 +54,9 @@ func check(seed uint64, p *plan, h *history) *Report {
 	for _, m := range h.messages {
 		c.outageRejectsNothing(m)
 	}
+	for _, s := range h.strays {
+		c.onlyTopicsDiscard(s)
+	}
 	for _, a := range h.audits {
 		c.statusIsTrue(a)
 	}

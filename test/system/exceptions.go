@@ -71,6 +71,10 @@ const (
 	subscriberIsAway exception = "a direct message is released if its subscribers have become unreachable"
 	// Could hide a binding that is ignored, with the same bound.
 	unroutable exception = "a message to an exchange is released if nothing takes it"
+	// Could hide a rejection although the publisher asked for a topic, which the strays check. No backlog may be sure to exist.
+	reachesNoOne exception = "a durable message is rejected if its address has no backlog or subscriber"
+	// Could hide a router that forgets a topic when the subscriber's node fails. It needs a fault.
+	forgottenTopic exception = "a router that has restarted or was cut off does not know of a subscriber that has left"
 	// Could hide an expired message that is delivered. It needs a fault that delays packets, and ends a second after that.
 	heldInTransit exception = "a fault can hold a delivery up"
 	// Could hide a delayed message that is forgotten for a while. It covers only messages that passed it during its delay.
@@ -763,6 +767,16 @@ func (f *facts) rollbackException(m *message) exception {
 		return backlogIsFull
 	case slices.ContainsFunc(f.messages, func(part *message) bool { return part.txn == m.txn && f.mayBeUnroutable(part) }):
 		return unroutable
+	case slices.ContainsFunc(f.messages, func(part *message) bool { return part.txn == m.txn && f.mayLackBacklog(part) }):
+		return reachesNoOne
+	}
+	return none
+}
+
+// forgottenTopicException returns why a router may not know that the address of a stray has just had a subscriber.
+func (f *facts) forgottenTopicException(s *stray) exception {
+	if f.isDisturbed(s.used) {
+		return forgottenTopic
 	}
 	return none
 }
@@ -877,6 +891,8 @@ func (f *facts) refusalException(m *message) exception {
 	isDisconnectedEdge := m.refusal.Condition == amqp.ErrCondResourceLimitExceeded // an interior router has another condition
 	rejects := func(b *backlog) bool { return b.overflow() == model.OverflowReject }
 	switch {
+	case isUnrouted(m.refusal) && f.mayLackBacklog(m):
+		return reachesNoOne
 	case isLimitRefusal(m.refusal) && hasBacklog(func(b *backlog) bool { return f.mayRefuse(b, m, m.sent) }):
 		return backlogIsFull
 	case reason == "disk" && hasBacklog(rejects) && f.quorumMayLackSpace(m.sent):

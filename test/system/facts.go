@@ -148,6 +148,16 @@ func (f *facts) mayBeUnroutable(m *message) bool {
 	return m.flow.isExchange && !slices.ContainsFunc(f.plan.backlogs, func(b *backlog) bool { return f.mustTake(b, m) })
 }
 
+// mayLackBacklog reports whether a message went to a plain topic that was not sure to have a backlog or a history, whatever the
+// selectors.
+func (f *facts) mayLackBacklog(m *message) bool {
+	alwaysCovers := func(b *backlog) bool {
+		return b.flow == m.flow && !slices.ContainsFunc(f.definitions(b, f.storing(m)), func(d definition) bool { return !d.covers(m.address) })
+	}
+	hasHistory := f.plan.uses(seeks)
+	return !m.flow.isExchange && !hasHistory && !slices.ContainsFunc(f.plan.backlogs, alwaysCovers)
+}
+
 // mayTake reports whether a backlog can have taken a message.
 func (f *facts) mayTake(b *backlog, m *message) bool {
 	within := f.storing(m)

@@ -28,6 +28,7 @@ type history struct {
 	calls         []*call
 	claims        []*claim
 	expiring      []*expiringQueue
+	strays        []*stray
 	telemetry     []*telemetryLink
 	bursts        []telemetryBurst
 	consumerLinks []*consumerLink

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -92,6 +93,19 @@ func TestG05EditsKeepDeduplicationKeys(t *testing.T) {
 		}
 	}
 	runWithoutFaults(t, p, 20*time.Second)
+}
+
+// TestG19OnlyTopicsDiscardMessages sends messages to unused addresses at all kinds of node, with the default policy for them.
+func TestG19OnlyTopicsDiscardMessages(t *testing.T) {
+	t.Parallel()
+	report := runWithoutFaults(t, &plan{prefix: "strays", features: []feature{strays}}, 30*time.Second)
+	isRejected := func(s *stray) bool {
+		rejection, _ := s.state.(amqp.Rejected)
+		return isUnrouted(rejection.Error)
+	}
+	if !slices.ContainsFunc(report.history.strays, isRejected) {
+		t.Error("no message was rejected")
+	}
 }
 
 func runWithoutFaults(t *testing.T, p *plan, length time.Duration) *Report {

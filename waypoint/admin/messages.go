@@ -9,7 +9,7 @@ import (
 
 // PublishRequest is the request of Client.Publish.
 type PublishRequest struct {
-	Address     string            `json:"address" doc:"The address to publish to."`
+	Address     string            `json:"address" doc:"The address to publish to. Write topic://NAME if the message may reach no one."`
 	Text        string            `json:"body,omitempty" secret:"true" doc:"The body, which is sent as one data section."`
 	ContentType string            `json:"contentType,omitempty" doc:"The content-type property."`
 	Subject     string            `json:"subject,omitempty" doc:"The subject property."`

@@ -21,6 +21,9 @@ var (
 	ErrLoginRefused = errors.New("the login was refused")
 	// ErrSettled means that the delivery has already been acknowledged, retried, released or rejected.
 	ErrSettled = errors.New("the delivery is already settled")
+	// ErrUnrouted means that a message was rejected because its address has no queue, subscription or subscriber, and is not known
+	// to be a topic. The address may be misspelled. To let the node discard such messages, see [PublisherOptions.Topic].
+	ErrUnrouted = errors.New("the address has no queue, subscription or subscriber")
 	// ErrStopped means that a consumer has received the number of messages in [Subscription.StopAfter].
 	ErrStopped = errors.New("the consumer has received all the messages that it asked for")
 )
@@ -88,6 +91,11 @@ func (e *Error) Error() string {
 		return e.Condition
 	}
 	return fmt.Sprintf("%s (%s)", e.Description, e.Condition)
+}
+
+// Is reports whether target is [ErrUnrouted], and e is such a rejection.
+func (e *Error) Is(target error) bool {
+	return target == ErrUnrouted && e != nil && e.Reason == "unrouted"
 }
 
 func (e *Error) isTemporary() bool {

@@ -22,9 +22,11 @@ import (
 
 // PublisherOptions configures a [Publisher].
 type PublisherOptions struct {
-	// Queue declares that the address is a queue, and creates the queue if necessary. Otherwise an address that is not yet a
-	// queue is a topic, which stores messages only for its subscriptions.
+	// Queue declares that the address is a queue, and creates the queue if necessary.
 	Queue bool
+	// Topic declares that the address is a topic, so that a message is accepted and discarded if there is no subscription or
+	// subscriber. Otherwise such a message fails with [ErrUnrouted].
+	Topic bool
 	// Window is the maximum number of messages that are waiting for an outcome. The default is 1,000. The bodies of these
 	// messages are also limited to 64 MiB in total, except that a larger message is sent on its own.
 	Window int
@@ -39,6 +41,7 @@ type Publisher struct {
 	client  *Client
 	address string // empty for an anonymous link, on which each message has its own address
 	isQueue bool
+	isTopic bool
 	noDedup bool
 	outbox  *outbox
 
@@ -55,8 +58,8 @@ type Publisher struct {
 
 // Publish sends a message to an address, and waits for the outcome. See [Publisher.Publish] for the meaning of the result.
 //
-// An address is a topic, unless a queue of that name exists or the policy says otherwise. To create a queue on first use, write
-// the address as "/queues/jobs", or use [PublisherOptions.Queue].
+// Write the address as "/queues/jobs" for the effect of [PublisherOptions.Queue], or as "topic://news" for that of
+// [PublisherOptions.Topic].
 func (c *Client) Publish(ctx context.Context, address string, m Message) error {
 	if err := checkContext(ctx); err != nil {
 		return err
@@ -108,6 +111,8 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 	switch {
 	case address == "":
 		return nil, errNoAddress
+	case o.Queue && o.Topic:
+		return nil, errors.New("PublisherOptions.Queue and PublisherOptions.Topic are both set; use one of them")
 	case o.Window < 0:
 		return nil, fmt.Errorf("PublisherOptions.Window is %d; use a positive number, or 0 for the default", o.Window)
 	}
@@ -132,7 +137,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 
 // newPublisher returns a publisher that sends nothing until the caller starts Publisher.run.
 func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
-	p := &Publisher{client: c, address: address, isQueue: o.Queue, noDedup: o.NoDeduplication}
+	p := &Publisher{client: c, address: address, isQueue: o.Queue, isTopic: o.Topic, noDedup: o.NoDeduplication}
 	p.outbox = newOutbox(address, o.Window, c.options.Timeout, c.outage)
 	p.ctx, p.cancel = context.WithCancelCause(c.ctx)
 	p.close = sync.OnceValue(p.flushAndStop)
@@ -141,7 +146,8 @@ func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
 
 // Publish sends a message and waits for the outcome. A nil error means that the message was accepted: each queue and durable
 // subscription of the address has the message on disk, on a quorum of replicas. A topic without durable subscriptions only passes
-// the message to the connected subscribers, if there are any.
+// the message to the connected subscribers. If the message can reach no one, the error matches [ErrUnrouted], unless the address
+// is known to be a topic.
 //
 // During a failover or a loss of the quorum, Publish waits until ctx ends or, if ctx has no deadline, for [Options.Timeout]. If a
 // queue or disk is full, Publish does not wait, but returns a temporary [*Error].
@@ -278,6 +284,8 @@ func (p *Publisher) open(l *link) error {
 	}
 	if p.isQueue {
 		o.TargetCapabilities = []string{capabilityQueue}
+	} else if p.isTopic {
+		o.TargetCapabilities = []string{capabilityTopic}
 	}
 	return l.openSender(p.address, o)
 }

@@ -15,7 +15,7 @@ import (
 //
 // If the policy makes the address balanced, each request goes to one responder, or fails with [ErrNoConsumer] if there is no
 // responder. In a queue, the request waits for a responder. On a topic, every subscriber gets the request, and Request returns
-// the first reply.
+// the first reply. A request to an address that nothing uses fails with [ErrUnrouted].
 //
 // The reply address exists only as long as the connection. A failover therefore fails all waiting requests, with a temporary
 // error that matches [ErrOutcomeUnknown]. The client never resends such a request; retry it yourself if it is idempotent.

@@ -88,6 +88,7 @@ const (
 	propStartAdjusted = propPrefix + "start-adjusted"
 
 	capabilityQueue = "queue"
+	capabilityTopic = "topic"
 )
 
 func (s *Subscription) validate() error {

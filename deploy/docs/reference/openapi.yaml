@@ -2668,6 +2668,13 @@ components:
           description: How many members store each shard. 0 means all of them.
           format: int64
           type: integer
+        unbounded:
+          description: The backlogs and histories that have no size limit at the new feature level.
+          items:
+            $ref: "#/components/schemas/LimitsChange"
+          type:
+            - array
+            - "null"
         version:
           description: A view of the cluster with at least this version includes the change.
           format: int64
@@ -3581,7 +3588,7 @@ components:
       additionalProperties: false
       properties:
         address:
-          description: The address to publish to.
+          description: The address to publish to. Write topic://NAME if the message may reach no one.
           type: string
         body:
           description: The body, which is sent as one data section.
@@ -3949,7 +3956,7 @@ components:
           description: The age limit. Absent if there is none.
           type: string
         retainBytes:
-          description: The size limit.
+          description: The size limit, or 0 if there is none.
           format: int64
           minimum: 0
           type: integer

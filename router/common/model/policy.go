@@ -127,11 +127,11 @@ const (
 	OutageReject Outage = "reject" // requests fail with an error
 )
 
-// Unrouted selects the outcome of a publish that has no subscriber.
+// Unrouted selects the outcome of a publish that has no subscriber. store.PolicyView.Unrouted has the default.
 type Unrouted string
 
 const (
-	UnroutedAccept  Unrouted = "accept" // the default
+	UnroutedAccept  Unrouted = "accept"
 	UnroutedRelease Unrouted = "release"
 )
 

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/posthouse/posthouse/router/common/model"
@@ -12,13 +13,26 @@ type PolicyView struct{ *model.Policy }
 
 // Unrouted implements Store.Unrouted.
 func (p PolicyView) Unrouted(address string) Unrouted {
-	chosen := p.For(address).Unrouted
+	rule := p.For(address)
 	// By default, an exchange releases a message that has no subscriber, as in RabbitMQ.
-	isExchangeDefault := chosen == "" && strings.HasPrefix(address, model.ExchangePrefix)
-	if chosen == model.UnroutedRelease || isExchangeDefault {
+	isExchangeDefault := rule.Unrouted == "" && strings.HasPrefix(address, model.ExchangePrefix)
+	switch {
+	case rule.Unrouted == model.UnroutedRelease || isExchangeDefault:
 		return UnroutedRelease
+	case rule.Unrouted != "" || rule.Type != "" || p.setsDistribution(rule):
+		return UnroutedAccept
 	}
-	return UnroutedAccept
+	return UnroutedRejectDurable
+}
+
+// setsDistribution reports whether a result of Policy.For has a distribution of its own. One that is inherited from the default
+// rule applies to misspelled addresses too, and so does not show that an address is a topic.
+func (p PolicyView) setsDistribution(rule *model.Rule) bool {
+	if rule.Distribution != p.Default.Distribution {
+		return true
+	}
+	isWritten := func(r model.Rule) bool { return r.Pattern == rule.Pattern && r.Distribution != "" }
+	return rule.Distribution != "" && slices.ContainsFunc(p.Rules, isWritten)
 }
 
 // EndToEnd implements Store.EndToEnd.

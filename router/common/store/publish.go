@@ -156,6 +156,8 @@ type Result struct {
 	// Taken reports that a subscriber beyond this edge has taken the message. The router then no longer needs to withhold a unit
 	// of the publisher's credit for the message.
 	Taken bool
+	// Unrouted reports, with Unmatched, that the address has no subscription or subscriber at all beyond this edge.
+	Unrouted bool
 }
 
 // Transaction is the part of a local transaction (AMQP part 4) that concerns the store: the publishes to be stored, and the

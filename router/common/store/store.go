@@ -154,6 +154,9 @@ type Unrouted uint8
 const (
 	UnroutedAccept Unrouted = iota
 	UnroutedRelease
+	// UnroutedRejectDurable applies if the policy does not say that the address is a topic. A durable message is then rejected,
+	// unless the publisher or a recent subscriber has used the address as a topic. Any other message is accepted.
+	UnroutedRejectDurable
 )
 
 // Deduplication selects the publishes that get a Publish.Key.

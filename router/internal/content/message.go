@@ -41,6 +41,7 @@ type Message struct {
 	buffer   *endpoint.Message
 	format   uint32
 	priority uint8 // from the message's header
+	durable  bool  // likewise
 	trusted  bool  // The message comes from a trusted router, which has removed the annotations that a client may not set.
 
 	site *string // The sender's login if another cluster forwarded the message, and otherwise nil; see MarkForwarded.
@@ -102,6 +103,9 @@ func (m *Message) Format() uint32 { return m.format }
 // Priority returns the priority that Scan has found in the header (3.2.1).
 func (m *Message) Priority() uint8 { return m.priority }
 
+// Durable reports whether Scan has found the field durable set in the header (3.2.1).
+func (m *Message) Durable() bool { return m.durable }
+
 // Encoded returns the message as the sender encoded it.
 func (m *Message) Encoded() []byte { return m.encoded }
 
@@ -119,6 +123,7 @@ func (m *Message) Scan(s *amqp.Sections) error {
 		return err
 	}
 	m.priority = header.Priority
+	m.durable = header.Durable
 	m.bodyAt = len(m.encoded) - len(s.Tail())
 	return nil
 }

@@ -292,7 +292,7 @@ func (up *uplinkPublisher) attachLocked(now time.Time) {
 	_, err := a.session.NewSender(amqp.Attach{
 		Name: up.linkName(), SndSettleMode: amqp.SenderMixed,
 		Source: &amqp.Source{Address: up.uplink.local.Node}, Target: &amqp.Target{Address: up.address},
-		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: up.producer(), wire.PropEdgeResent: resentUpTo},
+		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: up.producer(), wire.PropEdgeResent: resentUpTo, wire.PropEdgeUnrouted: true},
 	}, up)
 	if err != nil {
 		a.attaches.release(up)
@@ -457,6 +457,9 @@ func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result
 			// This is not a real rejection. wire.StateBuffered means that the message is accepted, but that no subscriber has
 			// taken it.
 			return store.Result{Kind: store.Committed}
+		}
+		if s.Error != nil && s.Error.Condition == wire.StateUnrouted.Error.Condition {
+			return store.Result{Kind: store.Unmatched, Unrouted: true}
 		}
 		if s.Error == nil || s.Error.Info[wire.InfoBySubscriber] == nil {
 			return store.Result{Kind: store.Rejected, Err: s.Error}

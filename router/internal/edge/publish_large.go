@@ -65,7 +65,9 @@ func (lp *largePublish) attach() {
 	lp.link, _ = s.NewSender(amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixLarge, u.links), SndSettleMode: amqp.SenderMixed,
 		Source: &amqp.Source{Address: u.local.Node}, Target: &amqp.Target{Address: lp.Address},
-		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: u.producer[:], wire.PropEdgeLarge: uint64(len(lp.Payload) + maxDedupKeyBytes)},
+		Properties: map[amqp.Symbol]any{
+			wire.PropEdgeProducer: u.producer[:], wire.PropEdgeLarge: uint64(len(lp.Payload) + maxDedupKeyBytes), wire.PropEdgeUnrouted: true,
+		},
 	}, lp)
 }
 

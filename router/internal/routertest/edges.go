@@ -22,6 +22,7 @@ type fakePolicies struct {
 	store.NoStore
 	Distributions map[string]store.Distribution
 	Release       map[string]bool
+	WhenUnrouted  store.Unrouted
 	AllEndToEnd   bool
 	AllReject     bool
 }
@@ -36,7 +37,7 @@ func (p fakePolicies) Unrouted(address string) store.Unrouted {
 	if p.Release[address] {
 		return store.UnroutedRelease
 	}
-	return store.UnroutedAccept
+	return p.WhenUnrouted
 }
 
 // EndToEnd implements router.Policies.

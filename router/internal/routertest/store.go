@@ -22,6 +22,7 @@ type FakeStore struct {
 	OnSubscribe      func(r store.SubscribeRequest, c store.Consumer) store.Subscription
 	CurrentPressure  store.Pressure
 	Release          map[string]bool // addresses whose messages get the outcome released if they have no receiver
+	WhenUnrouted     store.Unrouted  // applies to the addresses that are not in Release
 	IsEndToEnd       bool
 	OutageRejects    bool
 	pressureChanged  func()
@@ -53,7 +54,7 @@ func (s *FakeStore) Unrouted(address string) store.Unrouted {
 	if s.Release[address] {
 		return store.UnroutedRelease
 	}
-	return store.UnroutedAccept
+	return s.WhenUnrouted
 }
 
 // EndToEnd implements store.Store.
@@ -136,7 +137,9 @@ func (s *FakeStore) Subscribe(r store.SubscribeRequest, c store.Consumer) store.
 func (s *FakeStore) Policies() []byte {
 	s.Mu.Lock()
 	defer s.Mu.Unlock()
-	b, _ := json.Marshal(fakePolicies{Distributions: s.Distributions, Release: s.Release, AllEndToEnd: s.IsEndToEnd, AllReject: s.OutageRejects})
+	b, _ := json.Marshal(fakePolicies{
+		Distributions: s.Distributions, Release: s.Release, WhenUnrouted: s.WhenUnrouted, AllEndToEnd: s.IsEndToEnd, AllReject: s.OutageRejects,
+	})
 	return b
 }
 

@@ -82,6 +82,8 @@ const (
 	// message's head (the sections before the body). When memory is short, the interior router starts forwarding the message as
 	// soon as the head has arrived.
 	PropEdgeLarge amqp.Symbol = "posthouse:edge-large"
+	// PropEdgeUnrouted is true on a publish link if the edge understands StateUnrouted. An edge of release 0.1.0 does not.
+	PropEdgeUnrouted amqp.Symbol = "posthouse:edge-unrouted"
 )
 
 // AnnotationDedupKey is the delivery annotation that holds the deduplication key of a named producer's message, encoded by
@@ -248,6 +250,13 @@ func IsBuffered(state amqp.DeliveryState) bool {
 	r, ok := state.(amqp.Rejected)
 	return ok && r.Error != nil && r.Error.Condition == conditionBuffered
 }
+
+// StateUnrouted tells an edge that nothing else in the network can take a durable message, and that the address is not known to
+// be a topic. The edge rejects the message with ReasonUnrouted, unless its own clients show otherwise.
+var StateUnrouted = amqp.Rejected{Error: &amqp.Error{Condition: "posthouse:unrouted"}}
+
+// ReasonUnrouted is the reason in the rejection of a durable message that can reach no one.
+const ReasonUnrouted = "unrouted"
 
 // MaxPendingAttaches is how many attaches an edge may have outstanding.
 const MaxPendingAttaches = 1000

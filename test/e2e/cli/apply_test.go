@@ -448,7 +448,7 @@ func TestApplyAndSetEditASubscriptionInPlace(t *testing.T) {
 	s.refuses("subscription set billing --remove-address orders.paid --dry-run", "", 0, "-> orders.refunded")
 	s.refuses("subscription set billing --shared=false", "", 1, "cannot become exclusive")
 	s.run("subscription set billing --remove-address orders.paid", "", 0)
-	s.run("pub orders.paid unwanted", "", 0)
+	s.run("pub orders.paid unwanted --topic", "", 0)
 	s.wantBacklog("billing", 2, 200000)
 	s.run("sub orders.paid --durable billing --count 2", "", 0, "first\norders.refunded\tsecond\n")
 }

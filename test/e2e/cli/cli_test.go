@@ -453,6 +453,13 @@ func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
 	wantContains(t, run(t, n, "dlq", "requeue", "--at", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 3 dead letters")
 }
 
+func TestG19PubFailsIfItsMessageCanReachNoOne(t *testing.T) {
+	t.Parallel()
+	a, address := shared.For(t).Nodes[0], unique("ordres")
+	wantFailure(t, a, cluster.ExitUnsent, []string{"check the spelling"}, "pub", address, "x")
+	wantContains(t, run(t, a, "pub", address, "x", "--topic"), "1 accepted")
+}
+
 // Flags that would have no effect are reported.
 func TestIneffectiveFlagsAreReported(t *testing.T) {
 	t.Parallel()

@@ -265,7 +265,7 @@ func TestPubAndSubTraceFrames(t *testing.T) {
 		return stderr.String()
 	}
 	// Channel 0 has the link with which the client watches the quorum.
-	wantContains(t, frames("pub", address, "x", "--trace", "frames"), "client   0 AMQP 1.0.0",
+	wantContains(t, frames("pub", address, "x", "--topic", "--trace", "frames"), "client   0 AMQP 1.0.0",
 		"node     0 open container-id=\"a\"", "client   1 attach name=", "target={address=\""+address+"\"",
 		"client   1 transfer handle=0", "payload=(", "node     1 disposition role=receiver", "state=accepted", "client   0 close")
 	wantContains(t, frames("sub", address, "--idle", "1s", "--trace", "frames"), "client   1 attach name=",

@@ -72,7 +72,7 @@ func TestCertificateLogsIn(t *testing.T) {
 	issued := must(certs.Issue(caDir, certs.Request{User: "alice", Validity: time.Hour, Overwrite: true}))(t)
 	certificate := must(tls.LoadX509KeyPair(issued.Cert, issued.Key))(t)
 	c := connect(t, f.url(), &client.Options{CAFile: f.options().CAFile, TLS: &tls.Config{Certificates: []tls.Certificate{certificate}}})
-	check(t, c.Publish(f.ctx, "certified", numbered(1)))
+	check(t, c.Publish(f.ctx, "topic://certified", numbered(1)))
 }
 
 func TestClientsSpreadOverTheirURLs(t *testing.T) {
@@ -125,7 +125,7 @@ func TestG16ClientReadsItsFilesAtEachDial(t *testing.T) {
 			return err != nil && strings.Contains(err.Error(), test.complaint)
 		})
 		write(test.right)
-		check(t, c.Publish(f.ctx, "rotating", numbered(1)))
+		check(t, c.Publish(f.ctx, "topic://rotating", numbered(1)))
 		check(t, c.Close())
 	}
 }

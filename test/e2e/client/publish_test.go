@@ -38,6 +38,22 @@ func TestMessageArrivesWithAllItsFields(t *testing.T) {
 	}
 }
 
+func TestG19MessageForNoOneFailsUnlessItIsForATopic(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	err := c.Publish(f.ctx, "misspelled", numbered(1))
+	wantError(t, err, permanent, "check the spelling")
+	if !errors.Is(err, client.ErrUnrouted) || errors.Is(err, client.ErrOutcomeUnknown) {
+		t.Errorf("got %v, want ErrUnrouted", err)
+	}
+	check(t, c.Publish(f.ctx, "topic://misspelled", numbered(2)))
+	check(t, must(c.NewPublisher(f.ctx, "misspelled", &client.PublisherOptions{Topic: true}))(t).Publish(f.ctx, numbered(3)))
+	check(t, c.Publish(f.ctx, "retained.unread", numbered(4)))
+
+	_, err = c.NewPublisher(f.ctx, "misspelled", &client.PublisherOptions{Topic: true, Queue: true})
+	wantError(t, err, permanent, "use one of them")
+}
+
 func TestRepeatedIDIsStoredOnceAcrossClientsWithOneName(t *testing.T) {
 	f := begin(t)
 	consumer := f.subscribe(f.connect(), client.Subscription{Address: "repeated", Durable: "repeated"})

@@ -49,5 +49,5 @@ users: [{name: pod, roles: [%s], logins: [{issuer: k8s, sub: pod}]}]`, k8s.URL, 
 	write("token", strings.Repeat("x", 19000))
 	awaitComplaint("the token has 19000 bytes")
 	write("token", valid)
-	check(t, c.Publish(f.ctx, "tokens", numbered(1)))
+	check(t, c.Publish(f.ctx, "topic://tokens", numbered(1)))
 }

@@ -45,7 +45,7 @@ func TestOperatorFindsAMisspelledAddressABrokenRuleAndAFullCap(t *testing.T) {
 
 	b := open(t, n)
 	b.visit("addresses")
-	publish(t, n, "slaes.eu", 7)
+	publish(t, n, "topic://slaes.eu", 7)
 	b.see("#list tbody tr:first-child", "reaches no one")
 	b.click("^slaes.eu$")
 	b.see("#unrouted", "7 messages")

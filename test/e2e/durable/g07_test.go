@@ -54,7 +54,7 @@ func TestG07MemoryStaysBoundedWithStalledSubscribers(t *testing.T) {
 	go func() { watched <- watchMemory(nodes, stop) }()
 	const size = 20_000
 	count := *backlogMiB << 20 / size
-	press := s.Publish("press", nodes[0], news, actor.Load{Count: count / 10, Size: size, MayBeReleased: true})
+	press := s.Publish("press", nodes[0], news, actor.Load{Topic: true, Count: count / 10, Size: size, MayBeReleased: true})
 	var shops []*actor.Publisher
 	for i, n := range nodes {
 		shops = append(shops, s.Publish(fmt.Sprint("shop", i), n, orders, actor.Load{Count: count / 3, Size: size}))

@@ -21,8 +21,8 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	address := s.Name("orders")
 	for i, n := range nodes {
 		// The slow publisher never fills its window, so it keeps sending while its node is paused.
-		s.Publish(fmt.Sprint("fast", i), n, address, actor.Load{Window: 200, Every: pace(), MayBreak: true}).More(10)
-		s.Publish(fmt.Sprint("slow", i), n, address, actor.Load{Window: 1000, Every: 5 * time.Millisecond, MayBreak: true}).More(1)
+		s.Publish(fmt.Sprint("fast", i), n, address, actor.Load{Topic: true, Window: 200, Every: pace(), MayBreak: true}).More(10)
+		s.Publish(fmt.Sprint("slow", i), n, address, actor.Load{Topic: true, Window: 1000, Every: 5 * time.Millisecond, MayBreak: true}).More(1)
 	}
 
 	s.Step("subscriptions come and go")
@@ -38,10 +38,10 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	// Use an address without durable interest, so that the activation has to wait for the paused node.
 	fresh := s.Name("fresh")
 	for i, n := range s.Cluster.Others(paused) {
-		s.Publish(fmt.Sprint("fresh", i), n, fresh, actor.Load{Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
+		s.Publish(fmt.Sprint("fresh", i), n, fresh, actor.Load{Topic: true, Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
 	}
 	// Slow enough that its session window, 64 transfers after the first 16, outlasts the activation.
-	witness := s.Publish("witness", paused, fresh, actor.Load{Window: 1000, Every: 200 * time.Millisecond, MayBreak: true})
+	witness := s.Publish("witness", paused, fresh, actor.Load{Topic: true, Window: 1000, Every: 200 * time.Millisecond, MayBreak: true})
 	witness.More(20)
 	paused.Pause()
 	across := s.Subscribe("across", meta, actor.Subscription{Address: fresh, Limits: highLimits})
@@ -59,7 +59,7 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	// An activation normally takes milliseconds. On a new address it waits for the paused node, so the kill interrupts
 	// it.
 	halfway := s.Name("halfway")
-	s.Publish("halfway", others[0], halfway, actor.Load{Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
+	s.Publish("halfway", others[0], halfway, actor.Load{Topic: true, Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
 	// A scrape would wait for the paused node, whereas the usage needs only meta.
 	countSubscriptions := func() (n uint64) {
 		users, err := meta.API().Usage(t.Context())

@@ -32,7 +32,7 @@ func TestG08TrafficResumesAfterNodeLoss(t *testing.T) {
 			}
 			prices := s.Name("prices")
 			screen := s.Receive("screen", others[0], prices, 0)
-			ticker := s.Publish("ticker", others[1], prices, actor.Load{Window: 200, Every: pace()})
+			ticker := s.Publish("ticker", others[1], prices, actor.Load{Topic: true, Window: 200, Every: pace()})
 			for i := range publishers {
 				publishers[i].More(200)
 				subscribers[i].More(200)

@@ -26,7 +26,7 @@ func TestG09DirectStaysDirect(t *testing.T) {
 				survivor = s.Cluster.Others(leader)[0]
 			}
 			screen := s.Receive("screen", survivor, prices, 0)
-			unsettled := s.Publish("unsettled", survivor, prices, actor.Load{Window: 50, Every: pace() / 5})
+			unsettled := s.Publish("unsettled", survivor, prices, actor.Load{Topic: true, Window: 50, Every: pace() / 5})
 			settled := s.Publish("settled", survivor, prices, actor.Load{Every: time.Millisecond, Settled: true})
 			before := s.Publish("before", survivor, orders, actor.Load{Count: 500})
 			before.Wait()
@@ -44,7 +44,7 @@ func TestG09DirectStaysDirect(t *testing.T) {
 				})
 			}
 			reader := s.Receive("reader", survivor, news, 0)
-			s.Publish("late", survivor, news, actor.Load{Count: 500}).Wait()
+			s.Publish("late", survivor, news, actor.Load{Topic: true, Count: 500}).Wait()
 			reader.Until(500)
 			s.Publish("late-settled", survivor, news, actor.Load{Count: 500, Every: time.Millisecond, Settled: true})
 			reader.Until(1000)

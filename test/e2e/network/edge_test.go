@@ -33,7 +33,7 @@ func TestClientsAtEdgesLoseNothingWhenRoutersFail(t *testing.T) {
 		s.Publish("west", west, orders, actor.Load{Window: 100, Every: time.Millisecond}),
 	}
 	screen := s.Receive("screen", east, news, 0)
-	press := s.Publish("press", west, news, actor.Load{Window: 10, Every: time.Millisecond, MayBeReleased: true})
+	press := s.Publish("press", west, news, actor.Load{Topic: true, Window: 10, Every: time.Millisecond, MayBeReleased: true})
 	all := func(n int) {
 		for _, p := range publishers {
 			p.More(n)

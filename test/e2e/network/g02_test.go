@@ -29,8 +29,8 @@ func TestG02PartitionedRouterReportsLoss(t *testing.T) {
 	s := begin(t, distant)
 	far, a := s.Cluster.Named("far"), s.Cluster.Nodes[0]
 	orders := s.Name("orders")
-	shop := s.Publish("shop", far, orders, actor.Load{Window: window, Every: 2 * time.Millisecond})
-	desk := s.Publish("desk", s.Cluster.Named("near"), orders, actor.Load{Window: window, Every: 2 * time.Millisecond})
+	shop := s.Publish("shop", far, orders, actor.Load{Topic: true, Window: window, Every: 2 * time.Millisecond})
+	desk := s.Publish("desk", s.Cluster.Named("near"), orders, actor.Load{Topic: true, Window: window, Every: 2 * time.Millisecond})
 	shop.More(10)
 	desk.More(10)
 
@@ -83,8 +83,8 @@ func TestG02PartitionedRouterRefuses(t *testing.T) {
 	far, a := s.Cluster.Named("far"), s.Cluster.Nodes[0]
 	orders, prices := s.Name("refusing/orders"), s.Name("prices")
 	screen := s.Receive("screen", far, prices, 0)
-	shop := s.Publish("shop", far, orders, actor.Load{Window: 50, Every: 2 * time.Millisecond, MayBeRefused: true})
-	ticker := s.Publish("ticker", far, prices, actor.Load{Window: 50, Every: 2 * time.Millisecond})
+	shop := s.Publish("shop", far, orders, actor.Load{Topic: true, Window: 50, Every: 2 * time.Millisecond, MayBeRefused: true})
+	ticker := s.Publish("ticker", far, prices, actor.Load{Topic: true, Window: 50, Every: 2 * time.Millisecond})
 	shop.More(10)
 	screen.More(10)
 

@@ -44,7 +44,7 @@ func (l *lab) startTraffic(lost ...string) {
 	}
 	l.awaitConverged()
 	for i, n := range l.nodes {
-		l.publishers = append(l.publishers, l.Publish(fmt.Sprint("press at ", n.Name), n, l.address, actor.Load{Window: 100, Every: 2 * time.Millisecond, Settled: i%2 == 0, MayBeReleased: true, MayBreak: slices.Contains(lost, n.Name)}))
+		l.publishers = append(l.publishers, l.Publish(fmt.Sprint("press at ", n.Name), n, l.address, actor.Load{Topic: true, Window: 100, Every: 2 * time.Millisecond, Settled: i%2 == 0, MayBeReleased: true, MayBreak: slices.Contains(lost, n.Name)}))
 	}
 	l.all(50)
 }
@@ -172,7 +172,7 @@ func TestOneWayCableAcceptsNoUndeliverableMessage(t *testing.T) {
 			l.Step("drop packets from %s to %s", lost[0], lost[1])
 			l.Lose(lost[0], lost[1], 100)
 			l.Eventually(func() bool { return !hasPath(from, news) }, func() string { return from.Name + " still has a path" })
-			p := l.Publish("isolated-press", from, news, actor.Load{Count: 100, MayBeReleased: true, MayBeRefused: true})
+			p := l.Publish("isolated-press", from, news, actor.Load{Topic: true, Count: 100, MayBeReleased: true, MayBeRefused: true})
 			p.Wait()
 			if n := p.Accepted(); n > 0 {
 				t.Errorf("%d undeliverable messages were accepted at %s", n, from.Name)
@@ -195,7 +195,7 @@ func TestG08MessagesForASilentRouterAreAcceptedAndCounted(t *testing.T) {
 
 	const metric, messages = `posthouse_router_dropped_total{cause="no-path"}`, 100
 	before, _ := a.Metric(metric)
-	p := l.Publish("isolated-press", a, news, actor.Load{Count: messages, MayBeReleased: true})
+	p := l.Publish("isolated-press", a, news, actor.Load{Topic: true, Count: messages, MayBeReleased: true})
 	p.Wait()
 	if after, _ := a.Metric(metric); p.Accepted() != messages || after-before != messages {
 		t.Errorf("of %d messages, %d were accepted and %v were counted as dropped", messages, p.Accepted(), after-before)
@@ -222,7 +222,7 @@ func TestTrafficResumesAfterANodeIsReplaced(t *testing.T) {
 	c.Restart()
 	l.WaitReady(actor.Timeout)
 	l.receivers[2] = l.Receive("another screen", c, l.address, 0)
-	l.publishers[2] = l.Publish("press at c again", c, l.address, actor.Load{Window: 100, Every: 2 * time.Millisecond, MayBeReleased: true})
+	l.publishers[2] = l.Publish("press at c again", c, l.address, actor.Load{Topic: true, Window: 100, Every: 2 * time.Millisecond, MayBeReleased: true})
 	for i, r := range l.receivers {
 		got := l.Ledger.Got(r.Record, "press at c again")
 		l.Eventually(func() bool { return l.Ledger.Got(r.Record, "press at c again") > got+100 }, func() string { return l.nodes[i].Name + " gets nothing from the new c" })

@@ -34,7 +34,7 @@ func TestRestartedMemberRestoresTheRateHistory(t *testing.T) {
 	news := s.Name("news")
 	s.Receive("screen", a, news, 0)
 	for _, n := range []*cluster.Node{b, c} {
-		press := s.Publish("press-"+n.Name, n, news, actor.Load{Window: 10, Every: time.Millisecond})
+		press := s.Publish("press-"+n.Name, n, news, actor.Load{Topic: true, Window: 10, Every: time.Millisecond})
 		press.More(100)
 		press.Stop()
 	}

@@ -19,7 +19,7 @@ func TestTopAtAnEdgeShowsAllTraffic(t *testing.T) {
 	s := begin(t, cluster.Options{Nodes: 1, Routers: []cluster.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}}, {Name: "edge", To: []string{"near"}, Edge: true}}})
 	far, news := s.Cluster.Named("far"), s.Name("news")
 	r := s.Receive("screen", s.Cluster.Nodes[0], news, 0)
-	press := s.Publish("press", far, news, actor.Load{Window: 100, Every: time.Millisecond})
+	press := s.Publish("press", far, news, actor.Load{Topic: true, Window: 100, Every: time.Millisecond})
 	press.More(10)
 	r.More(10)
 	type flow struct{ Messages, Bytes float64 }

@@ -25,8 +25,8 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 	s := beginParallel(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	shop := s.Publish("shop", nodes[2], orders, actor.Load{Window: window, Every: 5 * time.Millisecond})
-	desk := s.Publish("desk", nodes[1], orders, actor.Load{Window: window, Every: 5 * time.Millisecond})
+	shop := s.Publish("shop", nodes[2], orders, actor.Load{Topic: true, Window: window, Every: 5 * time.Millisecond})
+	desk := s.Publish("desk", nodes[1], orders, actor.Load{Topic: true, Window: window, Every: 5 * time.Millisecond})
 	shop.More(10)
 	desk.More(10)
 
@@ -91,7 +91,7 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 	gaps := len(billing.Gaps())
 	billing.Attach(nodes[2])
 	wantLossProperties(t, "the attach response after a restart", billing.Properties(), reported.AtMost, 0)
-	s.Publish("late", nodes[1], orders, actor.Load{Count: 20}).Wait()
+	s.Publish("late", nodes[1], orders, actor.Load{Topic: true, Count: 20}).Wait()
 	billing.CatchUp()
 	if again := billing.Gaps()[gaps:]; len(again) > 0 {
 		t.Errorf("an acknowledged gap was reported again: %+v", again)
@@ -110,9 +110,9 @@ func TestG02PartitionedNodeRejectsPublishesIfThePolicySaysSo(t *testing.T) {
 	others := s.Cluster.Others(partitioned)
 	orders, prices := s.Name("refusing/orders"), s.Name("prices")
 	screen := s.Receive("screen", partitioned, prices, 0)
-	shop := s.Publish("shop", partitioned, orders, actor.Load{Window: 50, Every: 5 * time.Millisecond, MayBeRefused: true})
-	desk := s.Publish("desk", others[1], orders, actor.Load{Window: 50, Every: 5 * time.Millisecond})
-	ticker := s.Publish("ticker", partitioned, prices, actor.Load{Window: 50, Every: 5 * time.Millisecond})
+	shop := s.Publish("shop", partitioned, orders, actor.Load{Topic: true, Window: 50, Every: 5 * time.Millisecond, MayBeRefused: true})
+	desk := s.Publish("desk", others[1], orders, actor.Load{Topic: true, Window: 50, Every: 5 * time.Millisecond})
+	ticker := s.Publish("ticker", partitioned, prices, actor.Load{Topic: true, Window: 50, Every: 5 * time.Millisecond})
 	shop.More(10)
 	desk.More(10)
 	screen.More(10)

@@ -24,7 +24,7 @@ func TestG05DirectMessagesArriveAtMostOnceAndInOrder(t *testing.T) {
 		receivers = append(receivers, s.Receive(fmt.Sprint("screen", i), n, address, 5000))
 	}
 	for i, n := range s.Cluster.Nodes {
-		publishers = append(publishers, s.Publish(fmt.Sprint("ticker", i), n, address, actor.Load{Window: 100, MayBeReleased: true}))
+		publishers = append(publishers, s.Publish(fmt.Sprint("ticker", i), n, address, actor.Load{Topic: true, Window: 100, MayBeReleased: true}))
 	}
 	rng := testenv.Rand(0)
 	for round := range *rounds {

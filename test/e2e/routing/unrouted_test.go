@@ -25,7 +25,7 @@ func TestUnroutedMessagesFollowTheClustersPolicy(t *testing.T) {
 	s.Cluster.WaitReady(actor.Timeout)
 	for _, n := range s.Cluster.Nodes {
 		wantReleased(t, s, n, released)
-		s.Publish("tolerant", n, accepted, actor.Load{Count: 10}).Wait() // a refusal fails the test
+		s.Publish("tolerant", n, accepted, actor.Load{Topic: true, Count: 10}).Wait() // a refusal fails the test
 	}
 	s.Step("a subscriber attaches")
 	receivers := []*actor.Receiver{s.Receive("screen", s.Cluster.Nodes[0], released, 0)}

@@ -21,6 +21,8 @@ type Load struct {
 	Count  int           // messages to send; 0 for no limit
 	Every  time.Duration // pause between messages
 	TTL    time.Duration // 0 for none
+	// Topic asks for a topic, so that messages are accepted even while the node knows of no subscriber.
+	Topic bool
 	// MayBreak allows the connection to fail. Pending outcomes become unknown, and the publisher reconnects.
 	MayBreak bool
 	// Settled sends messages pre-settled, so their outcomes are unknown.
@@ -122,7 +124,11 @@ type sender interface {
 
 func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sender, error) {
 	if !p.load.Settled {
-		return plainamqp.NewPublisher(ctx, conn, p.address, p.load.Window)
+		address := p.address
+		if p.load.Topic {
+			address = "topic://" + address
+		}
+		return plainamqp.NewPublisher(ctx, conn, address, p.load.Window)
 	}
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {

@@ -76,7 +76,7 @@ func (r *Receiver) More(n int) {
 // Reaches publishes single messages until each receiver has got one.
 func (s *Scenario) Reaches(name string, n *cluster.Node, address string, receivers ...*Receiver) {
 	s.T.Helper()
-	p := s.Publish(name, n, address, Load{Window: 1, Every: 20 * time.Millisecond, MayBeReleased: true})
+	p := s.Publish(name, n, address, Load{Topic: true, Window: 1, Every: 20 * time.Millisecond, MayBeReleased: true})
 	for _, r := range receivers {
 		s.Eventually(func() bool { return s.Ledger.Got(r.Record, name) > 0 }, func() string {
 			return fmt.Sprintf("none of %d messages published at node %s reached node %s", p.Sent(), n.Name, r.link.node.Name)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -515,6 +516,12 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	builtin := p.BuiltinRule()
 	if effective.IsQueue() {
 		builtin = p.BuiltinQueueRule(address)
+	}
+	switch (store.PolicyView{Policy: p}).Unrouted(address) {
+	case store.UnroutedRelease:
+		builtin.Unrouted = model.UnroutedRelease
+	case store.UnroutedRejectDurable:
+		builtin.Unrouted = "reject if durable"
 	}
 	builtin.Caps = builtin.Caps.RaisedTo(effective.Defaults.Or(p.Default.Defaults))
 	// The built-in redelivery delays depend on max-deliveries, so take them from the address's resolved limits.

@@ -284,7 +284,7 @@ func publish(r *request) (string, error) {
 		return "", err
 	}
 	notice := fmt.Sprintf("Message %s was accepted.", result.MessageID)
-	switch paths, err := r.api.Paths(r.ctx, admin.PathsRequest{Address: req.Address}); {
+	switch paths, err := r.api.Paths(r.ctx, admin.PathsRequest{Address: strings.TrimPrefix(req.Address, "topic://")}); {
 	case err != nil:
 	case paths.Store != nil:
 		notice += " It is stored for each queue or durable subscription that selects it."

@@ -16,10 +16,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// trafficPolicy declares the queues of the background traffic. Every backlog has a small limit and drops the oldest messages, so
+// trafficPolicy declares the addresses of the background traffic. Every backlog has a small limit and drops the oldest messages, so
 // the traffic can run for days.
 const trafficPolicy = `
 policies:
+  - {pattern: payments.captured, type: topic}
   - {pattern: jobs.thumbnails, type: queue, dead-letter-address: failed.thumbnails, default-max-messages: 5000}
   - {pattern: failed.thumbnails, type: queue, default-max-messages: 500, default-overflow: drop-oldest}
 `

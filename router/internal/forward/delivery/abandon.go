@@ -90,6 +90,9 @@ func (d *Delivery) Abandon(how Abandonment, b *endpoint.Batch) {
 	d.RevokeIfAbandoned(b)
 }
 
+// IsAbandoned reports whether the sender has settled the message without waiting for the outcome.
+func (d *Delivery) IsAbandoned() bool { return d.outcome.abandoned.Load() != NotAbandoned }
+
 // RevokeIfAbandoned settles the copies of an abandoned delivery. The caller holds no lock.
 func (d *Delivery) RevokeIfAbandoned(b *endpoint.Batch) {
 	how := d.outcome.abandoned.Load()

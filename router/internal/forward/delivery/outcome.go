@@ -200,7 +200,7 @@ func (d *Delivery) FinishStore(result store.Result) {
 		o.decided = true
 	case store.Unmatched:
 		// No stored subscription selected the message, so the copies for non-durable subscribers decide the outcome.
-		o.unselected = true
+		o.unselected = o.unselected || !result.Unrouted
 	case store.Forwarded:
 		// This router is an edge, whose "store" passes messages to the interior router. Merge the interior router's outcome with
 		// the outcomes of the local copies.

@@ -27,6 +27,8 @@ type edgeLink struct {
 	producer   [16]byte // the ID under which the store remembers the edge's sequence numbers
 	resentUpTo uint64   // messages up to this sequence number may have been sent before
 	large      bool     // the link carries a single large message
+	// knowsUnrouted says that the edge understands wire.StateUnrouted.
+	knowsUnrouted bool
 	// reported is the store.AdmissionKind that ReportAdmission last sent to the edge for the link's address. All links of the
 	// edge to that address share the variable. The kind store.Wait is never reported, so attached stores that value to force the
 	// next report.
@@ -65,6 +67,7 @@ func (e *edgeLink) attached(link *endpoint.Receiver, address string) {
 	producer, _ := properties[wire.PropEdgeProducer].([]byte)
 	copy(e.producer[:], producer)
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
+	e.knowsUnrouted, _ = properties[wire.PropEdgeUnrouted].(bool)
 	if head, ok := properties[wire.PropEdgeLarge].(uint64); ok {
 		// The link carries one large message, which the edge is still receiving. An edge can open any number of such links, so
 		// buffering each message whole could use up the memory that other users need (G15). When memory is short, start
@@ -134,13 +137,17 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 
 // outcomeForEdge returns the state to send to the edge. The edge merges that state with the outcomes of local subscribers, so the
 // state distinguishes "no receiver" (nil), a subscriber's rejection and the store's rejection.
-func outcomeForEdge(m *message, result *delivery.Result) amqp.DeliveryState {
+func (r *route) outcomeForEdge(m *message, result *delivery.Result) amqp.DeliveryState {
 	state, kind := result.State(), result.Kind
 	switch {
 	case kind == delivery.NoReceiver && m.resent:
 		// There is no receiver now, but the edge may have sent the message before, and a subscriber may have received that
 		// attempt. So do not report that nobody got the message.
 		return amqp.Modified{DeliveryFailed: true}
+	case r.p.sender.edge.knowsUnrouted && r.isRejectedAsUnrouted(m, result):
+		// The edge decides whether to reject the message. Only the edge knows whether its client has presettled the message, and
+		// the edge may have a new subscriber that this router has not heard of.
+		return wire.StateUnrouted
 	case kind == delivery.NoReceiver:
 		return nil
 	case result.Buffered:

@@ -160,7 +160,7 @@ func (r *route) maySkip(m *message) bool {
 	}
 	// m is for a topic whose status is unknown. Skip m only if the policy accepts messages without a receiver. Otherwise the
 	// outcome would be released, which tells the publisher that nothing subscribes, and the edge cannot know that.
-	return mgr.store.Unrouted(r.address.Name) == store.UnroutedAccept
+	return mgr.store.Unrouted(r.address.Name) != store.UnroutedRelease
 }
 
 // skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink accepted but could not send, because the connection

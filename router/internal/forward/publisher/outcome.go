@@ -63,7 +63,7 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	if r.p.sender.mergesOutcomes {
 		// The sender is an edge, which may have receivers of its own. So only the edge can tell whether the message had no
 		// receiver at all, and the edge applies the policy for that case.
-		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
+		r.p.sendOutcome(m, r.outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
 		return
 	}
 	if r.skipsUnsentAtUplink(m, result) {
@@ -82,7 +82,11 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		}
 		// The policy setting "unrouted" can accept a message that has no receiver. It does not apply to temporary, balanced and
 		// closest addresses.
-		if !r.address.IsTemporary() && r.address.Balancer() == nil && r.p.manager.store.Unrouted(r.address.Name) == store.UnroutedAccept {
+		isTopic := !r.address.IsTemporary() && r.address.Balancer() == nil
+		if r.isRejectedAsUnrouted(m, result) {
+			result.Kind, result.Err = delivery.Rejected, errUnrouted(r.address.Name)
+			state, kind = result.State(), result.Kind
+		} else if isTopic && r.p.manager.store.Unrouted(r.address.Name) != store.UnroutedRelease {
 			state = amqp.Accepted{}
 		}
 	}

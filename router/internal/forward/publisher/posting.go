@@ -324,6 +324,8 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 			m.skipPacingIfStored()
 			m.storedByCommit = true
 			c.stored = append(c.stored, m)
+		case r.rejectsUnrouted(m.message):
+			return false, errUnrouted(r.address.Name)
 		case m.wouldBeReleased():
 			// The message has no receiver, and would normally be released. But the publisher already has the presumptive outcome
 			// accepted, so the only way to report this is to fail the commit.

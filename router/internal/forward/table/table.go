@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -67,7 +68,8 @@ type Table struct {
 	users     map[string]*user
 	wildcards wildcards
 	interest  networkInterest
-	leaving   bool // this router is drained or stopping (SetLeaving)
+	recent    recentTopics // has its own lock
+	leaving   bool         // this router is drained or stopping (SetLeaving)
 }
 
 // Address is the table's entry for one address or pattern. It records who receives the address's messages.
@@ -127,6 +129,7 @@ func New(cfg Config) *Table {
 	return &Table{
 		cfg: cfg, addresses: map[string]*Address{}, peerLinked: map[*Address]struct{}{}, edges: map[string]*neighbor.Link{},
 		parents: map[string][]parent{}, users: map[string]*user{}, interest: networkInterest{bound: cfg.AddressMemory},
+		recent: recentTopics{bound: cfg.AddressMemory / 2},
 	}
 }
 
@@ -139,6 +142,7 @@ func (t *Table) Tick() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.wildcards.sweep()
+	t.recent.expire(time.Now())
 	for name, u := range t.users {
 		u.RenewAllowance()
 		// A user is deleted only here, so that detaching and attaching again does not renew the user's allowance.
@@ -224,6 +228,10 @@ func (t *Table) routeLocked(a *Address) {
 		t.routeTemporaryLocked(a, targets)
 	default:
 		targets.audience = a.remote
+		// Record the last subscriber's departure before the new targets are visible, so that IsKnownTopic stays true throughout.
+		if old := a.exact.Load(); old != nil && old.hasTopicSubscribers() && !targets.hasTopicSubscribers() {
+			t.recent.add(a.Name, time.Now())
+		}
 	}
 	if a.usesPeerLinks() {
 		t.peerLinked[a] = struct{}{}

@@ -145,3 +145,16 @@ func TestRepliesFollowAnEdgeToItsLatestParent(t *testing.T) {
 		c.Want("2")
 	})
 }
+
+func TestG07MemoryOfPastSubscribersIsBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		names := forwardtest.Numbers(1, 5000)
+		for _, name := range names {
+			r.Table.SetRemoteInterest("b", name, 1)
+			r.Table.SetRemoteInterest("b", name, 0)
+		}
+		forwardtest.Equal(t, "the oldest address is known", r.Table.Acquire(names[0]).IsKnownTopic(), false)
+		forwardtest.Equal(t, "the newest address is known", r.Table.Acquire(names[len(names)-1]).IsKnownTopic(), true)
+	})
+}

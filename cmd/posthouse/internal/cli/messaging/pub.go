@@ -32,6 +32,7 @@ type pub struct {
 	lines      bool
 	importFile string
 	window     int
+	topic      bool
 	durable    bool
 	priority   int
 	ttl        time.Duration
@@ -60,8 +61,11 @@ func newPub(env *command.Env) *cobra.Command {
 an exported backlog.
 
 The command waits for the outcome of every message. "Accepted" means that each queue or durable subscription on ADDRESS has
-stored the message on a quorum of disks. The exit code is 3 if a message was refused or its outcome is unknown. The command
-also warns if ADDRESS has no receiver at all. That warning needs text output, the admin API and the role monitor.
+stored the message on a quorum of disks. The exit code is 3 if a message was refused or its outcome is unknown.
+
+A message is refused if ADDRESS has no queue, subscription or subscriber, unless the address is known to be a topic, for example
+from --topic or the policy. A topic accepts and discards such a message. The command then prints a warning, which needs text
+output, the admin API and the role monitor.
 
 If the connected node fails, the command reconnects to another node in --url, and resends the messages that have no outcome
 yet. Queues and durable subscriptions store a resent message only once, but other receivers can get a duplicate. The command
@@ -89,7 +93,7 @@ The first two checks need the admin API and the role monitor. If you lack either
 creates the queue if necessary, and count the imported messages yourself.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
-  tail -f app.log | posthouse pub logs --lines
+  tail -f app.log | posthouse pub logs --lines --topic
   posthouse pub orders --file order.json --property type=new --subject order
   posthouse pub reminders 'call back' --delay 2h
   posthouse pub temperatures 21.5 --property last_value_key=kitchen
@@ -115,11 +119,12 @@ creates the queue if necessary, and count the imported messages yourself.`,
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
 	command.GroupFlags(f, "Message", messageFlags...)
 
+	f.BoolVar(&p.topic, "topic", false, "ADDRESS is a topic, which may discard the messages if it has no subscriber")
 	f.StringVar(&p.producer, "producer", "", "producer name for deduplication, which makes it safe to rerun the command")
 	f.IntVar(&p.from, "from", 1, "with --producer or --import FILE, the number of the first message to publish")
 	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	p.frames.addFlags(f)
-	command.GroupFlags(f, "Sending", "producer", "from", "window", "trace")
+	command.GroupFlags(f, "Sending", "topic", "producer", "from", "window", "trace")
 	return cmd
 }
 
@@ -165,7 +170,8 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	defer c.Close()
-	publisher, err := c.NewPublisher(cmd.Context(), args[0], &client.PublisherOptions{Window: p.window, NoDeduplication: p.isImport()})
+	options := &client.PublisherOptions{Topic: p.topic, Window: p.window, NoDeduplication: p.isImport()}
+	publisher, err := c.NewPublisher(cmd.Context(), args[0], options)
 	if err != nil {
 		return explainAttach(err)
 	}
@@ -223,8 +229,8 @@ func (p *pub) print(address string, r *pubResult, advice string, receiversChecke
 	}
 	caveat := ""
 	if r.Accepted > 0 && !receiversChecked {
-		// The command has not checked that the address has a receiver. Add a caveat, because the node also accepts messages to a
-		// misspelled address.
+		// The command has not checked that the address has a receiver. Add a caveat, because a topic also accepts messages
+		// that reach no one.
 		caveat = " (on a topic, only for current subscribers, if any)"
 	}
 	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),

@@ -1,0 +1,75 @@
+package table
+
+import (
+	"container/list"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/common/model"
+)
+
+// recentTopicTime is how long an address still counts as a topic after its last non-durable subscriber has left. Within this
+// time, the subscriber or its router can restart without causing rejections for the publishers (G16).
+const recentTopicTime = 10 * time.Minute
+
+// recentTopics remembers the addresses and patterns that have recently lost their last non-durable subscriber. Every interior
+// router knows the subscribers of the whole network, so each router keeps its own list. When the list is full, the oldest entry
+// is evicted early. That loses no message, because it can only turn the outcome accepted into a rejection.
+type recentTopics struct {
+	bound int64 // in bytes
+
+	mu      sync.Mutex
+	entries list.List // of recentTopic, oldest first
+	byName  model.PatternMap[*list.Element]
+	bytes   int64
+}
+
+type recentTopic struct {
+	name string
+	left time.Time
+}
+
+// recentTopicBytes estimates the memory of an entry, with its nodes in the index.
+func recentTopicBytes(name string) int64 { return int64(patternOverhead + 2*len(name)) }
+
+func (r *recentTopics) add(name string, now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if earlier, ok := r.byName.Get(name); ok {
+		r.removeLocked(earlier)
+	}
+	r.byName.Set(name, r.entries.PushBack(recentTopic{name, now}))
+	r.bytes += recentTopicBytes(name)
+	for r.bytes > r.bound {
+		r.removeLocked(r.entries.Front())
+	}
+}
+
+func (r *recentTopics) removeLocked(e *list.Element) {
+	name := r.entries.Remove(e).(recentTopic).name
+	r.byName.Delete(name)
+	r.bytes -= recentTopicBytes(name)
+}
+
+func (r *recentTopics) expire(now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for r.entries.Len() > 0 && now.Sub(r.entries.Front().Value.(recentTopic).left) >= recentTopicTime {
+		r.removeLocked(r.entries.Front())
+	}
+}
+
+func (r *recentTopics) matches(address string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	_, found := r.byName.First(address)
+	return found
+}
+
+// IsKnownTopic reports whether a has a non-durable subscriber at any router, or has had one within recentTopicTime. Subscribers
+// of a matching pattern count, and so do subscribers that are unreachable or have a selector.
+func (a *Address) IsKnownTopic() bool {
+	return a.Targets().hasTopicSubscribers() || a.table.recent.matches(a.Name)
+}
+
+func (t *Targets) hasTopicSubscribers() bool { return t.hasLocal() || !t.audience.IsEmpty() }
