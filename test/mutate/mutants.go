@@ -43,6 +43,12 @@ var mutants = []mutant{
 		assertion: `can reach no one was accepted`,
 	},
 	{
+		name: "client-discards-a-repeated-id", guarantee: "G19",
+		edits: []edit{{"waypoint/client/repeats.go", `m.annotateRepeat(x.number)`, ``}},
+		pkg:   "./waypoint/client", test: "TestG19OnlyARetryRepeatsTheKeyOfAnEarlierMessage",
+		assertion: `a repeated ID: got the number <nil>`,
+	},
+	{
 		name: "lost-wake-up", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

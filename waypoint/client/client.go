@@ -25,7 +25,8 @@ type Client struct {
 	supervised chan struct{} // closed when supervise, the goroutine that reconnects, has returned
 	close      func() error
 
-	ids messageIDs
+	ids     messageIDs
+	repeats *repeats // nil if the application has set Options.Name
 	// These publishers send the messages of Publish, Request and Delivery.Reply, respectively. Each has its own link, to avoid
 	// head-of-line blocking: a published message that waits for a quorum must not delay requests, which need no quorum, and a
 	// blocked request must not delay the replies that this client sends.
@@ -60,6 +61,9 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	if options != nil {
 		c.options = *options
 	}
+	if c.options.Name == "" {
+		c.repeats = new(repeats)
+	}
 	var err error
 	if c.options, err = c.options.withDefaults(); err != nil {
 		return nil, err
@@ -91,6 +95,7 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	c.messagePublisher = newPublisher(c, "", PublisherOptions{})
 	c.requestPublisher = newPublisher(c, "", PublisherOptions{})
 	c.requestPublisher.outbox.sendsOnce = true
+	c.requestPublisher.outbox.repeats = nil // each request has a new ID
 	c.replyPublisher = newPublisher(c, "", PublisherOptions{})
 	go c.messagePublisher.run(nil)
 	go c.requestPublisher.run(nil)

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"reflect"
 	"slices"
 	"strconv"
 	"sync/atomic"
@@ -31,9 +32,10 @@ type Message struct {
 	// "last_value_key".
 	Properties map[string]any
 
-	// ID identifies the message. The default is a unique ID. If clients with the same [Options.Name] publish the same ID to an
-	// address again within the deduplication window ([DedupWindow]), the cluster accepts the later message but does not store it.
-	// So set an ID only to make a retried publish idempotent, and never give the same ID to different messages.
+	// ID identifies the message. The default is a unique ID. The cluster accepts a message but does not store it if the same ID was
+	// stored at the address within the deduplication window ([DedupWindow]), and one of these holds:
+	//   - Both clients have set the same [Options.Name]. Such clients must never give the same ID to different messages.
+	//   - The message is a retry: this client's last publish of the ID to the address ended with [ErrOutcomeUnknown].
 	ID string
 	// Subject is a summary of the message, for use by the application.
 	Subject string
@@ -79,8 +81,10 @@ type outgoing struct {
 	// body is the copy of Message.Body, or nil if the body belongs to Message.Base. The buffer is pooled, because allocating a
 	// buffer for each message lowers the throughput by about 5% at 16 KiB.
 	body []byte
-	// verbatimBytes is the size of a message that is sent from Message.Verbatim, and otherwise 0.
-	verbatimBytes int
+	// verbatim is the encoding of a message that is sent from Message.Verbatim, and otherwise nil.
+	verbatim []byte
+	// chosenID identifies the message-id, if the application has chosen it (chosenIDText).
+	chosenID string
 }
 
 // recycle puts the body's buffer back into the pool. Nothing may use the message afterwards.
@@ -125,11 +129,14 @@ func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 		annotations[annotationDelay] = m.Delay.Milliseconds()
 		out.Annotations = annotations
 	}
-	m.setProperties(out.Properties, ids)
+	m.setProperties(out.Properties)
+	if out.chosenID = chosenIDText(out.Properties.MessageID); out.chosenID == "" {
+		out.Properties.MessageID = ids.next()
+	}
 	return out, nil
 }
 
-func (m *Message) setProperties(p *goamqp.MessageProperties, ids *messageIDs) {
+func (m *Message) setProperties(p *goamqp.MessageProperties) {
 	set := func(field **string, value string) {
 		if value != "" {
 			*field = new(value)
@@ -142,12 +149,17 @@ func (m *Message) setProperties(p *goamqp.MessageProperties, ids *messageIDs) {
 	if m.CorrelationID != "" {
 		p.CorrelationID = m.CorrelationID
 	}
-	switch {
-	case m.ID != "":
+	if m.ID != "" {
 		p.MessageID = m.ID
-	case p.MessageID == nil:
-		p.MessageID = ids.next()
 	}
+}
+
+// chosenIDText returns a message-id with its type, as a node compares them, or "" if id is nil.
+func chosenIDText(id any) string {
+	if id == nil {
+		return ""
+	}
+	return reflect.TypeOf(id).String() + " " + idText(id)
 }
 
 // fromAMQP returns the content of a received message. The result shares memory with raw.

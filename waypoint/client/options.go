@@ -44,9 +44,9 @@ type Options struct {
 	// the order is random, which spreads clients over the nodes.
 	KeepURLOrder bool
 
-	// Name identifies the application in `posthouse connection ls`. Name also scopes deduplication: a message is a duplicate only
-	// if an earlier message had the same ID and the same Name. The default is random, so set Name if duplicates must be
-	// recognized after a restart of the application.
+	// Name identifies the application in `posthouse connection ls`. The default is random. Setting Name also turns on
+	// deduplication by [Message.ID]: a message is not stored if an earlier message had the same ID and the same Name, even
+	// before a restart of the application.
 	Name string
 
 	// Timeout bounds an operation whose context has no deadline, such as a publish while no node is reachable. It does not apply

@@ -21,6 +21,7 @@ type Receipt struct {
 
 	// The fields below are the message's state in the outbox. outbox.mu guards them.
 	message  *outgoing
+	repeat   repeat
 	element  *list.Element // in outbox.pending; nil once the message has its result
 	weight   int64         // the message's share of outbox.window
 	isAsync  bool
@@ -74,6 +75,7 @@ type outbox struct {
 	// sendsOnce makes a message fail instead of being resent, if it may have reached the node. Client.Request needs this: direct
 	// messages are not deduplicated, so a responder could process a resent request twice.
 	sendsOnce bool
+	repeats   *repeats // nil unless messages with a repeated ID need numbers
 
 	// window limits both the number and the bytes of the pending messages. A message weighs its size, but at least minWeight. By
 	// default, minWeight is 64 MiB / 1,000 = 67,108 bytes, so the window holds 1,000 small messages, or 63 messages of 1 MiB.
@@ -117,7 +119,7 @@ func (o *outbox) capacity() int { return int(o.maxWeight / o.minWeight) }
 // add takes ownership of m and appends it, blocking while the window is full. A synchronous caller that stops waiting for the
 // result must call abandon.
 func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, error) {
-	size := m.verbatimBytes
+	size := len(m.verbatim)
 	for _, section := range m.Data {
 		size += len(section)
 	}
@@ -143,6 +145,7 @@ func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, 
 	if o.stallTimer == nil {
 		o.stallTimer = time.AfterFunc(o.timeout, o.checkProgress)
 	}
+	r.repeat = o.repeats.assign(m, o.address)
 	r.element = o.pending.PushBack(r)
 	o.next = cmp.Or(o.next, r.element)
 	o.wakeSender()
@@ -308,6 +311,7 @@ func (o *outbox) finishLocked(r *Receipt, err error) {
 	if err != nil && (r.inFlight || r.inDoubt) && !errors.Is(err, ErrOutcomeUnknown) {
 		err = fmt.Errorf("%w; %w", err, ErrOutcomeUnknown)
 	}
+	o.repeats.finish(r.repeat, err)
 	if err != nil && r.isAsync {
 		o.failures++
 		o.firstFailure = cmp.Or(o.firstFailure, err)

@@ -7,7 +7,8 @@ package client
 //
 // For example, if messages 1 to 5 were sent and only 1 and 2 have outcomes, the new link resends 3 to 5, which the cluster may
 // already have stored. The cluster recognizes a resent message by its ID and the link's producer name (Options.Name), and stores
-// the message only once. PublisherOptions.NoDeduplication turns the deduplication off.
+// the message only once. repeats.go distinguishes different messages with one ID, and PublisherOptions.NoDeduplication turns the
+// deduplication off.
 
 import (
 	"context"
@@ -139,6 +140,9 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
 	p := &Publisher{client: c, address: address, isQueue: o.Queue, isTopic: o.Topic, noDedup: o.NoDeduplication}
 	p.outbox = newOutbox(address, o.Window, c.options.Timeout, c.outage)
+	if !o.NoDeduplication {
+		p.outbox.repeats = c.repeats
+	}
 	p.ctx, p.cancel = context.WithCancelCause(c.ctx)
 	p.close = sync.OnceValue(p.flushAndStop)
 	return p

@@ -108,6 +108,30 @@ func sendAll(t *testing.T, s *goamqp.Sender, ids ...any) {
 	}
 }
 
+func TestG19RepeatAnnotationIsPartOfTheKey(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		st := newDedupStore(t)
+		s := senderAs(t, startWithLogin(t, st), "", "container", "a", producerOptions("p"))
+		send := func(repeat any) error {
+			m := withID("4711")
+			m.DeliveryAnnotations = goamqp.Annotations{"x-opt-posthouse-repeat": repeat}
+			return s.Send(Background(t), m, nil)
+		}
+		sendAll(t, s, "4711")
+		for _, repeat := range []uint64{1, 2, 1} {
+			if err := send(repeat); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if k := st.keys(); *k[0] == *k[1] || *k[1] == *k[2] || *k[1] != *k[3] {
+			t.Errorf("got the keys %v, %v, %v and %v; want only the second and the last to be equal", k[0], k[1], k[2], k[3])
+		}
+		if err := send("one"); err == nil || !strings.Contains(err.Error(), "use a ulong") {
+			t.Errorf("with a string: got %v", err)
+		}
+	})
+}
+
 // A message has the same key on every link, and different messages have different keys.
 func TestKeyDependsOnlyOnUserProducerAndMessageID(t *testing.T) {
 	Simulate(t, func(t *testing.T) {

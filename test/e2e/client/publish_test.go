@@ -66,6 +66,18 @@ func TestRepeatedIDIsStoredOnceAcrossClientsWithOneName(t *testing.T) {
 	f.receive(consumer, "last")
 }
 
+func TestG19RepeatedIDIsStoredAgainWithoutAName(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "order-events", Queue: true})
+	for _, event := range []string{"created", "paid", "shipped"} {
+		check(t, c.Publish(f.ctx, "order-events", client.Message{ID: "4711", Body: []byte(event)}))
+		if d := f.receive(consumer, event); d.ID != "4711" || len(d.Raw.DeliveryAnnotations) > 0 {
+			t.Errorf("%s has the ID %q and the delivery annotations %v", event, d.ID, d.Raw.DeliveryAnnotations)
+		}
+	}
+}
+
 func TestRepublishedMessageIsNotTakenForADuplicate(t *testing.T) {
 	f := begin(t)
 	c := f.connect()

@@ -31,6 +31,9 @@ const (
 	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // the window in messages to one address
 )
 
+// annotationRepeat is the delivery annotation with which a producer distinguishes messages that have the same message-id.
+const annotationRepeat amqp.Symbol = "x-opt-posthouse-repeat"
+
 // ProducerID returns the identity of the producer that a link names, or nil if the link names none. The error is
 // amqp:invalid-field if the link cannot be deduplicated as the client or the policy requires.
 func (mgr *Manager) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]byte, *amqp.Error) {
@@ -114,6 +117,14 @@ func (r *route) assignKey(m *message, s *amqp.Sections) *amqp.Error {
 	var ok bool
 	if key.ID, ok = idDigest(id); !ok {
 		return p.errNoID()
+	}
+	if repeat, _ := s.DeliveryAnnotation(annotationRepeat); repeat != nil { // Scan has validated the annotations
+		value, _ := repeat.Value()
+		number, ok := value.(uint64)
+		if !ok {
+			return amqp.Errorf(amqp.ErrCondInvalidField, "the delivery annotation %s has the type %T; use a ulong", annotationRepeat, value)
+		}
+		key.ID = [16]byte(wire.DigestOf("repeat", string(key.ID[:]), strconv.FormatUint(number, 10)))
 	}
 	m.key = key
 	return nil
