@@ -112,7 +112,7 @@ type Config struct {
 	AddressMemory    int64 // bytes of the addresses and patterns of the network's non-durable receivers; default 16 MiB
 
 	// SubscriberWindow limits the direct messages (those forwarded without being stored) that wait for a subscriber without
-	// credit. Default: 1,000 messages, 16 MiB, 10 s.
+	// credit, or in a temporary queue. Default: 16 MiB with an overhead of 512 bytes for each message, and 10 s.
 	SubscriberWindow Window
 
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 5 minutes.
@@ -202,7 +202,7 @@ func (c Config) withDefaults() Config {
 	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
 	c.Memory = cmp.Or(c.Memory, 512<<20)
 	c.StreamReadAhead = min(cmp.Or(c.StreamReadAhead, 16<<20), c.Memory/4)
-	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
+	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Bytes: 16 << 20, Overhead: 512, Timeout: 10 * time.Second})
 	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.Testing.ActiveTicks = cmp.Or(c.Testing.ActiveTicks, subscriber.ActiveTicks)
 	c.Testing.FlushTimeout = cmp.Or(c.Testing.FlushTimeout, multicast.FlushTimeout)

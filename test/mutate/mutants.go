@@ -49,6 +49,12 @@ var mutants = []mutant{
 		assertion: `a repeated ID: got the number <nil>`,
 	},
 	{
+		name: "full-temporary-queue-accepts", guarantee: "G19",
+		edits: []edit{{"router/internal/forward/temporary/queue.go", `d.Retract(errFull)`, ``}},
+		pkg:   systemPkg, test: "TestG19OnlyTopicsDiscardMessages",
+		assertion: `a temporary queue has accepted`,
+	},
+	{
 		name: "lost-wake-up", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

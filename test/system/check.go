@@ -54,6 +54,9 @@ func check(seed uint64, p *plan, h *history) *Report {
 	for _, m := range h.messages {
 		c.outageRejectsNothing(m)
 	}
+	for _, f := range h.floods {
+		c.temporaryQueuesKeepMessages(f)
+	}
 	for _, s := range h.strays {
 		c.onlyTopicsDiscard(s)
 	}

@@ -75,6 +75,8 @@ const (
 	reachesNoOne exception = "a durable message is rejected if its address has no backlog or subscriber"
 	// Could hide a router that forgets a topic when the subscriber's node fails. It needs a fault.
 	forgottenTopic exception = "a router that has restarted or was cut off does not know of a subscriber that has left"
+	// Could hide a full temporary queue that accepts. It needs a fault.
+	temporaryIsVolatile exception = "a temporary queue lives in the memory of one node"
 	// Could hide an expired message that is delivered. It needs a fault that delays packets, and ends a second after that.
 	heldInTransit exception = "a fault can hold a delivery up"
 	// Could hide a delayed message that is forgotten for a while. It covers only messages that passed it during its delay.
@@ -769,6 +771,14 @@ func (f *facts) rollbackException(m *message) exception {
 		return unroutable
 	case slices.ContainsFunc(f.messages, func(part *message) bool { return part.txn == m.txn && f.mayLackBacklog(part) }):
 		return reachesNoOne
+	}
+	return none
+}
+
+// floodException returns why the consumer of a temporary queue may not get all accepted messages.
+func (f *facts) floodException(x *flood) exception {
+	if f.isDisturbed(x.used) {
+		return temporaryIsVolatile
 	}
 	return none
 }

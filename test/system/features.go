@@ -48,17 +48,18 @@ const (
 	fullDeadLetters  feature = "full-dead-letters" // dead-letter queues with a small limit
 	wholeRuns        feature = "whole-runs"        // with runs: no subscriber makes the routers split them
 	strays           feature = "strays"            // messages to addresses that nothing uses
+	floods           feature = "floods"            // of temporary queues
 )
 
 var allFeatures = []feature{
 	queues, sharing, patterns, selectors, limits, expiry, delays, groups, priority, lastValue, deduplication, transactions,
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
-	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns, strays,
+	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns, strays, floods,
 }
 
 // levelThreeFeatures need feature level 3, or a fix that was released with it.
-var levelThreeFeatures = []feature{strays}
+var levelThreeFeatures = []feature{strays, floods}
 
 // random is a generator for one goroutine.
 type random struct{ *rand.Rand }

@@ -28,6 +28,7 @@ type history struct {
 	calls         []*call
 	claims        []*claim
 	expiring      []*expiringQueue
+	floods        []*flood
 	strays        []*stray
 	telemetry     []*telemetryLink
 	bursts        []telemetryBurst

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/nodetest"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/rafttest"
+	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -157,6 +158,8 @@ func (l processLog) Write(line []byte) (int, error) {
 func (m *machine) newHost(p *process) nodetest.Host {
 	network, disk, started := m.simulation.network, m.disk, time.Now()
 	return nodetest.Host{
+		// A buffer holds about 1,000 small messages, so that the workload can fill it within seconds.
+		SubscriberWindow: router.Window{Bytes: 16 << 20, Overhead: 16 << 10, Timeout: 10 * time.Second},
 		Listen: func(_ context.Context, _, address string) (net.Listener, error) {
 			p.mu.Lock()
 			defer p.mu.Unlock()

@@ -217,6 +217,9 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 	if p.uses(exchanges) {
 		a.start(group, actor.raceExpiry)
 	}
+	if p.uses(floods) {
+		a.start(group, actor.floodTemporaryQueues)
+	}
 	if p.uses(strays) {
 		a.start(group, actor.sendStrays)
 	}

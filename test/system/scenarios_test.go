@@ -96,15 +96,19 @@ func TestG05EditsKeepDeduplicationKeys(t *testing.T) {
 }
 
 // TestG19OnlyTopicsDiscardMessages sends messages to unused addresses at all kinds of node, with the default policy for them.
+// It also fills a temporary queue.
 func TestG19OnlyTopicsDiscardMessages(t *testing.T) {
 	t.Parallel()
-	report := runWithoutFaults(t, &plan{prefix: "strays", features: []feature{strays}}, 30*time.Second)
+	report := runWithoutFaults(t, &plan{prefix: "strays", features: []feature{strays, floods}}, 30*time.Second)
 	isRejected := func(s *stray) bool {
 		rejection, _ := s.state.(amqp.Rejected)
 		return isUnrouted(rejection.Error)
 	}
 	if !slices.ContainsFunc(report.history.strays, isRejected) {
 		t.Error("no message was rejected")
+	}
+	if floods := report.history.floods; len(floods) == 0 || floods[0].accepted == maxFlood {
+		t.Error("no temporary queue was full")
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
@@ -118,7 +119,8 @@ func TestG05BundlesReachEveryKindOfSubscriberOnceAndInOrder(t *testing.T) {
 func TestG06BuffersAndGapsCountTheMessagesOfBundles(t *testing.T) {
 	const published, window = 1000, 100
 	small := func(c *router.Config) {
-		c.SubscriberWindow = router.Window{Copies: window, Bytes: 1 << 20, Timeout: Timeout}
+		const overhead = 8 << 10 // so large that the messages' own bytes need only one more
+		c.SubscriberWindow = router.Window{Bytes: (window + 1) * overhead, Overhead: overhead, Timeout: Timeout}
 	}
 	for at := range 2 {
 		SimulateSubtest(t, fmt.Sprint("router ", at), func(t *testing.T) {
@@ -126,7 +128,9 @@ func TestG06BuffersAndGapsCountTheMessagesOfBundles(t *testing.T) {
 			stopped := subscribe(t, routers[at], source("news"), 0)
 			s := RawSender(t, DialClient(t, routers[0]), "news", amqp.SenderSettled)
 			Reaches(t, routers[0], "news", 1)
-			sendTogether(t, s, published, numbered)
+			sendTogether(t, s, window, numbered)
+			synctest.Wait() // a bundle is buffered or dropped as a whole, so end the last one that fits
+			sendTogether(t, s, published-window, numbered)
 			Eventually(t, "the rest is dropped", func() bool { return Metric(t, routers[at], "dropped_total", "window") == published-window })
 
 			stopped.Link.Grant(3, nil)
@@ -137,13 +141,30 @@ func TestG06BuffersAndGapsCountTheMessagesOfBundles(t *testing.T) {
 	}
 }
 
+func TestG19BurstOfSmallMessagesFitsTheDefaultBuffers(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		const burst = 12_000
+		r := Start(t, Plain)[0]
+		for _, from := range []amqp.Source{{Address: "news"}, {Dynamic: true}} {
+			rcv := subscribe(t, r, amqp.Attach{Source: &from, SndSettleMode: amqp.SenderMixed}, 0)
+			sendTogether(t, RawSender(t, DialClient(t, r), rcv.Link.Remote().Source.Address, amqp.SenderSettled), burst, numbered)
+			time.Sleep(time.Minute)
+			rcv.Link.Grant(burst, nil)
+			wantNumbers(t, rcv, burst, 1)
+		}
+	})
+}
+
 func TestG06ABundleReportsAGap(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		r := Start(t, func(c *router.Config) {
 			c.SubscriberWindow = router.Window{Copies: 10, Bytes: 1 << 20, Timeout: Timeout}
 		})[0]
 		rcv := subscribe(t, r, source("news"), 1)
-		sendTogether(t, RawSender(t, DialClient(t, r), "news", amqp.SenderSettled), 50, numbered)
+		s := RawSender(t, DialClient(t, r), "news", amqp.SenderSettled)
+		sendTogether(t, s, 11, numbered)
+		synctest.Wait() // a bundle is buffered or dropped as a whole, so end the last one that fits
+		sendTogether(t, s, 39, numbered)
 		Eventually(t, "the subscriber is idle", func() bool { return Metric(t, r, "dropped_total", "window") == 39 })
 		for want, gap := range []string{"<nil>", "[{messages 39} {total 39} {address news} {causes [{window 39}]}]", "<nil>"} {
 			m, err := rcv.Receive(Background(t))

@@ -239,7 +239,7 @@ func TestG07PacedBytesAreBounded(t *testing.T) {
 func TestG09StalledTemporaryQueueBlocksNoOtherReplies(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		n := startSmall(t, noPolicy, Plain)
-		const total = smallBuffer * TempQueueFactor
+		const total = smallBuffer
 		for _, p := range placements {
 			stalled, err := Session(t, n[p[1]]).NewReceiver(Background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 			if err != nil {
@@ -254,7 +254,14 @@ func TestG09StalledTemporaryQueueBlocksNoOtherReplies(t *testing.T) {
 					if err != nil {
 						t.Fatal(err)
 					}
-					WantAllAccepted(t, []goamqp.SendReceipt{receipt})
+					if address == healthy.Address() || i < total {
+						WantAllAccepted(t, []goamqp.SendReceipt{receipt})
+						continue
+					}
+					state, err := receipt.Wait(Background(t))
+					if r, ok := state.(*goamqp.StateRejected); !ok || r.Error.Info["reason"] != "limit" {
+						t.Fatalf("%v: a reply to the full queue got %#v, %v; want a rejection", p, state, err)
+					}
 				}
 				Consume(t, healthy, i, i+1)
 			}

@@ -444,12 +444,14 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 			t.Fatal(err)
 		}
 		s, body := Sender(t, r, rcv.Address(), nil), string(Large(3<<20))
-		for range 10 {
+		for range 9 {
 			if state := Send(t, s, body); !Is[*goamqp.StateAccepted](state) {
 				t.Errorf("got %T, want accepted", state)
 			}
 		}
-		Eventually(t, "the tenth message is dropped", func() bool { return Metric(t, r, "dropped_total", "window") == 1 })
+		if state := Send(t, s, body); !Is[*goamqp.StateRejected](state) {
+			t.Errorf("the tenth message: got %T, want rejected", state)
+		}
 		r.Forwarder.Tick(time.Now().Add(time.Hour))
 		if err := rcv.IssueCredit(1); err != nil {
 			t.Fatal(err)

@@ -39,7 +39,6 @@ const AnnotationGap amqp.Symbol = "x-opt-posthouse-gap"
 // Limits of package forward that clients can observe.
 const (
 	MaxUnsettledLowMemory = 1024             // unsettled deliveries of one subscriber when memory is low
-	TempQueueFactor       = 10               // a temporary queue buffers this many times as many messages as a subscriber
 	StuckTimeout          = 2 * time.Second  // how long one address may block an anonymous link
 	StaleLinkTimeout      = 10 * time.Second // how long an unreachable router's links keep a temporary address alive
 )

@@ -5,6 +5,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -20,6 +21,8 @@ type Host struct {
 	Uptime func() time.Duration
 	// Storage may change the store's settings, such as the file system, before the store is opened.
 	Storage func(*storage.Config)
+	// SubscriberWindow, unless zero, replaces the default of router.Config.SubscriberWindow.
+	SubscriberWindow router.Window
 }
 
 // withDefaults sets the nil fields to the real machine's functions. Dial and Uptime stay nil, because each component that uses

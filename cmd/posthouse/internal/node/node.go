@@ -260,7 +260,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP, LoginContext: socketContext,
 		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain, TransactionTimeout: cfg.AMQP.TxnTimeout,
 		Memory: budgets.Messages, ConnectionMemory: budgets.Connections, BufferMemory: budgets.Buffers, AddressMemory: budgets.Addresses,
-		TimeScale: cfg.TimeScale, Logger: n.log.With("part", "router"), Registerer: registry,
+		SubscriberWindow: n.host.SubscriberWindow, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "router"), Registerer: registry,
 	}
 	rc.Guard = n.guard
 	rc.PlainWithoutTLS = cfg.AMQP.PlainWithoutTLS

@@ -46,9 +46,10 @@ import (
 // Window bounds the copies that may wait for one receiver: the number, the total size, and how long each copy waits. Each message
 // of a bundle counts as a copy.
 type Window struct {
-	Copies  int
-	Bytes   int64
-	Timeout time.Duration
+	Copies   int // 0 means no bound
+	Bytes    int64
+	Overhead int64 // bytes that each message counts in addition to its size
+	Timeout  time.Duration
 }
 
 // Copy is a message in a buffer.
@@ -81,8 +82,7 @@ type Config struct {
 	Memory *UserMemory
 	// ForRouter marks a buffer for another router, which is exempt from the bounds that keep clients from exhausting the memory.
 	ForRouter bool
-	// Dropped is called for each copy that the buffer drops. For a bundle in a client's buffer, Dropped may be called twice, each
-	// time with some of the messages.
+	// Dropped is called for each copy that the buffer drops.
 	Dropped func(d *delivery.Delivery, messages int, cause delivery.Cause, b *endpoint.Batch)
 }
 
@@ -93,7 +93,9 @@ type Buffer struct {
 	copies  []Copy // valid from index head; the capacity is charged to Memory
 	head    int
 	lastSeq uint64
-	stalled time.Time // since when copies have waited without any being removed; see StalledSince
+	// unpacedUpTo is a Seq up to which no copy is paced. It saves UnpaceOldest from visiting the same counted copies again.
+	unpacedUpTo uint64
+	stalled     time.Time // since when copies have waited without any being removed; see StalledSince
 
 	counted   usage
 	paced     usage
@@ -140,7 +142,7 @@ const minCopies = 8
 // NewCopy returns a copy of d with the next Seq. The caller sends the copy at once or passes it to Add.
 func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 	q.lastSeq++
-	size := int64(d.Content.Size())
+	size := int64(d.Content.Size()) + int64(d.Messages())*q.Window.Overhead
 	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Held() < q.Memory.Limit()/3 && !q.Memory.UnderPressure() {
 		// Count a large message as at most a ninth of the window. Eight (minCopies) large messages then leave a ninth for the
 		// small messages in between.
@@ -153,9 +155,12 @@ func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 // other counted copy, so that no message is too large to wait.
 func (q *Buffer) Fits(c *Copy, divisor int) bool {
 	isOnlyCopy := q.counted.copies == 0 && divisor == 1
-	fitsByCount := q.counted.copies+int(c.Messages) <= q.Window.Copies/divisor
+	fitsByCount := q.Window.Copies == 0 || q.counted.copies+int(c.Messages) <= q.Window.Copies/divisor
 	return isOnlyCopy || (fitsByCount && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
 }
+
+// IsOverfull reports whether the counted copies exceed the window.
+func (q *Buffer) IsOverfull() bool { return !q.Fits(new(Copy), 1) }
 
 // Add appends c, or drops c if there is no room. c.Paced requests pacing, but c becomes a counted copy if the delivery's pacing
 // has already ended. idle says that the receiver is not active, which lowers its limit on slots; see UserMemory.SlotsExhausted.
@@ -169,7 +174,6 @@ func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	}
 	c.Paced = c.Paced && c.Delivery.AddWaiter()
 	if !c.Paced {
-		q.trim(&c, b)
 		if cause := q.refusal(&c, idle); cause != delivery.NotDropped {
 			q.Dropped(c.Delivery, int(c.Messages), cause, b)
 			return
@@ -177,16 +181,6 @@ func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	}
 	q.hold(c.Delivery)
 	q.insert(q.Len(), c)
-}
-
-// trim drops the last messages of a bundle if a client's window has room for only some of the messages. A router gets a bundle
-// whole or not at all.
-func (q *Buffer) trim(c *Copy, b *endpoint.Batch) {
-	room := q.Window.Copies - q.counted.copies
-	if excess := int(c.Messages) - room; excess > 0 && room > 0 && !q.ForRouter {
-		c.Messages = uint8(room)
-		q.Dropped(c.Delivery, excess, delivery.DropWindow, b)
-	}
 }
 
 // refusal returns why c must be dropped instead of counted, or delivery.NotDropped.
@@ -227,11 +221,12 @@ func (q *Buffer) ReplaceFirst(left Copy) {
 // unless the copy fits into 1/divisor of the window (see Fits). The owner calls UnpaceOldest for each copy that a client
 // consumes, so that publishers keep moving while the client works through its prefetch.
 func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
-	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
+	if q.paced.copies == 0 {
 		return
 	}
-	for i := q.head; ; i++ {
+	for i := q.head + q.Search(q.unpacedUpTo+1); ; i++ {
 		if c := &q.copies[i]; c.Paced {
+			q.unpacedUpTo = c.Seq - 1
 			if q.Fits(c, divisor) && q.refusal(c, false) == delivery.NotDropped {
 				q.unpace(c, b)
 			}
@@ -246,6 +241,9 @@ type Rules struct {
 	// Idle says that the receiver is not active. While memory is short, the receiver's copies then expire after Window.Timeout
 	// even without Copy.Expires.
 	Idle bool
+	// KeepExcess keeps the copies whose pacing ends even if they do not fit. The owner must then add no paced copies while
+	// IsOverfull, which bounds the excess by the publishers' credit.
+	KeepExcess bool
 }
 
 // NeedsSweep reports whether the paced copies have grown so much since the last Sweep that the owner must sweep before Add. A
@@ -266,10 +264,10 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 	for _, c := range q.Copies() {
 		cause := delivery.NotDropped
 		if c.Paced && (c.Seq <= rules.UnpaceUpTo || !c.Delivery.IsPaced()) {
-			q.count(&c, -1)
-			q.trim(&c, b)
-			q.count(&c, 1)
-			if cause = q.refusal(&c, rules.Idle); cause == delivery.NotDropped {
+			if !rules.KeepExcess {
+				cause = q.refusal(&c, rules.Idle)
+			}
+			if cause == delivery.NotDropped {
 				q.unpace(&c, b)
 			}
 		}

@@ -145,6 +145,18 @@ func (d *Delivery) Record(kind Kind, b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
+// Retract replaces the outcome accepted by a rejection, unless the origin already has its result. A copy that is accepted later
+// still overrides the rejection. Use Retract only while the distributor is at work or a stream is arriving, because it does not
+// report the outcome itself.
+func (d *Delivery) Retract(err *amqp.Error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if o := &d.outcome; !o.reported && o.best == Accepted {
+		o.best = Rejected
+		o.err = err
+	}
+}
+
 // MarkUnselected records that a subscriber's selector did not match.
 func (d *Delivery) MarkUnselected() {
 	d.mu.Lock()

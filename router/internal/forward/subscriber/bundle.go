@@ -40,8 +40,7 @@ func (s *Subscriber) sendBundleLocked(c *buffer.Copy, b *endpoint.Batch) (done b
 	s.set.Metrics.Sent.Add(float64(sent))
 	s.touchLocked()
 	// Marking the bundle as taken lets its publisher regain the credit. Do that only if all the bundle's messages were sent.
-	// c.Messages == 0 does not prove that, because the buffer may have dropped the last messages.
-	if c.Sent == d.BundleLen {
+	if c.Messages == 0 {
 		s.markTaken(d, b)
 	}
 	return c.Messages == 0

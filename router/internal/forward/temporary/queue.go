@@ -29,8 +29,6 @@ import (
 // with more consumers, or with selectors, the queue starts its own goroutine (Queue.run).
 
 const (
-	// A queue buffers queueFactor times as many messages as a topic subscriber. The byte limit is the same.
-	queueFactor = 10
 	// maxInlineConsumers is how many consumers are served without the queue's own goroutine.
 	maxInlineConsumers = 16
 	// maxImmediateRetries is how many times a returned message is redelivered at once and in its original place, as applications
@@ -81,14 +79,21 @@ type Consumer struct {
 func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endpoint.Budget) *Queue {
 	q := &Queue{address: address, subscribers: subscribers}
 	q.messages.Config = buffer.Config{Window: subscribers.Window, Memory: subscribers.Memory.Of(creator), Dropped: q.dropLocked}
-	q.messages.Window.Copies *= queueFactor
 	return q
 }
 
 // dropLocked is the buffer's Dropped callback. It ignores the int, which is the number of messages dropped. That number can
 // exceed 1 only for a bundle (several messages in one delivery), and a queue holds no bundles.
-func (q *Queue) dropLocked(_ *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
+//
+// The message is rejected, unless its publisher already has an outcome (G19).
+func (q *Queue) dropLocked(d *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
 	q.countDroppedLocked(cause)
+	d.Retract(errFull)
+}
+
+var errFull = &amqp.Error{
+	Condition: amqp.ErrCondResourceLimitExceeded, Info: map[amqp.Symbol]any{"reason": "limit", "retry-after-ms": uint32(1000)},
+	Description: "not delivered: the temporary queue has no room for the message; send it again when the consumer has caught up",
 }
 
 func (q *Queue) countDroppedLocked(cause delivery.Cause) {
@@ -96,8 +101,8 @@ func (q *Queue) countDroppedLocked(cause delivery.Cause) {
 	q.subscribers.Metrics.Dropped(cause, 1)
 }
 
-// Offer gives a published message to a consumer, or buffers or drops the message. It implements table.Queue. The result is always
-// true, even for a dropped message: true means only that the caller must not give each local subscriber a copy.
+// Offer gives a published message to a consumer, or buffers or rejects the message. It implements table.Queue. The result is always
+// true, even for a rejected message: true means only that the caller must not give each local subscriber a copy.
 func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -128,15 +133,15 @@ func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	active := q.subscribers.IsActive(&q.activity)
 	if !active && q.dispatchesInlineLocked() && q.messages.Memory.UnderPressure() {
-		// Memory is short and no consumer is taking messages. Drop the message, to leave the memory to receivers that are
+		// Memory is short and no consumer is taking messages. Reject the message, to leave the memory to receivers that are
 		// consuming.
-		q.countDroppedLocked(delivery.DropMemory)
+		q.dropLocked(m.Delivery, 1, delivery.DropMemory, b)
 		return
 	}
 	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) && !slices.ContainsFunc(q.consumers, (*Consumer).hasCredit) {
-		// The consumers have taken nothing for Window.Timeout, and none has credit, so drop the stream at once. If the stream
+		// The consumers have taken nothing for Window.Timeout, and none has credit, so reject the stream at once. If the stream
 		// waited in the list, it would block its publisher for another Window.Timeout before expiring.
-		q.countDroppedLocked(delivery.DropTime)
+		q.dropLocked(m.Delivery, 1, delivery.DropTime, b)
 		return
 	}
 	if q.messages.NeedsSweep() {
@@ -145,14 +150,8 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	// A paced message holds its publisher's credit until a consumer takes the message, which slows the publisher down. Pace only
 	// once the queue is half full (m does not fit into 1/2 of the window), because the publisher is typically a server that
 	// replies to many temporary queues, and one queue should not delay the replies to the others.
-	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2)
+	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2) && !q.messages.IsOverfull()
 	m.Expires = m.Delivery.IsStream()
-	// If the queue is full, evict old messages that a consumer has skipped, rather than drop the new message. A typical example
-	// is a late reply that no selector matches.
-	for !m.Paced && !q.messages.Fits(&m, 1) && q.messages.Copies()[0].Seq <= q.skipped {
-		q.countDroppedLocked(delivery.DropWindow)
-		q.messages.Remove(0, b)
-	}
 	q.messages.Add(m, false, b)
 }
 
@@ -178,11 +177,11 @@ func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 }
 
 // sweepLocked chooses which paced messages stop holding their publishers' credit. buffer.Buffer.Sweep then counts these messages
-// against the queue's limits, and drops those that do not fit. Sweep also drops expired messages.
+// against the queue's limits. They are accepted already, so they stay even if they do not fit. Sweep drops only expired streams.
 func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	// Publishers must wait only for messages that an active (recently consuming) consumer may still take (G9). So stop pacing the
 	// messages that every active consumer has skipped, or all messages if no consumer is active.
-	rules := buffer.Rules{UnpaceUpTo: math.MaxUint64}
+	rules := buffer.Rules{UnpaceUpTo: math.MaxUint64, KeepExcess: true}
 	for _, c := range q.consumers {
 		if c.subscriber.IsActive() {
 			rules.UnpaceUpTo = min(rules.UnpaceUpTo, c.skippedUpTo)
@@ -388,7 +387,7 @@ func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 	if m.Delivery.IsStream() && !slices.ContainsFunc(q.consumers, mayTake) {
 		// Every attached consumer has skipped the stream. Drop it, because its publisher would otherwise be blocked until another
 		// consumer attaches.
-		q.countDroppedLocked(delivery.DropWindow)
+		q.dropLocked(m.Delivery, 1, delivery.DropWindow, b)
 		q.messages.Remove(i, b)
 	}
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // capacity is how many messages a queue buffers.
-const capacity = 10 * forwardtest.WindowCopies
+const capacity = forwardtest.WindowCopies
 
 func wantWaiting(t *testing.T, r *forwardtest.Router, address string, want int) {
 	t.Helper()
@@ -200,17 +200,17 @@ func TestRefusedMessagesDoNotReturn(t *testing.T) {
 	})
 }
 
-func TestUnmatchedMessagesMakeRoomForAWantedOne(t *testing.T) {
+func TestG19FullQueueRejectsAndKeepsWhatItHasAccepted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 1, Selector: "name = 'wanted'"})
 		r.Publish(c.Address, forwardtest.Numbers(1, capacity)...)
 		wantWaiting(t, r, c.Address, capacity)
 
-		r.Publish(c.Address, "wanted")
+		r.Publish(c.Address, "wanted")[0].WantResults(delivery.Rejected)
+		r.Subscribe(c.Address, 1).Want("1")
+		r.Publish(c.Address, "wanted")[0].WantResults(delivery.Accepted)
 		c.Want("wanted")
-		r.WantDropped(delivery.DropWindow, 1)
-		r.Subscribe(c.Address, 1).Want("2")
 	})
 }
 
@@ -255,12 +255,15 @@ func TestG09IdleConsumerHoldsUpNoPublisher(t *testing.T) {
 		r.Tick(subscriber.ActiveTicks)
 		all = append(all, r.Publish(c.Address, "late")...)
 		forwardtest.Equal(t, "paced", forwardtest.CountPaced(all), 0)
-		r.WantDropped(delivery.DropWindow, 6)
+		all[len(all)-1].WantResults(delivery.Rejected)
 
-		// What fits into the queue does not expire.
+		// What the queue has accepted stays, even beyond its capacity. That excess cannot grow when the consumer is active again.
 		r.Tick(2 * forwardtest.TimeoutTicks)
+		c.Grant(1)
+		c.Want("1")
+		r.Publish(c.Address, "excess")[0].WantResults(delivery.Rejected)
 		c.Grant(2 * capacity)
-		c.Want(forwardtest.Numbers(1, capacity)...)
+		c.Want(forwardtest.Numbers(2, capacity+5)...)
 	})
 }
 
