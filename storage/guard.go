@@ -142,8 +142,9 @@ func (g *guard) Rename(oldname, newname string) error {
 	return g.check(newname, g.retry(newname, func() error { return g.FS.Rename(oldname, newname) }))
 }
 
-func (g *guard) MkdirAll(dir string, perm os.FileMode) error {
-	return g.retry(dir, func() error { return g.FS.MkdirAll(dir, perm) })
+// MkdirAll ignores the requested mode, because Pebble asks for a directory that every user can read.
+func (g *guard) MkdirAll(dir string, _ os.FileMode) error {
+	return g.retry(dir, func() error { return g.FS.MkdirAll(dir, privateDirectory) })
 }
 
 func (g *guard) Lock(name string) (c io.Closer, err error) {

@@ -93,7 +93,7 @@ func (im *Import) open(h Header) error {
 	if err := st.removeStaged(); err != nil && !isNotExist(err) {
 		return err
 	}
-	if err := st.s.fs.MkdirAll(im.dir, 0o750); err != nil {
+	if err := st.s.fs.MkdirAll(im.dir, privateDirectory); err != nil {
 		return err
 	}
 	im.progress = &progress{header: h}

@@ -118,6 +118,7 @@ func (s *Store) open() error {
 	if err := s.loadIdentity(); err != nil {
 		return err
 	}
+	s.restrictDirectories()
 	// Remove the files of unfinished imports before the steps that need space, because these files may have filled the disk.
 	if err := s.emptyStaging(); err != nil {
 		return err
@@ -204,7 +205,7 @@ func (s *Store) makeDirectory(dir string) error {
 			return err
 		}
 	}
-	if err := s.fs.MkdirAll(dir, 0o750); err != nil {
+	if err := s.fs.MkdirAll(dir, privateDirectory); err != nil {
 		return err
 	}
 	// Ignore a permission error. The sync needs to read the parent, and the node's user may not be allowed to read the

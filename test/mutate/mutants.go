@@ -268,6 +268,12 @@ var mutants = []mutant{
 		assertion: `behind: got level 3`,
 	},
 	{
+		name: "existing-store-stays-readable", guarantee: "G13",
+		edits: []edit{{"storage/open.go", `s.restrictDirectories()`, ``}},
+		pkg:   "./storage", test: "TestG13OtherUsersCannotReadTheStore",
+		assertion: `in an existing store, "state" has the mode 755`,
+	},
+	{
 		name: "feature-level-not-recorded", guarantee: "G12",
 		edits: []edit{{"storage/level.go", `	s.identity.FeatureLevel = level
 `, ``}},

@@ -35,7 +35,7 @@ func nextIncarnation(dir string, now time.Time) (uint64, error) {
 
 // replaceFile writes content and a newline to path, atomically and durably.
 func replaceFile(path string, content []byte) error {
-	f, err := os.Create(path + ".new")
+	f, err := os.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return err
 	}
