@@ -317,6 +317,21 @@ func TestServiceMonitorScrapesEachPodOnce(t *testing.T) {
 	equal(t, "scraped ports", scraped, []string{"posthouse-headless:9672"})
 }
 
+// The metrics port has no login, so it serves names only to a Prometheus that the NetworkPolicy singles out, or on request.
+func TestG13MetricsHaveNamesOnlyOnRequest(t *testing.T) {
+	const unprotected = "networkPolicy: {enabled: false}\nserviceMonitor: {enabled: true}\n"
+	for values, want := range map[string]bool{
+		``:          false,
+		withMonitor: true,
+		withMonitor + "\nconfig: {metrics: {names: false}}": false,
+		unprotected: false,
+		unprotected + "config: {metrics: {names: true}}": true,
+	} {
+		hasNames := strings.Contains(configFile(t, render(t, values)), "names: true")
+		equal(t, "metrics.names with "+values, hasNames, want)
+	}
+}
+
 // certificateNames are some of the names that nodes and clients verify.
 var certificateNames = []string{
 	"posthouse-0", "posthouse-1", "posthouse-2", "posthouse-2.posthouse-headless.messaging.svc.cluster.local",

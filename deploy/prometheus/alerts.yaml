@@ -208,6 +208,17 @@ groups:
   # look back over the election, so that an alert neither resolves nor starts again.
   - name: posthouse-subscriptions
     rules:
+      # Without the series of each subscription, most rules of this group would stay silent.
+      - alert: PosthouseSubscriptionsNotMonitored
+        expr: |
+          sum by (job) (posthouse_leader_backlog_messages) > 0
+          unless on (job) posthouse_leader_subscription_backlog_messages
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus gets only the totals of {{ $labels.job }}, so no alert covers its subscriptions."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionsnotmonitored
+
       - alert: PosthouseBacklogNearLimit
         expr: |
           max by (job, id, owner, subscription, address) (

@@ -661,6 +661,22 @@ tests:
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedeadletters
       - {alertname: PosthouseDeadLetters, eval_time: 25m, exp_alerts: []}
 
+  - name: one cluster is scraped without names, and another with them
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_backlog_messages{job="totals", instance="a", shard="1"}', values: 7x10}
+      - {series: 'posthouse_leader_backlog_messages{job="names", instance="a", shard="1"}', values: 7x10}
+      - {series: 'posthouse_leader_subscription_backlog_messages{job="names", instance="a", shard="1", id="1"}', values: 7x10}
+    alert_rule_test:
+      - {alertname: PosthouseSubscriptionsNotMonitored, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseSubscriptionsNotMonitored
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: totals}
+            exp_annotations:
+              summary: Prometheus gets only the totals of totals, so no alert covers its subscriptions.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionsnotmonitored
+
   - name: a broker rule stays down while it moves to another node, and another is blocked
     interval: 1m
     input_series:

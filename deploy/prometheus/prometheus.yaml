@@ -6,8 +6,18 @@ global:
 rule_files:
   - alerts.yaml
 
+# Give all nodes of a cluster the same label job. The rules expect it to begin with "posthouse".
 scrape_configs:
-  # One job per cluster, with its members, routers and edges. The rules expect the name to begin with "posthouse".
+  # The members' admin listeners also serve the metrics of each subscription, to a user with the role monitor.
   - job_name: posthouse
+    scheme: https
+    tls_config: {ca_file: ca.crt}
+    authorization: {credentials_file: prometheus.token}
     static_configs:
-      - targets: ["10.0.0.1:9672", "10.0.0.2:9672", "10.0.0.3:9672"] # each node's metrics.listen
+      - targets: ["10.0.0.1:8672", "10.0.0.2:8672", "10.0.0.3:8672"] # each member's admin.listen
+
+  # Delete this job if you have no edges, and no routers besides the members.
+  - job_name: posthouse-routers
+    static_configs:
+      - targets: ["10.0.1.1:9672"] # each router's and edge's metrics.listen
+        labels: {job: posthouse}

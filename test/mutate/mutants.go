@@ -274,6 +274,12 @@ var mutants = []mutant{
 		assertion: `in an existing store, "state" has the mode 755`,
 	},
 	{
+		name: "metrics-name-users-without-a-login", guarantee: "G13",
+		edits: []edit{{"cmd/posthouse/internal/node/metrics.go", `[]string{"user", "owner",`, `[]string{"owner",`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG13MetricsWithoutALoginHaveNoNames",
+		assertion: `without a login has "anonymous": true`,
+	},
+	{
 		name: "feature-level-not-recorded", guarantee: "G12",
 		edits: []edit{{"storage/level.go", `	s.identity.FeatureLevel = level
 `, ``}},

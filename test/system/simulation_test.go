@@ -128,7 +128,7 @@ func (s *simulation) close() {
 // configuration returns the configuration file of a node.
 func (s *simulation) configuration(m *machine) string {
 	text := fmt.Sprintf("node: %s\ninsecure: true\nauth: {required: true}\nmemory: 512MiB\n", m.name) +
-		fmt.Sprintf("amqp: {listen: %q}\nadmin: {listen: %q}\nmetrics: {listen: %q}\n", m.host+amqpPort, m.host+adminPort, m.host+metricsPort) +
+		fmt.Sprintf("amqp: {listen: %q}\nadmin: {listen: %q}\nmetrics: {listen: %q, names: true}\n", m.host+amqpPort, m.host+adminPort, m.host+metricsPort) +
 		Settings
 	connectors := func(role string, names []string) string {
 		text := "waypoint: false\nconnectors:\n"

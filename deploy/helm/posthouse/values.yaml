@@ -116,7 +116,8 @@ networkPolicy:
   metrics: []                   # metrics and health, 9672; this port has no login
   routers: []                   # routers and edges outside the cluster, 7101
 
-# Needs the Prometheus Operator, and Prometheus in networkPolicy.metrics.
+# Needs the Prometheus Operator, and Prometheus in networkPolicy.metrics. Those peers then also see the names of users,
+# subscriptions and addresses, which the alerts need. Without networkPolicy, the names stay hidden unless config sets metrics.names.
 serviceMonitor:
   enabled: false
   interval: 30s

@@ -11,7 +11,6 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -45,7 +44,7 @@ func TestFaultsRaiseTheirAlertsAndDashboardsHaveData(t *testing.T) {
 	run(t, a, c.login("pub", "orders", "an order")...)
 	c.background("sub", "orders", "--durable", "billing")
 	c.publishSteadily("orders")
-	p := startPrometheus(t, slices.Concat(c.Nodes, c.Routers))
+	p := startPrometheus(t, c)
 
 	// Stay healthy for longer than the `for` clause of any alert below. The test's certificates are valid for an hour.
 	p.await(`count(count_over_time(posthouse_node_info[1h]) > %d) == 5`, 12*60/speedup)
@@ -126,7 +125,7 @@ func TestFaultsRaiseTheirAlertsAndDashboardsHaveData(t *testing.T) {
 	p.await(`absent(ALERTS{%s})`, audit+`, alertname="PosthouseBacklogNearLimit"`)
 }
 
-func instance(n *cluster.Node) string { return fmt.Sprintf("instance=%q", n.Metrics) }
+func instance(n *cluster.Node) string { return fmt.Sprintf("instance=%q", target(n)) }
 
 // checkDashboard runs the queries of a dashboard's variables and panels over the time of the test. Like Grafana, it
 // takes each variable's values from its query. It selects all of them.
@@ -169,6 +168,7 @@ type monitoredCluster struct {
 	t       *testing.T
 	sockets string // the directory of the nodes' fault control sockets
 
+	ca           string // the CA's directory
 	passwordFile string // of the user alice
 }
 
@@ -185,9 +185,12 @@ func startCluster(t *testing.T) *monitoredCluster {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(sockets) })
-	c := &monitoredCluster{t: t, sockets: sockets, passwordFile: passwordFile, Cluster: cluster.Start(t, cluster.Options{
+	c := &monitoredCluster{t: t, sockets: sockets, ca: ca, passwordFile: passwordFile, Cluster: cluster.Start(t, cluster.Options{
 		Tags: []string{"posthouse_faults"}, CA: ca, AMQPS: true, Users: map[string]string{"alice": password}, Routers: routers,
-		Env: map[string]string{"POSTHOUSE_TEST_FAULTS": filepath.Join(sockets, "$NODE"), "POSTHOUSE_LIMITS_UNDELETE": "1h"},
+		Env: map[string]string{
+			"POSTHOUSE_TEST_FAULTS": filepath.Join(sockets, "$NODE"), "POSTHOUSE_LIMITS_UNDELETE": "1h",
+			"POSTHOUSE_METRICS_NAMES": "false", // the default, which the harness would override
+		},
 	})}
 	for _, n := range c.Nodes {
 		c.disk(n, plentyOfSpace)

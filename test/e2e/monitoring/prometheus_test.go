@@ -4,6 +4,7 @@ package monitoring
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -11,6 +12,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -36,14 +38,26 @@ type prometheus struct {
 }
 
 // startPrometheus runs the example configuration and the shipped rules against the nodes, with shorter durations.
-func startPrometheus(t *testing.T, nodes []*cluster.Node) *prometheus {
-	var targets []string
-	for _, n := range nodes {
-		targets = append(targets, strconv.Quote(n.Metrics))
+func startPrometheus(t *testing.T, c *monitoredCluster) *prometheus {
+	config := read(t, configFile)
+	for port, nodes := range map[string][]*cluster.Node{"8672": c.Nodes, "9672": c.Routers} {
+		var targets []string
+		for _, n := range nodes {
+			targets = append(targets, strconv.Quote(target(n)))
+		}
+		example := regexp.MustCompile(`targets: \["10\.[\d.]+:` + port + `.*`)
+		config = example.ReplaceAllString(config, "targets: ["+strings.Join(targets, ", ")+"]")
 	}
-	config := regexp.MustCompile(`targets: .*`).ReplaceAllString(read(t, configFile), "targets: ["+strings.Join(targets, ", ")+"]")
 	config = regexp.MustCompile(`_interval: \w+`).ReplaceAllString(config, "_interval: 1s")
 	dir := t.TempDir()
+	run(t, c.Nodes[0], "user", "add", "prometheus", "--role", "monitor", "--no-password")
+	token, err := c.Nodes[0].Cmd("token", "add", "prometheus", "--valid", "1d").Output()
+	ca, caErr := os.ReadFile(filepath.Join(c.ca, "ca.crt"))
+	if err := errors.Join(err, caErr); err != nil {
+		t.Fatal(err)
+	}
+	write(t, filepath.Join(dir, "prometheus.token"), string(token))
+	write(t, filepath.Join(dir, "ca.crt"), string(ca))
 	write(t, filepath.Join(dir, "prometheus.yaml"), config)
 	write(t, filepath.Join(dir, "alerts.yaml"), shorten(read(t, rulesFile)))
 
@@ -65,6 +79,14 @@ func startPrometheus(t *testing.T, nodes []*cluster.Node) *prometheus {
 	cluster.Eventually(t, timeout, func() bool { return p.get("rules", nil, new(any)) == nil },
 		func() string { return "Prometheus has not started" })
 	return p
+}
+
+// target returns the address at which Prometheus scrapes a node.
+func target(n *cluster.Node) string {
+	if slices.ContainsFunc(routers, func(r cluster.Router) bool { return r.Name == n.Name }) {
+		return n.Metrics
+	}
+	return n.Admin
 }
 
 // shorten divides the `for` clauses and the ranges of rules by speedup.

@@ -46,7 +46,7 @@ func run(t *testing.T, n *cluster.Node, args ...string) {
 func TestRulesPassPromtoolChecksAndTests(t *testing.T) {
 	require(t, "promtool")
 	t.Parallel()
-	promtool(t, "", "check", "config", configFile)
+	promtool(t, "", "check", "config", "--syntax-only", configFile) // the operator supplies the token and the CA
 	promtool(t, "", "check", "rules", "--lint-fatal", rulesFile)
 	promtool(t, "", "test", "rules", ruleTestsFile)
 }

@@ -76,7 +76,7 @@ func (n *Node) Start() {
 		cmd = exec.Command("ip", append([]string{"netns", "exec", n.host}, cmd.Args...)...)
 	}
 	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Env = slices.Concat(os.Environ(), []string{"GOTRACEBACK=all"}, n.defaultMemory(), n.env)
+	cmd.Env = slices.Concat(os.Environ(), []string{"GOTRACEBACK=all"}, n.defaultMemory(), n.metricsNames(), n.env)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	if err := startLocked(cmd); err != nil {
 		n.t.Fatalf("start node %s: %v", n.Name, err)

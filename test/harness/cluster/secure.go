@@ -51,6 +51,15 @@ func (c *Cluster) secure(n *Node) {
 	}
 }
 
+// metricsNames returns the variable with which Node.Metrics serves all metrics. The previous release always serves them, and
+// refuses the variable.
+func (n *Node) metricsNames() []string {
+	if n.Metrics == "" || strings.Contains(filepath.Base(n.binary), "-previous-") {
+		return nil
+	}
+	return []string{"POSTHOUSE_METRICS_NAMES=true"}
+}
+
 // secureRouter is like secure, for a node without a waypoint.
 func (c *Cluster) secureRouter(n *Node) {
 	if c.options.CA == "" {

@@ -150,7 +150,8 @@ type Admin struct {
 // Metrics configures the optional listener that serves metrics and health checks without a login.
 type Metrics struct {
 	Listen      string
-	MaxBacklogs int // maximum number of backlogs per shard that get their own time series
+	Names       bool // the listener also serves the metrics whose labels name users, subscriptions or addresses
+	MaxBacklogs int  // maximum number of backlogs per shard that get their own time series
 }
 
 // Cluster describes the nodes that replicate messages. If Nodes is empty, this node is a single-node cluster.

@@ -33,6 +33,9 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("metrics.listen", "", "address for metrics and health checks", optionalAddress(hostPort, &c.Metrics.Listen)).
 		detail("For example 0.0.0.0:9672. This listener serves only /metrics, /healthz and /readyz, without TLS or a login.",
 			"The admin listener also serves these paths, to users with the role monitor.")
+	t.value("metrics.names", "false", "serve metrics with names on metrics.listen", boolean(&c.Metrics.Names)).
+		detail("Anyone who can reach metrics.listen then sees the names of users, subscriptions, addresses, brokers and issuers.",
+			"By default, only the admin listener serves the metrics that have such names.")
 	t.value("metrics.max-backlogs", "1000", "maximum backlogs per shard that have their own metrics", positive(&c.Metrics.MaxBacklogs)).
 		detail("Each non-empty backlog has about 12 time series. If a shard has more backlogs, only the fullest are reported, and " +
 			"`posthouse cluster status` shows a warning.")

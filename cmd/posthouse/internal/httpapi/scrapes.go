@@ -56,7 +56,7 @@ type metricsPage struct {
 
 var metricsFormat = expfmt.NewFormat(expfmt.TypeTextPlain)
 
-// NewScrapes returns the handler of /metrics, which the admin listener and the metrics listener share.
+// NewScrapes returns a handler of /metrics. Listeners that serve the same metrics should share one.
 func NewScrapes(metrics prometheus.Gatherer) http.Handler {
 	return &scrapes{metrics: metrics, rendering: make(chan struct{}, 1), readers: map[*metricsPage]int{}}
 }

@@ -1,6 +1,12 @@
 package node
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"errors"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
+)
 
 var (
 	infoDesc = prometheus.NewDesc("posthouse_node_info",
@@ -37,4 +43,22 @@ func (m nodeMetrics) Collect(ch chan<- prometheus.Metric) {
 	}
 	ch <- prometheus.MustNewConstMetric(infoDesc, prometheus.GaugeValue, 1, cfg.Node, role, m.n.version)
 	ch <- prometheus.MustNewConstMetric(memoryLimitDesc, prometheus.GaugeValue, float64(cfg.Memory))
+}
+
+// nameLabels are the labels whose values can reveal who uses the cluster, and for what.
+var nameLabels = []string{"user", "owner", "subscription", "address", "broker", "rule", "issuer"}
+
+// totals is a prometheus.Gatherer for callers without a login. It leaves out the metrics that have one of nameLabels (G13).
+type totals struct{ all prometheus.Gatherer }
+
+// Gather implements prometheus.Gatherer.
+func (t totals) Gather() ([]*dto.MetricFamily, error) {
+	families, err := t.all.Gather()
+	if err != nil {
+		// The error can quote the labels of a metric.
+		return nil, errors.New("a metric is invalid; /metrics on admin.listen has the details")
+	}
+	isName := func(label *dto.LabelPair) bool { return slices.Contains(nameLabels, label.GetName()) }
+	hasName := func(m *dto.Metric) bool { return slices.ContainsFunc(m.GetLabel(), isName) }
+	return slices.DeleteFunc(families, func(f *dto.MetricFamily) bool { return slices.ContainsFunc(f.GetMetric(), hasName) }), nil
 }

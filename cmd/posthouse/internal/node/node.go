@@ -197,7 +197,11 @@ func (n *Node) openAdmin() {
 		WebSocket: n.web.listener, Members: n.members.addresses,
 		Protect: n.sockets.protectRequest, ProtectedRequests: n.descriptors.adminRequests(),
 	}))
-	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(scrapes, n.inspect))
+	withoutLogin := scrapes
+	if !n.cfg.Metrics.Names {
+		withoutLogin = httpapi.NewScrapes(totals{n.metrics})
+	}
+	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(withoutLogin, n.inspect))
 }
 
 func (n *Node) newHTTPServer(h http.Handler) *http.Server {

@@ -114,6 +114,9 @@ admin:
   tls: {cert: /run/posthouse/tls/tls.crt, key: /run/posthouse/tls/tls.key}
 metrics:
   listen: "0.0.0.0:9672"
+  {{- if and .Values.serviceMonitor.enabled .Values.networkPolicy.enabled }}
+  names: true
+  {{- end }}
 cluster:
   id: {{ include "posthouse.name" . }}
   bind: 0.0.0.0
