@@ -79,6 +79,9 @@ type Config struct {
 
 	Store store.Store // default store.NoStore
 
+	// VirtualHost is the only virtual host that RabbitMQ's clients may ask for; default "/".
+	VirtualHost string
+
 	// Guard authenticates and authorizes clients and routers. The default gives anonymous clients every permission.
 	Guard *auth.Guard
 	// PlainWithoutTLS offers SASL PLAIN, which sends the password in the clear, on connections without TLS.
@@ -188,6 +191,7 @@ func (c Config) Validate() error {
 }
 
 func (c Config) withDefaults() Config {
+	c.VirtualHost = cmp.Or(c.VirtualHost, "/")
 	c.MaxFrameSize = cmp.Or(c.MaxFrameSize, 64<<10)
 	c.MaxMessageSize = cmp.Or(c.MaxMessageSize, 256<<20)
 	c.StreamThreshold = cmp.Or(c.StreamThreshold, 2<<20)

@@ -100,7 +100,7 @@ func New(cfg Config) (*Router, error) {
 func (r *Router) newClients(registerer prometheus.Registerer) *clients.Server {
 	cfg := &r.cfg
 	return clients.New(clients.Config{
-		Node: cfg.Node, Version: cfg.Version,
+		Node: cfg.Node, Version: cfg.Version, VirtualHost: cfg.VirtualHost,
 		Forwarder: r.fwd, Peers: r.peers, Edges: r.edges, Uplink: r.uplink,
 
 		Guard: cfg.Guard, ClientTLS: cfg.ClientTLS, PlainWithoutTLS: cfg.PlainWithoutTLS,

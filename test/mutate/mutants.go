@@ -280,6 +280,12 @@ var mutants = []mutant{
 		assertion: `without a login has "anonymous": true`,
 	},
 	{
+		name: "virtual-host-is-ignored", guarantee: "G11",
+		edits: []edit{{"router/internal/management/conn.go", `!isNamed || name == served`, `!isNamed || name != ""`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG11OtherVirtualHostsAreRefused",
+		assertion: `vhost:staging is not refused`,
+	},
+	{
 		name: "feature-level-not-recorded", guarantee: "G12",
 		edits: []edit{{"storage/level.go", `	s.identity.FeatureLevel = level
 `, ``}},

@@ -58,6 +58,8 @@ func (srv *Server) newClientConn() *clientConn {
 
 // Opened registers the connection, or refuses it if the connection limit is reached or its client ID is in use.
 func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
+	// Extend the open frame of a refusal too. Otherwise RabbitMQ's clients would report a missing version instead of the reason.
+	management.ExtendOpen(c, open, h.server.cfg.Node)
 	h.refusal = h.admit(c, open)
 	if h.refusal != nil {
 		c.Close(h.refusal)
@@ -68,7 +70,6 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.temporaries.server = h.server
 	h.temporaries.payer = h.account
 	h.isRabbitMQ = management.IsRabbitMQClient(open)
-	management.ExtendOpen(c, open, h.server.cfg.Node)
 	if isQpidJMS(open) {
 		// Never let the session window close for Qpid JMS. When a flow reopens the window in the middle of a message, that client
 		// may leave the last frame unflushed until its next heartbeat (AmqpProvider.pumpToProtonTransport).

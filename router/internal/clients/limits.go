@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
@@ -56,6 +57,9 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 // admitClient does the remaining checks on a client's connection, after admit has counted the connection against its user.
 func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *amqp.Error) {
 	srv := h.server
+	if refusal = management.CheckVirtualHost(open, srv.cfg.VirtualHost); refusal != nil {
+		return refusal
+	}
 	if h.waits, refusal = parseOutageProperty(open); refusal != nil {
 		return refusal
 	}

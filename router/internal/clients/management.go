@@ -11,7 +11,7 @@ import (
 // called before Start.
 func (srv *Server) SetQueueAdmin(queues store.QueueAdmin) {
 	srv.management = management.NewService(management.Config{
-		Node: srv.cfg.Node, Queues: queues, CheckNewQueue: srv.fwd.Publishers.CheckNewQueue,
+		Node: srv.cfg.Node, VirtualHost: srv.cfg.VirtualHost, Queues: queues, CheckNewQueue: srv.fwd.Publishers.CheckNewQueue,
 		Timeout: srv.cfg.OutageTimeout, Guard: srv.cfg.Guard, Logger: srv.cfg.Logger,
 	})
 }

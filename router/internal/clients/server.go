@@ -25,8 +25,9 @@ import (
 
 // Config configures a Server. A field without a comment is described in router.Config, which also supplies the defaults.
 type Config struct {
-	Node    string
-	Version string
+	Node        string
+	Version     string
+	VirtualHost string
 
 	Forwarder *forward.Forwarder // routes the messages of the links
 	Peers     *peering.Peers     // the other interior routers

@@ -149,7 +149,7 @@ func (r *request) describeQueue(q *store.QueueInfo) amqp.Map {
 	claim := r.claims.find(r.queue.Address)
 	return amqp.Map{
 		{Key: "name", Value: model.QueueName(r.queue.Address)},
-		{Key: "vhost", Value: "/"},
+		{Key: "vhost", Value: r.cfg.VirtualHost},
 		{Key: "type", Value: "quorum"},
 		{Key: "durable", Value: true},
 		{Key: "auto_delete", Value: claim != nil && claim.autoDelete},

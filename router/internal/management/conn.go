@@ -2,6 +2,7 @@ package management
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"net/url"
@@ -42,7 +43,24 @@ func (s *Service) MustDeclare(c *endpoint.Conn) bool {
 }
 
 // IsRabbitMQClient reports whether an open frame comes from a RabbitMQ client. These clients put a virtual host in the hostname.
-func IsRabbitMQClient(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
+func IsRabbitMQClient(open *amqp.Open) bool {
+	return strings.HasPrefix(open.Hostname, virtualHostPrefix)
+}
+
+const virtualHostPrefix = "vhost:"
+
+// CheckVirtualHost refuses a RabbitMQ client that asks for a virtual host other than the served one. All clients share one set of
+// queues, so programs that expect to be separate would consume each other's messages (G11). Other clients send a DNS name as the
+// hostname, and always pass.
+func CheckVirtualHost(open *amqp.Open, served string) *amqp.Error {
+	name, isNamed := strings.CutPrefix(open.Hostname, virtualHostPrefix)
+	name = cmp.Or(name, "/")
+	if !isNamed || name == served {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondNotFound, "the virtual host %.200q does not exist: a cluster has only one, and this node's setting "+
+		"amqp.virtual-host is %q; connect to that virtual host, or change the setting", name, served)
+}
 
 // CapabilityDirectReply on a dynamic source requests RabbitMQ's direct reply-to. Posthouse responds with a temporary address,
 // which must be formatted with QueuePath, as the clients expect.

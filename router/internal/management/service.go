@@ -25,8 +25,9 @@ const maxRunning = 32
 
 // Config holds the parts of the router that a Service uses.
 type Config struct {
-	Node   string
-	Queues store.QueueAdmin // nil if the router cannot manage queues
+	Node        string
+	VirtualHost string
+	Queues      store.QueueAdmin // nil if the router cannot manage queues
 	// CheckNewQueue returns an error if the address is a topic with non-durable subscribers.
 	CheckNewQueue func(address string) *amqp.Error
 	Timeout       time.Duration // how long a request waits for a quorum

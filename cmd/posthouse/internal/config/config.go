@@ -90,6 +90,7 @@ type AMQP struct {
 	MaxConnections  int
 	MaxNodeLinks    int
 	PlainWithoutTLS bool
+	VirtualHost     string
 	TrustedProxies  []netip.Prefix // load balancers that must send a PROXY protocol header
 	Drain           time.Duration
 	TxnTimeout      time.Duration

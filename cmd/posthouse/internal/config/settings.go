@@ -67,6 +67,9 @@ func (t *table) clientSettings(a *AMQP) {
 	t.value("amqp.trusted-proxies", "", "load balancers that send a PROXY protocol header", networks(&a.TrustedProxies)).
 		detail("For example 10.0.0.5,10.1.0.0/24. On every AMQP client listener, connections from these addresses",
 			"must begin with a PROXY header, version 1 or 2. Connections from other addresses must not send the header.")
+	t.value("amqp.virtual-host", "/", "the virtual host that RabbitMQ's clients may ask for", parsed("NAME", &a.VirtualHost, parseVirtualHost)).
+		detail("A cluster has one set of queues and exchanges, so give all its nodes the same value.",
+			"A client whose hostname is vhost:NAME is refused if it names another virtual host. Other hostnames are ignored.")
 	t.value("amqp.max-frame-size", "64KiB", "largest frame accepted", size(&a.MaxFrameSize))
 	t.value("amqp.max-message-size", "256MiB", "largest message accepted", size(&a.MaxMessageSize))
 	t.value("amqp.idle-timeout", "60s", "close connections that are silent for this long", timeout(&a.IdleTimeout)).

@@ -74,6 +74,13 @@ func name(to *string) value {
 	}}
 }
 
+func parseVirtualHost(s string) (string, error) {
+	if s == "" || strings.HasPrefix(s, "vhost:") {
+		return "", fmt.Errorf("%q is not the name of a virtual host; write it like / or production", s)
+	}
+	return s, nil
+}
+
 // zoneRE is the syntax of a Kubernetes label value that is not empty.
 var zoneRE = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$`)
 

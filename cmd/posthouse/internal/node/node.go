@@ -268,6 +268,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 	}
 	rc.Guard = n.guard
 	rc.PlainWithoutTLS = cfg.AMQP.PlainWithoutTLS
+	rc.VirtualHost = cfg.AMQP.VirtualHost
 	rc.SecureTunnel = n.secureTunnel
 	if cfg.AMQP.TLS.CA != "" {
 		rc.CertificateUser = n.certificateUser
