@@ -165,3 +165,22 @@ func (r Raw) Timestamp() (ms int64, ok bool) {
 	ms = d.timestamp()
 	return ms, d.err == nil
 }
+
+// IsFloat32 reports whether the value is a float, as opposed to a double or any other type.
+func (r Raw) IsFloat32() bool { return len(r) > 0 && r[0] == fcFloat }
+
+// UUID returns the value of a uuid.
+func (r Raw) UUID() (u UUID, ok bool) {
+	if len(r) <= len(u) || r[0] != fcUUID {
+		return u, false
+	}
+	return UUID(r[1:]), true
+}
+
+// Char returns the value of a char, which may not be a valid code point.
+func (r Raw) Char() (c Char, ok bool) {
+	if len(r) < 5 || r[0] != fcChar {
+		return 0, false
+	}
+	return Char(binary.BigEndian.Uint32(r[1:])), true
+}

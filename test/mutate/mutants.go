@@ -286,6 +286,18 @@ var mutants = []mutant{
 		assertion: `vhost:staging is not refused`,
 	},
 	{
+		name: "system-selector-misses-a-uuid", guarantee: "G19",
+		edits: []edit{{"router/amqp/selector/value.go", `id, ok := r.UUID(); ok {`, `id, ok := r.UUID(); ok && false {`}},
+		pkg:   systemPkg, test: "TestG19SelectorsMatchEveryTypeOfProperty",
+		assertion: `has lost an accepted message`,
+	},
+	{
+		name: "selector-misses-a-costly-message", guarantee: "G19",
+		edits: []edit{{"router/amqp/selector/selector.go", ` == yes || m.gaveUp`, ` == yes`}},
+		pkg:   "./router/amqp/selector", test: "TestG19LongStringsCostBoundedWorkAndLoseNothing",
+		assertion: `does not select in evaluation`,
+	},
+	{
 		name: "feature-level-not-recorded", guarantee: "G12",
 		edits: []edit{{"storage/level.go", `	s.identity.FeatureLevel = level
 `, ``}},

@@ -46,6 +46,7 @@ const (
 	resends          feature = "resends"           // of messages that were accepted
 	confirmations    feature = "confirmations"     // consumers with the receiver settle mode second
 	fullDeadLetters  feature = "full-dead-letters" // dead-letter queues with a small limit
+	typedSelectors   feature = "typed-selectors"   // with selectors: they also test a UUID, a char and a float
 	wholeRuns        feature = "whole-runs"        // with runs: no subscriber makes the routers split them
 	strays           feature = "strays"            // messages to addresses that nothing uses
 	floods           feature = "floods"            // of temporary queues
@@ -55,11 +56,11 @@ var allFeatures = []feature{
 	queues, sharing, patterns, selectors, limits, expiry, delays, groups, priority, lastValue, deduplication, transactions,
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
-	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns, strays, floods,
+	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns, strays, floods, typedSelectors,
 }
 
 // levelThreeFeatures need feature level 3, or a fix that was released with it.
-var levelThreeFeatures = []feature{strays, floods}
+var levelThreeFeatures = []feature{strays, floods, typedSelectors}
 
 // random is a generator for one goroutine.
 type random struct{ *rand.Rand }

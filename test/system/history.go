@@ -96,6 +96,7 @@ type message struct {
 	ttl      time.Duration
 	delay    time.Duration
 	size     int  // of the body
+	isTyped  bool // it has typedProperties
 	isPoison bool // handlers fail on it wherever max-deliveries ends that
 
 	sent      period // from the first send until the final outcome

@@ -53,6 +53,7 @@ func (p *plan) newMessage(r random, f *flow, address string) *message {
 	if p.maybe(r, largeMessages, 0.5) {
 		m.size = minLargeBody + r.IntN(maxBody-minLargeBody)
 	}
+	m.isTyped = p.uses(typedSelectors) && m.size <= maxSmallBody // deliveryOverhead has no room for more properties
 	// A delay must be shorter than the time to live, so a message has only one of them.
 	if f.hasTTL && r.chance(20) {
 		m.ttl = r.between(time.Millisecond, 4*time.Second)
@@ -67,12 +68,17 @@ func plainMessage(f *flow, address string) *message {
 	return &message{flow: f, address: address, color: white, priority: amqp.DefaultPriority, size: 20}
 }
 
+var typedProperties = amqp.Map{{Key: "u", Value: amqp.UUID{15: 0xab}}, {Key: "c", Value: amqp.Char('A')}, {Key: "f", Value: float32(0.1)}}
+
 func (m *message) encode() *amqp.Message {
 	encoded := &amqp.Message{
 		Header:                &amqp.Header{Durable: true, Priority: m.priority, FirstAcquirer: true},
 		Properties:            &amqp.Properties{MessageID: uint64(m.id), GroupID: m.group},
 		ApplicationProperties: amqp.Map{{Key: "color", Value: m.color}},
 		Data:                  [][]byte{m.body()},
+	}
+	if m.isTyped {
+		encoded.ApplicationProperties = append(encoded.ApplicationProperties, typedProperties...)
 	}
 	if m.key != "" {
 		encoded.ApplicationProperties = append(encoded.ApplicationProperties, amqp.MapEntry{Key: "last_value_key", Value: m.key})

@@ -69,6 +69,7 @@ const (
 type definition struct {
 	addresses []string // each an address, or a namespace followed by ".#"
 	color     string   // that its selector asks for; empty for no selector
+	isTyped   bool     // the selector also has typedConditions
 }
 
 // The colors of messages. Every selector also takes white.
@@ -84,8 +85,15 @@ func (d definition) selector() string {
 	if d.color == "" {
 		return ""
 	}
-	return fmt.Sprintf("color IN ('%s', '%s')", d.color, white)
+	text := fmt.Sprintf("color IN ('%s', '%s')", d.color, white)
+	if d.isTyped {
+		text += typedConditions
+	}
+	return text
 }
+
+// typedConditions hold for every message, whether or not it has typedProperties.
+const typedConditions = " AND (u IS NULL OR (u = '00000000-0000-0000-0000-0000000000ab' AND c = 'A' AND f = 0.1f))"
 
 func (d definition) covers(address string) bool {
 	return slices.ContainsFunc(d.addresses, func(own string) bool {
@@ -267,6 +275,7 @@ func (p *plan) newDefinition(r random, f *flow) definition {
 	}
 	if p.maybe(r, selectors, 50) {
 		d.color = oneOf(r, red, blue)
+		d.isTyped = p.uses(typedSelectors)
 	}
 	return d
 }

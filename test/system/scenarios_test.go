@@ -112,6 +112,17 @@ func TestG19OnlyTopicsDiscardMessages(t *testing.T) {
 	}
 }
 
+func TestG19SelectorsMatchEveryTypeOfProperty(t *testing.T) {
+	t.Parallel()
+	f := &flow{namespace: "typed0"}
+	p := &plan{prefix: "typed", features: []feature{selectors, typedSelectors}, flows: []*flow{f}}
+	p.backlogs = []*backlog{{
+		name: "typed0-sub", owner: p.owners()[0], flow: f, consumers: 1,
+		first: definition{addresses: f.addresses(), color: red, isTyped: true},
+	}}
+	runWithoutFaults(t, p, 3*time.Second)
+}
+
 func runWithoutFaults(t *testing.T, p *plan, length time.Duration) *Report {
 	seed := testenv.Seed()
 	return simulate(t, seed, func(s System) *Report {

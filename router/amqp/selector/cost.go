@@ -12,6 +12,7 @@ const (
 	nodeWork      = 15 * time.Nanosecond  // evaluating an operator or operand
 	lookupWork    = 30 * time.Nanosecond  // finding and decoding an application property
 	equalityWork  = 100 * time.Nanosecond // comparing two strings of the message
+	formatWork    = 150 * time.Nanosecond // turning a UUID or a char into a string
 	remainderWork = 400 * time.Nanosecond // the worst case of a floating-point %
 	stepWork      = 3 * time.Nanosecond   // matching one byte against 64 states of a LIKE automaton (see pattern.go)
 	entryWork     = 60 * time.Nanosecond  // adding an application property to the hash table of a Message
@@ -62,11 +63,7 @@ func (s *Selector) measure(n *node) {
 	case opLike:
 		p := n.pattern
 		textBytes = len(p.prefix) + len(p.suffix)
-		read := p.final * utf8.UTFMax
-		if p.searches {
-			read = typicalString
-		}
-		s.cost.Weight += int(p.work(min(read, typicalString)))
+		s.cost.Weight += int(p.work(p.mostRead(typicalString)))
 		s.cost.Memory += int(unsafe.Sizeof(*p)) + cap(p.words)*int(unsafe.Sizeof(stateWord{}))
 	case opEqual, opUnequal:
 		if n.args[0].kind() == null && n.args[1].kind() == null {
@@ -87,3 +84,11 @@ func (s *Selector) measure(n *node) {
 
 // work returns the work that the automaton of a LIKE pattern needs for the given number of input bytes.
 func (p *pattern) work(read int) time.Duration { return time.Duration(read*len(p.words)) * stepWork }
+
+// mostRead returns how many bytes the automaton of a LIKE pattern reads at most, from a string of the given length.
+func (p *pattern) mostRead(length int) int {
+	if p.searches {
+		return length
+	}
+	return min(length, p.final*utf8.UTFMax)
+}

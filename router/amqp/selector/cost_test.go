@@ -90,12 +90,12 @@ func BenchmarkThousandSelectors(b *testing.B) {
 }
 
 func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
-	long := strings.Repeat("a", MaxValueLength-10)
+	long := strings.Repeat("a", longString-10)
 	sections := scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long + long})})
 	for _, text := range []string{
 		"a LIKE '" + strings.Repeat("%a", maxWords*64-2) + "b%'",
 		"a LIKE '%" + strings.Repeat("a", 2048) + "_b%'",
-		"b LIKE '%'",
+		"b LIKE '%b'",
 		strings.Repeat("a=1 OR ", 1300) + "a=2",
 		"1" + strings.Repeat("+1", 6000) + "=a",
 		strings.Repeat("(", MaxNesting) + "a='b'" + strings.Repeat(")", MaxNesting),
@@ -108,7 +108,7 @@ func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
 		if s.Selects(&m) {
 			t.Errorf("%.40s selects", text)
 		}
-		if work := m.Work() - indexing; work > time.Duration(s.Cost().Weight*MaxValueLength/typicalString) {
+		if work := m.Work() - indexing; work > time.Duration(s.Cost().Weight*longString/typicalString) {
 			t.Errorf("%.40s takes %v with a weight of %d", text, work, s.Cost().Weight)
 		}
 	}
@@ -119,6 +119,31 @@ func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
 	} {
 		if _, err := Parse(text); err == nil || !strings.Contains(err.Error(), "too costly") {
 			t.Errorf("%.40s: %v", text, err)
+		}
+	}
+}
+
+// Once a message has used up its work, a selector that needs a long string selects it. Other selectors stay exact.
+func TestG19LongStringsCostBoundedWorkAndLoseNothing(t *testing.T) {
+	huge := strings.Repeat("a", 1<<20)
+	m := NewMessage(scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": huge + "z", "b": huge + "z", "n": 1})}))
+	if parse(t, "a LIKE '%y%'").Selects(&m) {
+		t.Error("the first search is not exact")
+	}
+	for _, text := range []string{"a LIKE '%z%'", "NOT a LIKE '%y%'", "a = b"} {
+		s := parse(t, text)
+		for i := range 100 {
+			if !s.Selects(&m) {
+				t.Fatalf("%s does not select in evaluation %d", text, i)
+			}
+		}
+	}
+	if m.Work() > maxLongWork+time.Millisecond {
+		t.Errorf("the work is %v", m.Work())
+	}
+	for _, text := range []string{"n = 2", "a = 'a'", "a LIKE 'b%'", "n = 2 AND a LIKE '%z%'"} {
+		if parse(t, text).Selects(&m) {
+			t.Errorf("%s selects", text)
 		}
 	}
 }

@@ -14,8 +14,8 @@
 //
 // # Values
 //
-// Integers are 64 bits wide and wrap around like Java's long. Timestamps are milliseconds since the Unix epoch, and symbols are
-// strings. Values of other types, and strings longer than [MaxValueLength], are not null, but are not equal to any value.
+// Integers are 64 bits wide and wrap around like Java's long. Timestamps are milliseconds since the Unix epoch, and symbols, chars
+// and UUIDs (in lower case, with hyphens) are strings. Values of other types are not null, but are not equal to any value.
 //
 // As in Artemis and Qpid Broker-J, % is the remainder of a division. The operator has the same precedence as * and /, and the
 // result has the sign of the left operand. If an integer is divided by zero, both the quotient and the remainder are null.
@@ -27,6 +27,8 @@
 // # Cost
 //
 // An evaluation is never interrupted. Instead, Parse rejects a selector whose [Cost] is too high, and [Message.Work] lets a
-// caller throttle the publisher of messages that are expensive to evaluate. Evaluation allocates only to format a message-id or
-// correlation-id, and to index 64 or more application properties.
+// caller throttle the publisher of messages that are expensive to evaluate. When the selectors of one message have spent
+// 50 ms, each further selector that would have to read a string of over 60 KiB selects the message instead.
+//
+// Evaluation allocates only to format an ID, a UUID or a char, and to index 64 or more application properties.
 package selector

@@ -161,7 +161,7 @@ func (m *Message) header(f field) value {
 }
 
 func (m *Message) user() value {
-	if id, ok := m.raw(amqp.PropertyUserID).Binary(); ok && len(id) <= MaxValueLength {
+	if id, ok := m.raw(amqp.PropertyUserID).Binary(); ok {
 		return ofText(id)
 	}
 	return value{}

@@ -3,20 +3,26 @@ package selector
 import (
 	"bytes"
 	"fmt"
+	"strconv"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
 // plainID formats a message-id or correlation-id as text.
 func plainID(r amqp.Raw) value {
-	if v := decodeValue(r); v.kind == null || v.kind == text || len(r) > MaxValueLength {
-		return v
+	if r.IsNull() {
+		return value{}
 	}
-	v, _ := r.Value()
-	if b, ok := v.([]byte); ok {
-		return ofText(b)
+	if id, ok := r.Binary(); ok {
+		return ofText(id)
 	}
-	return ofText(fmt.Append(nil, v))
+	if id, ok := r.Uint64(); ok {
+		return ofText(strconv.AppendUint(nil, id, 10))
+	}
+	if id, ok := r.Int64(); ok {
+		return ofText(strconv.AppendInt(nil, id, 10)) // AMQP forbids a signed ID, but some clients send one
+	}
+	return decodeValue(r)
 }
 
 // jmsID formats a message-id or correlation-id according to the AMQP JMS mapping (3.2.1.1):
@@ -26,19 +32,19 @@ func plainID(r amqp.Raw) value {
 //   - A string that does not begin with "ID:" gets the argument noPrefix prepended, which is "ID:AMQP_NO_PREFIX:" for a
 //     message-id, and empty for a correlation-id.
 func jmsID(r amqp.Raw, noPrefix string) value {
-	v := decodeValue(r)
-	if v.kind == null || len(r) > MaxValueLength {
-		return v
+	if r.IsNull() {
+		return value{}
 	}
-	if v.kind == text {
-		return ofText(prefixStringID(v.s, noPrefix))
+	if id, ok := r.Text(); ok {
+		return ofText(prefixStringID(id, noPrefix))
 	}
-	switch id, _ := r.Value(); id := id.(type) {
-	case uint64:
+	if id, ok := r.Uint64(); ok {
 		return ofText(fmt.Appendf(nil, "ID:AMQP_ULONG:%d", id))
-	case amqp.UUID:
+	}
+	if id, ok := r.UUID(); ok {
 		return ofText(fmt.Appendf(nil, "ID:AMQP_UUID:%v", id))
-	case []byte:
+	}
+	if id, ok := r.Binary(); ok {
 		return ofText(fmt.Appendf(nil, "ID:AMQP_BINARY:%X", id))
 	}
 	return value{kind: other}

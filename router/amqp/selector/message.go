@@ -13,6 +13,7 @@ type Message struct {
 	sections amqp.Sections // a copy, so that the caller's Sections need not move to the heap
 	names    []string      // the application property names in the selector being evaluated
 	work     time.Duration
+	gaveUp   bool // the selector being evaluated has skipped a condition; see mayRead
 
 	decoded [numFields]bool
 	fields  [numFields]value
@@ -27,9 +28,8 @@ type Message struct {
 
 // property locates an application property within the application-properties section. The zero value is a free slot.
 type property struct {
-	keyAt     uint32 // the offset of the encoded key; the value follows the key
-	valueSize uint16 // capped at MaxValueLength+1, which stands for "too long to compare"
-	kind      kind   // the value's type; null until the value is decoded
+	keyAt uint32 // the offset of the encoded key; the value follows the key
+	kind  kind   // text for a string or symbol that has been validated, other for a value that is not comparable, or else null
 }
 
 // hashSeed is random, so that a publisher cannot choose keys that collide.
@@ -41,6 +41,14 @@ func NewMessage(sections *amqp.Sections) Message { return Message{sections: *sec
 // Work returns the estimated processor time that all selectors so far have spent on the message. The estimate is deterministic:
 // it depends only on the message and the selectors.
 func (m *Message) Work() time.Duration { return m.work }
+
+// mayRead reports whether a condition may read the given number of bytes of a string, which takes up to the given work.
+// If not, the selector that is being evaluated selects the message.
+func (m *Message) mayRead(length int, work time.Duration) bool {
+	isAffordable := length <= longString || m.work+work <= maxLongWork
+	m.gaveUp = m.gaveUp || !isAffordable
+	return isAffordable
+}
 
 func (m *Message) field(f field) value {
 	if !m.decoded[f] {
@@ -63,7 +71,7 @@ func (m *Message) property(name string) value {
 	if p == nil {
 		return value{}
 	}
-	raw := amqp.Raw(section[valueAt:][:p.valueSize])
+	raw := amqp.Raw(section[valueAt:])
 	// Decoding a string validates every byte, so p.kind caches the result to avoid repeating that work for each selector.
 	switch p.kind {
 	case text:
@@ -73,7 +81,11 @@ func (m *Message) property(name string) value {
 		return value{kind: other}
 	}
 	v := decodeValue(raw)
-	p.kind = v.kind
+	if _, size := raw.UncheckedText(); size > 0 || v.kind == other {
+		p.kind = v.kind
+	} else if v.kind == text {
+		m.work += formatWork
+	}
 	return v
 }
 
@@ -105,11 +117,10 @@ func (m *Message) readUntil(section []byte, name string) (p *property, valueAt i
 			continue
 		}
 		_, following := m.unread.Remaining()
-		valueSize := len(m.unread.Value())
-		valueAt = len(section) - following - valueSize
+		valueAt = len(section) - following - len(m.unread.Value())
 		p, _ = findProperty(m.table(), section, key, maphash.Bytes(hashSeed, key))
 		if p.keyAt == 0 {
-			*p = property{keyAt: uint32(valueAt - keySize), valueSize: uint16(min(valueSize, MaxValueLength+1))}
+			*p = property{keyAt: uint32(valueAt - keySize)}
 		}
 		if string(key) == name {
 			return p, valueAt

@@ -99,6 +99,9 @@ func (n *node) compare(v value, m *Message) truth {
 		if v.kind != text {
 			return unknown
 		}
+		if most := n.pattern.mostRead(len(v.s)); !m.mayRead(most, n.pattern.work(most)) {
+			return unknown
+		}
 		matches, read := n.pattern.matches(v.s)
 		m.work += n.pattern.work(read)
 		return truthOf(matches)
@@ -113,7 +116,11 @@ func (n *node) compare(v value, m *Message) truth {
 	if shorter := min(len(v.s), len(w.s)); shorter > int(equalityWork)*bytesPerNanosecond {
 		// m.work estimates the processor time that selectors spend on the message. Selector.fixedWork allows a constant time for
 		// a comparison (equalityWork). Long strings take more, so add time in proportion to their length.
-		m.work += time.Duration(shorter / bytesPerNanosecond)
+		work := time.Duration(shorter / bytesPerNanosecond)
+		if !m.mayRead(shorter, work) {
+			return unknown
+		}
+		m.work += work
 	}
 	return compare(n.op, v, w)
 }

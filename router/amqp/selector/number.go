@@ -33,7 +33,7 @@ func parseNumber(s string, negative bool) (value, error) {
 		if negative {
 			x = -x
 		}
-		return ofFloat(x), err
+		return value{kind: inexact, x: x, isSingle: strings.HasSuffix(s, "f")}, err
 	}
 	s = strings.TrimSuffix(s, "l")
 	if hasBasePrefix { // parsed as unsigned, because as in Java such a literal may set the sign bit

@@ -16,9 +16,13 @@ const (
 	MaxWeight  = 100_000  // estimated nanoseconds per evaluation; see Cost.Weight
 )
 
-// MaxValueLength is the encoded size, in bytes, of the longest string in a message that a selector can compare. The limit bounds
-// the work for one message, because an evaluation cannot be interrupted. A string of this size can still hold a stack trace.
-const MaxValueLength = 60 << 10
+// An evaluation cannot be interrupted, and a string in a message can have megabytes. These constants bound the work for one message.
+const (
+	// longString is the length in bytes up to which a string is always read. Cost.Weight bounds the work for such strings.
+	longString = 60 << 10
+	// maxLongWork is the Message.Work up to which longer strings are read. It is enough to search 16 MB with LIKE '%text%'.
+	maxLongWork = 50 * time.Millisecond
+)
 
 // A Selector is a parsed selector. It is immutable and safe for concurrent use.
 type Selector struct {
@@ -62,8 +66,10 @@ func (s *Selector) Match(sections *amqp.Sections) bool {
 }
 
 // Selects reports whether m satisfies the selector, and adds the estimated processor time of the evaluation to m.Work.
+// It also returns true if m's strings are too long to find out, because an unwanted message does less harm than a lost one.
 func (s *Selector) Selects(m *Message) bool {
 	m.names = s.names
 	m.work += s.fixedWork
-	return s.root.truth(m) == yes
+	m.gaveUp = false
+	return s.root.truth(m) == yes || m.gaveUp
 }

@@ -46,7 +46,8 @@ func sample() *amqp.Message {
 			"Country": "UK", "phone": "12993", "word": "foo", "under": "_foo", "accent": "né",
 			"empty": "", "quote": "it's", "symbol": amqp.Symbol("s"),
 			"urgent": true, "calm": false, "nothing": nil, "bytes": []byte("b"), "since": amqp.Timestamp(5),
-			"event-type": "end", "a.b": "dots", "long": strings.Repeat("x", MaxValueLength+1),
+			"event-type": "end", "a.b": "dots", "long": strings.Repeat("x", longString+10_000),
+			"uuid": amqp.UUID{0xab, 15: 1}, "char": amqp.Char('é'), "tenth": float32(0.1), "double": 0.1,
 			"trace":    "panic: " + strings.Repeat("x", 50_000) + " main.go",
 			`say "hi"`: 1, "and": 2,
 		}),
@@ -133,7 +134,15 @@ f Country >= Country
 f bytes = 'b'
 f bytes <> 'b'
 f long = 'x'
-f long = long
+t long = long AND long <> '' AND long LIKE 'x%x' AND long LIKE '%x_' AND long NOT IN ('x')
+f long LIKE '%y%'
+t uuid = 'ab000000-0000-0000-0000-000000000001' AND uuid LIKE 'ab%' AND uuid IN ('ab000000-0000-0000-0000-000000000001')
+f uuid = 'ab000000-0000-0000-0000-000000000002'
+t char = 'é' AND char <> 'e' AND char LIKE '_'
+t tenth = 0.1f AND tenth IN (0.1F) AND tenth BETWEEN 0.1f AND 0.1f AND -tenth = -0.1f AND tenth = 0.100000001f
+t tenth * 3 = 0.3f AND tenth + 0.2f = 0.3f
+f tenth > 0.1f OR tenth = 0.1
+t double = 0.1 AND double = 0.1f
 t trace LIKE 'panic:%x main%' AND trace <> 'x' AND trace = trace
 
 u missing = 1

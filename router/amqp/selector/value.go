@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"math"
 	"math/bits"
+	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -21,10 +22,11 @@ const (
 
 // value is the result of evaluating an operand.
 type value struct {
-	kind kind
-	n    int64
-	x    float64
-	s    []byte // may alias the payload or the selector
+	kind     kind
+	isSingle bool // x is a float, not a double; see promote
+	n        int64
+	x        float64
+	s        []byte // may alias the payload or the selector
 }
 
 func ofInt(n int64) value     { return value{kind: exact, n: n} }
@@ -50,14 +52,21 @@ func (v *value) float() float64 {
 	return v.x
 }
 
-// decodeValue converts an encoded AMQP value. Timestamps become integers, and unsigned integers too large for int64
-// become floats.
+// promote converts two numbers to their common floating-point type, as Java does: float if one is a float and neither is a
+// double, and otherwise double. Unlike in Java, a literal such as 0.1f is rounded only here, so it also equals the double 0.1.
+func promote(a, b value) (x, y float64, isSingle bool) {
+	hasDouble := (a.kind == inexact && !a.isSingle) || (b.kind == inexact && !b.isSingle)
+	if hasDouble {
+		return a.float(), b.float(), false
+	}
+	return float64(float32(a.float())), float64(float32(b.float())), true
+}
+
+// decodeValue converts the encoded AMQP value at the start of r. Timestamps become integers, unsigned integers too large for
+// int64 become doubles, and UUIDs and chars become strings.
 func decodeValue(r amqp.Raw) value {
 	if r.IsNull() {
 		return value{}
-	}
-	if len(r) > MaxValueLength {
-		return value{kind: other}
 	}
 	if s, ok := r.Text(); ok {
 		return ofText(s)
@@ -69,13 +78,19 @@ func decodeValue(r amqp.Raw) value {
 		return ofBool(is)
 	}
 	if x, ok := r.Float64(); ok {
-		return ofFloat(x)
+		return value{kind: inexact, x: x, isSingle: r.IsFloat32()}
 	}
 	if ms, ok := r.Timestamp(); ok {
 		return ofInt(ms)
 	}
 	if n, ok := r.Uint64(); ok {
 		return ofFloat(float64(n))
+	}
+	if id, ok := r.UUID(); ok {
+		return ofText([]byte(id.String()))
+	}
+	if c, ok := r.Char(); ok {
+		return ofText(utf8.AppendRune(nil, rune(c)))
 	}
 	return value{kind: other}
 }
@@ -90,7 +105,8 @@ func compare(o op, a, b value) truth {
 	case a.kind == exact && b.kind == exact:
 		return compareNumbers(o, a.n, b.n)
 	case a.kind.number():
-		return compareNumbers(o, a.float(), b.float())
+		x, y, _ := promote(a, b)
+		return compareNumbers(o, x, y)
 	}
 	// Strings and booleans support only = and <>.
 	if o != opEqual && o != opUnequal {
@@ -128,18 +144,26 @@ func calculate(o op, a, b value) value {
 	case a.kind == exact && b.kind == exact:
 		return calculateInt(o, a.n, b.n)
 	}
-	x, y := a.float(), b.float()
+	x, y, isSingle := promote(a, b)
+	result := calculateFloat(o, x, y)
+	if isSingle {
+		result = float64(float32(result))
+	}
+	return value{kind: inexact, x: result, isSingle: isSingle}
+}
+
+func calculateFloat(o op, x, y float64) float64 {
 	switch o {
 	case opAdd:
-		return ofFloat(x + y)
+		return x + y
 	case opSubtract:
-		return ofFloat(x - y)
+		return x - y
 	case opMultiply:
-		return ofFloat(x * y)
+		return x * y
 	case opRemainder:
-		return ofFloat(remainder(x, y))
+		return remainder(x, y)
 	}
-	return ofFloat(x / y)
+	return x / y
 }
 
 func calculateInt(o op, a, b int64) value {
