@@ -55,7 +55,8 @@ const (
 // A limit can drop messages, so the surveyor gives no result when it is in doubt. The existing limits then stay unchanged.
 type diskSurveyor struct {
 	// latest is nil while no shard of this node is short, or while the replica of a short shard has not caught up.
-	latest atomic.Pointer[comparison]
+	latest     atomic.Pointer[comparison]
+	forecaster diskForecaster
 
 	// Only the goroutine of run uses the remaining fields.
 	w           *Waypoint
@@ -324,13 +325,15 @@ func majorityUser(feeds []shard.FeedSize) string {
 	return ""
 }
 
-// measure returns the feeds to compare, and whether this node's disk is about to reclaim space.
+// measure returns the feeds to compare, and whether this node's disk is about to reclaim space. It also updates the forecast.
 func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared []shard.FeedSize, reclaiming bool) {
 	var total shard.FeedSize
 	d.measured = now
 	d.feeds = 0
+	var byShard [][]shard.FeedSize
 	for _, s := range shards {
 		feeds := s.machine.FeedSizes()
+		byShard = append(byShard, feeds)
 		d.feeds += len(feeds)
 		if s.isCompared() {
 			compared = append(compared, feeds...)
@@ -346,6 +349,7 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 			}
 		}
 	}
+	d.forecaster.update(shards, byShard, d.low, d.warn, now)
 	return compared, d.backlogs.observe(total.Needed, total.Removed, now)
 }
 

@@ -78,8 +78,8 @@ func (w *Waypoint) Status() (s Status) {
 	return s
 }
 
-// Conditions returns the conditions (problems to show to operators) that concern the shards which this node leads. It may scan
-// all subscriptions of these shards.
+// Conditions returns the conditions (problems to show to operators) that concern the shards which this node leads, and the
+// node's disk forecast. It may scan all subscriptions of these shards.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	var dropping, suspended, rejecting []leader.NamedSubscription
 	var outOfMemory []uint32
@@ -116,6 +116,9 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	}
 	if len(rejecting) > 0 {
 		conditions = append(conditions, subscriptionsCondition(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
+	}
+	if warning := w.disk.forecaster.warning.Load(); warning != nil {
+		conditions = append(conditions, *warning)
 	}
 	if omitted > 0 {
 		c := admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted)

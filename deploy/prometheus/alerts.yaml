@@ -141,6 +141,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full within 4 hours."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskfilling
 
+      - alert: PosthouseDiskLimitSoon
+        expr: max by (job) (posthouse_cluster_conditions{kind="disk-filling"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Low disk space will limit a growing backlog of {{ $labels.job }} within a day."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklimitsoon
+
       - alert: PosthouseDiskLow
         expr: posthouse_storage_space_level >= 1
         for: 5m

@@ -229,6 +229,21 @@ tests:
               summary: The disk of a will be full within 4 hours.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskfilling
 
+  - name: the disk forecast warns briefly, and from minute 6 for good
+    interval: 1m
+    input_series:
+      - series: posthouse_cluster_conditions{job="posthouse", instance="a", kind="disk-filling", severity="warning"}
+        values: 0 1 1 0 0 0 1x10
+    alert_rule_test:
+      - {alertname: PosthouseDiskLimitSoon, eval_time: 10m, exp_alerts: []}
+      - alertname: PosthouseDiskLimitSoon
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse}
+            exp_annotations:
+              summary: Low disk space will limit a growing backlog of posthouse within a day.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklimitsoon
+
   - name: a backlog gets a disk limit
     interval: 1m
     input_series:

@@ -1311,6 +1311,12 @@ var mutants = []mutant{
 		assertion: `has stored a message twice`,
 	},
 	{
+		name: "disk-forecast-believes-a-burst", guarantee: "G19",
+		edits: []edit{{"waypoint/disk_forecast.go", `slices.Min(t.rates[:])`, `slices.Max(t.rates[:])`}},
+		pkg:   systemPkg, test: "TestG19StatusForecastsTheDiskAndNamesTheBacklog",
+		assertion: `a burst has raised`,
+	},
+	{
 		name: "system-status-ignores-broken-links", guarantee: "G18",
 		edits: []edit{{"waypoint/cluster.go", `largestConnected(healthy, brokenLinks(g.Reports))`, `len(healthy)`}},
 		pkg:   systemPkg, test: "TestG18StatusCountsOnlyMembersThatReachEachOther",

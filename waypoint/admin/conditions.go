@@ -67,6 +67,7 @@ const (
 
 	ClockJump           ConditionKind = "clock-jump"
 	DiskLow             ConditionKind = "disk-low"
+	DiskFilling         ConditionKind = "disk-filling"
 	MemoryLow           ConditionKind = "memory-low"
 	CertificateExpiring ConditionKind = "certificate-expiring"
 	CRLStale            ConditionKind = "crl-stale"
@@ -102,6 +103,7 @@ var ConditionKinds = []Condition{
 
 	{Kind: ClockJump, Severity: SeverityWarning, Remedy: "if the new time is wrong, correct the members' clocks now, or stop the members"},
 	{Kind: DiskLow, Severity: SeverityWarning, Remedy: remedyDisk},
+	{Kind: DiskFilling, Severity: SeverityWarning, Remedy: remedyDisk},
 	{Kind: MemoryLow, Severity: SeverityWarning, Remedy: "look for stalled clients with `posthouse link ls --stalled`, or raise the setting memory"},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},

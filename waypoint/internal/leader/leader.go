@@ -74,7 +74,8 @@ type NamedSubscription struct {
 	Owner string // model.QueueOwner for every queue, even for a queue that is bound to an exchange and owned by a user
 }
 
-func namedSubscription(cur *shard.Cursor) NamedSubscription {
+// NameOf identifies the subscription or queue of a cursor.
+func NameOf(cur *shard.Cursor) NamedSubscription {
 	named := NamedSubscription{ID: cur.Sub, Name: cur.Name, Owner: cur.Owner}
 	if cur.BoundQueue != "" {
 		named.Owner = model.QueueOwner
@@ -95,9 +96,9 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 		switch {
 		case !exists || !alarm.Reportable(&cur):
 		case drop.Suspended:
-			suspended = append(suspended, namedSubscription(&cur))
+			suspended = append(suspended, NameOf(&cur))
 		default:
-			recent = append(recent, namedSubscription(&cur))
+			recent = append(recent, NameOf(&cur))
 		}
 	}
 	return recent, suspended
@@ -112,11 +113,17 @@ func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
-			subs = append(subs, namedSubscription(&cur))
+			subs = append(subs, NameOf(&cur))
 		}
 	}
 	return subs
 }
+
+// DiskForecast is the argument of SetDiskForecast.
+type DiskForecast = inspect.DiskForecast
+
+// SetDiskForecast replaces the forecast from which the leader derives when low disk space will limit each backlog.
+func (l *Leader) SetDiskForecast(f *DiskForecast) { l.rates.Disk.Store(f) }
 
 // OmittedBacklogs returns how many non-empty backlogs get no series in the metrics because of Config.MaxSeries.
 func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }

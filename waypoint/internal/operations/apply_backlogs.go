@@ -181,6 +181,16 @@ func (b *backlogPlan) checkCaps(at manifestLocation, existing *pb.SubscriptionIn
 	return isInForce || len(refused) == 0
 }
 
+// warnIfAboveVolume warns if the manifest gives a backlog a max-bytes that the disks cannot hold.
+func (b *backlogPlan) warnIfAboveVolume(backlog string, limits model.Limits) {
+	if model.Bound(limits.MaxBytes) == 0 {
+		return
+	}
+	if warning := model.VolumeWarning("max-bytes", limits.MaxBytes, b.a.volume()); warning != "" {
+		b.warnf("%s: %s", backlog, warning)
+	}
+}
+
 func (b *backlogPlan) planSubscription(at manifestLocation, wanted *admin.CreateSubscriptionRequest) {
 	key := subscriptionKey(wanted)
 	if !b.list(at, key) {
@@ -199,6 +209,7 @@ func (b *backlogPlan) planSubscription(at manifestLocation, wanted *admin.Create
 		}
 		return
 	}
+	b.warnIfAboveVolume("subscription "+create.Name, wanted.Limits)
 	if warning := selector.Warning(create.Selector); warning != "" {
 		b.warnf("subscription %s: %s", create.Name, warning)
 	}
@@ -420,6 +431,7 @@ func (b *backlogPlan) planQueue(at manifestLocation, wanted *admin.ManifestQueue
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		return
 	}
+	b.warnIfAboveVolume("queue "+address, wanted.Limits)
 	operator := withExpiryDefault(b.policy, address, wanted.Limits)
 	if s != nil {
 		// Applying an exported manifest must change nothing. So if an export would list the queue (isConfigured) with exactly

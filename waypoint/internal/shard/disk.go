@@ -66,6 +66,10 @@ type FeedSize struct {
 	// Removed is the space in use beyond Needed. It holds recoverable dropped messages, and the backlogs of deleted subscriptions
 	// that can still be restored.
 	Removed uint64
+
+	ID       uint64 // the feed
+	Sub      uint64 // the subscription or history whose size is Largest
+	Appended uint64 // the bytes of all messages that the feed has ever received
 }
 
 // updateNonEmpty updates Machine.nonEmptyFeeds. Call it when a feed may have become empty or non-empty.
@@ -101,6 +105,8 @@ func (m *Machine) FeedSizes() []FeedSize {
 }
 
 func (t *feed) size() (s FeedSize) {
+	s.ID = t.id
+	s.Appended = t.head.Totals.Bytes
 	var annotations FeedSize
 	for _, c := range t.cursors {
 		if c.status.Removed {
@@ -114,6 +120,7 @@ func (t *feed) size() (s FeedSize) {
 		if c.diskBytes() > s.Largest {
 			s.Largest = c.diskBytes()
 			s.Payer = c.payer
+			s.Sub = c.sub
 		}
 	}
 	// The backlogs of a feed share their messages, so the sum of the backlogs may be many times what is stored. Cap the sizes at

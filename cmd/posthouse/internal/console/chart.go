@@ -217,11 +217,13 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	return c
 }
 
-// usesBytes reports whether to chart a backlog in bytes, because max-bytes is the nearer limit. If the forecast says which limit
-// comes next, that takes precedence over the current usage.
+// usesBytes reports whether to chart a backlog in bytes, because max-bytes or the disk is the nearer limit. If the forecast says
+// which limit comes next, that takes precedence over the current usage.
 func usesBytes(s *admin.Subscription, next string) bool {
 	l := s.Limits
 	switch {
+	case next == model.CauseDisk.String():
+		return true
 	case l.MaxBytes == 0, next == model.CauseMaxMessages.String():
 		return false
 	case l.MaxMessages == 0, next == model.CauseMaxBytes.String():

@@ -69,7 +69,20 @@ func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 	if !c.Degraded {
 		c.AddConditions(readinessConditions(c.Nodes)...)
 	}
-	c.AddConditions(slices.Concat(slices.Concat(reported...), rules, memoryWarnings(c.Nodes))...)
+	c.AddConditions(slices.Concat(withoutRepeatedForecasts(slices.Concat(reported...)), rules, memoryWarnings(c.Nodes))...)
+}
+
+// withoutRepeatedForecasts keeps one disk forecast for each backlog. Every member that stores the backlog reports a forecast.
+func withoutRepeatedForecasts(conditions []admin.Condition) []admin.Condition {
+	seen := map[uint64]bool{}
+	return slices.DeleteFunc(conditions, func(c admin.Condition) bool {
+		if c.Kind != admin.DiskFilling {
+			return false
+		}
+		isRepeated := seen[c.SubscriptionID]
+		seen[c.SubscriptionID] = true
+		return isRepeated
+	})
 }
 
 // readinessConditions describes the members that have not answered the status query of addDetails, or are not ready. This reveals

@@ -2,6 +2,7 @@ package inspect
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
@@ -12,6 +13,8 @@ import (
 // Rates estimates how fast each backlog grows, by comparing the backlog's running totals with a sample that is 30 to 60 seconds
 // old. There is no cost per message, and no cost for an idle subscription. Rates is safe for concurrent use.
 type Rates struct {
+	Disk atomic.Pointer[DiskForecast] // nil until the node has surveyed the disks
+
 	mu      sync.Mutex
 	samples map[uint64]*[2]sample // by subscription, the older sample first
 	rounds  [2]time.Time          // the times of the last two calls of Sample, the older first
@@ -109,7 +112,7 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 	f := &pb.Forecast{WindowMs: uint64(window.Milliseconds()),
 		In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
 	stuck := oldest >= window && cur.Throughput.Through == since.Through
-	if limit, remaining := nextLimit(cur, f, oldest, stuck); limit != 0 {
+	if limit, remaining := nextLimit(cur, f, x.Disk.Load(), oldest, stuck); limit != 0 {
 		f.Limit = limit.String()
 		f.TimeToLimitMs = uint64(remaining.Milliseconds())
 	}
@@ -118,7 +121,9 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 
 // nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if the backlog is not approaching a
 // limit. stuck means that the oldest message has stayed for the whole rate window, even if other messages were acknowledged.
-func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
+// disk may be nil.
+func nextLimit(cur *shard.Cursor, f *pb.Forecast, disk *DiskForecast, oldest time.Duration,
+	stuck bool) (limit model.Cause, remaining time.Duration) {
 	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
 	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
 		// The consumer keeps up: messages are being consumed, the backlog is small enough to be entirely in flight, and its size
@@ -141,6 +146,13 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 	}
 	if l := cur.SizeLimits().MaxBytes; l > 0 {
 		considerLimit(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
+	}
+	if disk != nil {
+		considerLimit(model.CauseDisk, disk.Room(cur), f.In.Bytes-f.Out.Bytes)
+		// The node's forecast also knows of the other backlogs, and of growth before the last minute.
+		if left, ok := disk.TimeLeft[cur.Sub]; ok {
+			considerLimit(model.CauseDisk, left.Seconds(), 1)
+		}
 	}
 	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
 		// The variable speed is how fast the age of the backlog's oldest message grows, in seconds per second. Time adds 1, and

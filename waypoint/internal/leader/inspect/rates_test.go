@@ -2,6 +2,7 @@ package inspect
 
 import (
 	"cmp"
+	"math"
 	"testing"
 	"time"
 
@@ -45,8 +46,36 @@ func TestNextLimit(t *testing.T) {
 	} {
 		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}}
 		limit, left := nextLimit(&cur, &pb.Forecast{In: cmp.Or(test.in, new(pb.Rate)), Out: cmp.Or(test.out, new(pb.Rate))},
-			test.oldest, test.stuck)
+			nil, test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {
+			t.Errorf("%s: got %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
+		}
+	}
+}
+
+// The backlog grows by 10 bytes a second. disk.warn is 1,000 bytes, and disk.low is 500.
+func TestG19NextLimitIncludesTheDisk(t *testing.T) {
+	for name, test := range map[string]struct {
+		limits   model.Limits
+		free     int64
+		size     uint64
+		timeLeft map[uint64]time.Duration
+		limit    model.Cause
+		left     time.Duration
+	}{
+		"unbounded":                 {free: 3000, limit: model.CauseDisk, left: 100 * time.Second},
+		"unbounded, small volume":   {free: 1950, size: 100, limit: model.CauseDisk, left: 30 * time.Second},
+		"unbounded, not stopped":    {free: 1500, size: 5000, limit: model.CauseDisk, left: 50 * time.Second},
+		"bounded":                   {limits: model.Limits{MaxBytes: 5000}, free: 3000, limit: model.CauseDisk, left: 200 * time.Second},
+		"bounded, not stopped":      {limits: model.Limits{MaxBytes: 5000}, free: 900, limit: model.CauseDisk, left: 40 * time.Second},
+		"its own limit is nearer":   {limits: model.Limits{MaxBytes: 500}, free: 3000, limit: model.CauseMaxBytes, left: 50 * time.Second},
+		"other backlogs grow too":   {free: 3000, timeLeft: map[uint64]time.Duration{7: time.Minute}, limit: model.CauseDisk, left: time.Minute},
+		"the free space is unknown": {free: math.MaxInt64},
+	} {
+		disk := &DiskForecast{Free: test.free, Low: 500, Warn: 1000, TimeLeft: test.timeLeft}
+		rates := &pb.Forecast{In: &pb.Rate{Messages: 1, Bytes: 10}, Out: new(pb.Rate)}
+		cur := &shard.Cursor{Sub: 7, Limits: test.limits, DiskBytes: test.size}
+		if limit, left := nextLimit(cur, rates, disk, 0, false); limit != test.limit || left != test.left {
 			t.Errorf("%s: got %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
 		}
 	}
