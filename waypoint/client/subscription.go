@@ -206,14 +206,15 @@ const KeepNothing = time.Millisecond
 // Limits has the retention and delivery limits of a durable subscription. If a field is zero, the policy decides the limit. The
 // defaults below are the policy's built-in defaults. Durations have a resolution of one millisecond.
 type Limits struct {
-	// MaxMessages and MaxBytes limit the backlog. The defaults are 100,000 messages and 1 GiB. Unless Overflow is
-	// RejectPublishers, MaxMessages counts only the waiting messages, and not the messages that a consumer has received or is
-	// about to receive.
+	// MaxMessages and MaxBytes limit the backlog. The defaults are Unlimited. A backlog without either limit grows until the
+	// disks are nearly full, and publishes to its address are then rejected. Unless Overflow is RejectPublishers, MaxMessages
+	// counts only the waiting messages, and not the messages that a consumer has received or is about to receive.
 	MaxMessages int64
 	MaxBytes    int64
-	// Overflow decides what happens when the backlog reaches MaxMessages or MaxBytes. The default is DropOldest.
+	// Overflow decides what happens when the backlog reaches MaxMessages or MaxBytes. The default is DropOldest if
+	// the backlog has one of these limits, and is otherwise empty.
 	Overflow Overflow
-	// MaxAge is the age at which a message is dropped. The default is 7 days.
+	// MaxAge is the age at which a message is dropped. The default is Unlimited.
 	MaxAge time.Duration
 
 	// MaxDeliveries is the number of failed deliveries after which a message is dropped or dead-lettered. The default is
@@ -237,7 +238,7 @@ type Limits struct {
 	ExpiresAfter time.Duration
 
 	// KeepDropped and KeepDroppedBytes limit how long dropped messages stay recoverable, and their total size. The defaults are
-	// 24 hours and 128 MiB.
+	// 4 days and 128 MiB.
 	KeepDropped      time.Duration
 	KeepDroppedBytes int64
 

@@ -88,8 +88,5 @@ func (r Rule) WithoutBuiltinLimits() Rule {
 			*v = 0
 		}
 	}
-	if r.Defaults.Overflow == builtin.Defaults.Overflow {
-		r.Defaults.Overflow = OverflowUnset
-	}
 	return r
 }

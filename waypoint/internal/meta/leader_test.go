@@ -914,6 +914,7 @@ func TestDifferingConfigurationIsLogged(t *testing.T) {
 		c.Seed.Policy.Rules = []model.Rule{{Pattern: "b/#", AllowReject: true}}
 		if nodes++; nodes == 3 { // only built-in values, which cause no warning
 			c.Seed.Policy = model.Policy{Default: model.Rule{Defaults: c.Seed.Policy.BuiltinRule().Defaults, Caps: c.Seed.Policy.BuiltinRule().Caps}}
+			c.Seed.Policy.Default.Defaults.Overflow = model.OverflowUnset // a chosen mode also applies to unbounded backlogs
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); logged.Write(b); mu.Unlock() }), nil))
 		}
 		if nodes == 2 {

@@ -166,10 +166,7 @@ func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (wa
 	if warning := selector.Warning(e.to.Selector); warning != "" && e.to.Selector != e.from.Selector {
 		warnings = append(warnings, warning)
 	}
-	isRetained := model.AnyElement(e.from.Address, func(address string) bool {
-		retains := policy.For(address).Retains()
-		return retains
-	})
+	isRetained := model.AnyElement(e.from.Address, func(address string) bool { return policy.For(address).Retains() })
 	if isRetained && e.rebinds() {
 		warnings = append(warnings, fmt.Sprintf("%s cannot seek back to before this change", e.from.Name))
 	}

@@ -74,7 +74,7 @@ func checkQueueLimits(address string, wanted, inForce, declared model.Limits) er
 		}
 	}
 	if o := wanted.Overflow; o != model.OverflowUnset && o != inForce.Overflow && o != declared.Overflow {
-		return conflict("overflow", inForce.Overflow.String(), o.String())
+		return conflict("overflow", inForce.Overflow.Format(), o.String())
 	}
 	return nil
 }

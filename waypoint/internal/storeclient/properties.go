@@ -340,7 +340,9 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 	p := s.flowProperties()
 	p[PropertySubscription] = name
-	p[PropertyOverflow] = s.Limits.Overflow.String()
+	if s.Limits.Overflow != model.OverflowUnset {
+		p[PropertyOverflow] = s.Limits.Overflow.String()
+	}
 	for _, f := range model.LimitFields() {
 		switch n := model.Bound(*f.At(&s.Limits)); {
 		case f.Unit == model.Switch && n == model.On:

@@ -26,7 +26,7 @@ func WarnIgnoredLimits(w io.Writer, requested, got model.Limits) {
 		}
 	}
 	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
-		warn("overflow", got.Overflow.String(), requested.Overflow.String(), set)
+		warn("overflow", got.Overflow.Format(), requested.Overflow.String(), set)
 	}
 }
 
