@@ -1225,7 +1225,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "system-bound-queue-rejects-by-default", guarantee: "G06",
-		edits: []edit{{"waypoint/internal/meta/queues.go", `if kind.bound {`, `if kind.bound && false {`}},
+		edits: []edit{{"waypoint/internal/meta/limits.go", `case r.bound:`, `case r.bound && false:`}},
 		pkg:   systemPkg, test: systemTest,
 		assertion: `has the overflow mode`,
 	},
