@@ -138,6 +138,9 @@
 // A detach that crosses a local detach counts as the response, whatever the closed flag. When a closing detach meets a
 // non-closing detach, 2.6.6 asks for a reattach. The engine does not reattach, because go-amqp then ends the session.
 //
+// Closing a link does not delete a durable subscription, although 2.6.6 destroys the terminus. The store decides that, not the
+// engine.
+//
 // Link resumption (2.6.13) is not supported, because the common clients never resume a delivery. The engine discards a link's
 // unsettled deliveries when the link ends, and ignores later dispositions, although 2.7.6 keeps such deliveries alive. The engine
 // also ignores the peer's unsettled map, answers without a map (2.6.3 asks for an empty map), and discards a transfer that has

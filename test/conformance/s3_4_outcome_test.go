@@ -39,7 +39,7 @@ func attachDurable(t testing.TB, change func(*amqp.Attach)) *durableLink {
 
 func (k *durableLink) sameContainer(o *amqp.Open) { o.ContainerID = k.container }
 
-// unsubscribe closes the subscription if the connection is still open.
+// unsubscribe closes the link if the connection is still open. At other brokers, that deletes the subscription.
 func (k *durableLink) unsubscribe() {
 	k.p.tryWrite(frameBytes(k.s.channel, &amqp.Detach{Handle: k.handle, Closed: true}))
 }

@@ -147,11 +147,13 @@ func TestS3_5_6_TerminusIsRecovered(t *testing.T) {
 
 // 2.6.6: closing a link deletes its terminus, whatever the expiry policy.
 func TestS2_6_6_ClosedIsNotRecovered(t *testing.T) {
-	k := attachDurable(t, nil)
-	k.detach(true)
-	if source := k.recoverSource(); source != nil {
-		t.Fatalf("recovered %+v", source)
-	}
+	deviation(t, "closing a link keeps its subscription, because many clients can end a link in no other way", "recovered", func(t testing.TB) {
+		k := attachDurable(t, nil)
+		k.detach(true)
+		if source := k.recoverSource(); source != nil {
+			t.Fatalf("recovered %+v", source)
+		}
+	})
 }
 
 // 3.5.6 link-detach, timeout 0: the terminus expires when the link detaches.

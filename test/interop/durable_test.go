@@ -62,9 +62,9 @@ func allAcked(n uint64) func(admin.Subscription) bool {
 	return func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged == n && s.Enqueued == n }
 }
 
-// TestDurableSubscriptionSurvivesDetachButNotClose checks that a standard durable subscription survives a detach, resumes at another node without loss or
-// duplicates, and is deleted when its link is closed.
-func TestDurableSubscriptionSurvivesDetachButNotClose(t *testing.T) {
+// TestG19DurableSubscriptionSurvivesDetachAndClose checks that a standard durable subscription survives a detach and the closing of
+// its link, and resumes at another node without loss or duplicates.
+func TestG19DurableSubscriptionSurvivesDetachAndClose(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("durable"), unique("durable.topic")
@@ -96,12 +96,11 @@ func TestDurableSubscriptionSurvivesDetachButNotClose(t *testing.T) {
 		p.wantNew("sub", 41, 45)
 		waitSubscription(t, b, container, "sub", "45 acknowledged", allAcked(45))
 
-		p.close("sub") // unsubscribes
-		wantNoSubscription(t, c, container, "sub")
+		p.close("sub")
 		p.publish("to", 46, 46)
 		p.receiver("1", "sub", address, "durable=1")
 		p.publish("to", 47, 47)
-		p.wantNew("sub", 47, 47)
+		p.wantNew("sub", 46, 47)
 		p.close("sub")
 
 		p.disconnect("1")

@@ -294,7 +294,7 @@ func (p *peer) detach(link string) {
 	p.awaitLink("detached", link)
 }
 
-// close closes link, which deletes its subscription.
+// close ends link with a closing detach.
 func (p *peer) close(link string) {
 	p.t.Helper()
 	p.do("close", "link="+link)

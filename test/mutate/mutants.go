@@ -961,6 +961,24 @@ var mutants = []mutant{
 		assertion: `bob opens bob/1`,
 	},
 	{
+		name: "link-close-deletes-the-backlog", guarantee: "G19",
+		edits: []edit{{"waypoint/internal/meta/links.go", `case in.OnlyClosed && ls.keepsBacklogs():`, `case false:`}},
+		pkg:   "./test/system", test: "TestG19LinksAbandonNoBacklog",
+		assertion: `which closes its link, has found no backlog`,
+	},
+	{
+		name: "link-durability-ends-with-session", guarantee: "G19",
+		edits: []edit{{"waypoint/internal/meta/links_lifetime.go", `case !isOnlyDurable(t) || !ls.keepsBacklogs():`, `case true:`}},
+		pkg:   "./test/system", test: "TestG19LinksAbandonNoBacklog",
+		assertion: `at its default, has found no backlog`,
+	},
+	{
+		name: "link-of-a-worker-copies-its-queue", guarantee: "G19",
+		edits: []edit{{"waypoint/internal/meta/links_lifetime.go", `!asksForTopic && ls.machine.isQueue(in.Address)`, `!asksForTopic && false`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG19DurableSourceConsumesAQueue",
+		assertion: `has a subscription of its own`,
+	},
+	{
 		name: "unsubscribe-races-with-attach", guarantee: "G02",
 		edits: []edit{{"waypoint/internal/meta/links.go", "o.Gen = s.Gen\n\t\to.Unused = true", `o.Gen = 0`}},
 		pkg:   "./waypoint/internal/meta", test: "TestG02AttachWinsAgainstRemovalAsUnused",

@@ -87,6 +87,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	c.metricsCountTheDrops()
 	c.exclusiveQueuesAreNotInherited()
 	c.onlyEmptyQueuesExpire()
+	c.linksAbandonNoBacklog()
 	c.workersOutlastTheFirstBinding()
 	c.requestsAreAnswered(isComplete)
 	c.telemetryArrivesInOrder(isComplete)

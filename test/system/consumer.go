@@ -126,6 +126,12 @@ func awaitDetach(ctx context.Context, in *endpointtest.Receiver, patience time.D
 func (k *consumer) attach(ctx context.Context, c *client, link *consumerLink) (*endpointtest.Receiver, error) {
 	b := k.backlog
 	attach := endpointtest.Queue(b.name)
+	if b.isQueue && k.plan.maybe(k.random, standardSources, 50) {
+		// With a subscription of its own, such a worker would leave the queue's jobs undone, or do them a second time.
+		attach.Source.Capabilities = nil
+		attach.Source.Durable = amqp.DurabilityUnsettledState
+		attach.Source.ExpiryPolicy = oneOf(k.random, amqp.ExpireNever, amqp.ExpireSessionEnd)
+	}
 	if !b.hasQueueName() {
 		attach = amqp.Attach{Source: &amqp.Source{}}
 		attach.Properties = map[amqp.Symbol]any{"posthouse:subscription": b.name, "posthouse:shared": b.isShared}

@@ -50,6 +50,7 @@ const (
 	wholeRuns        feature = "whole-runs"        // with runs: no subscriber makes the routers split them
 	strays           feature = "strays"            // messages to addresses that nothing uses
 	floods           feature = "floods"            // of temporary queues
+	standardSources  feature = "standard-sources"  // consumers that use none of Posthouse's link properties and capabilities
 )
 
 var allFeatures = []feature{
@@ -57,10 +58,11 @@ var allFeatures = []feature{
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
 	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns, strays, floods, typedSelectors,
+	standardSources,
 }
 
 // levelThreeFeatures need feature level 3, or a fix that was released with it.
-var levelThreeFeatures = []feature{strays, floods, typedSelectors}
+var levelThreeFeatures = []feature{strays, floods, typedSelectors, standardSources}
 
 // random is a generator for one goroutine.
 type random struct{ *rand.Rand }

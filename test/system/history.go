@@ -30,6 +30,7 @@ type history struct {
 	expiring      []*expiringQueue
 	floods        []*flood
 	strays        []*stray
+	visits        []*visit
 	telemetry     []*telemetryLink
 	bursts        []telemetryBurst
 	consumerLinks []*consumerLink

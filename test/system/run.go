@@ -162,6 +162,7 @@ func (a actor) conduct(o Options) {
 	a.nemesis.working.Wait()
 	producing.Wait()
 	consuming.Wait()
+	step("the removal of the visited subscriptions", drainTime, a.removeVisited)
 	step("the removal of the backlogs", drainTime, a.tearDown)
 	step("the return to idle memory", drainTime, a.awaitIdle)
 	// The accounts of a user leave the metrics with that user.
@@ -223,6 +224,9 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 	if p.uses(strays) {
 		a.start(group, actor.sendStrays)
 	}
+	if p.uses(standardSources) {
+		a.start(group, actor.makeVisits)
+	}
 	if p.uses(policyChanges) {
 		a.start(group, actor.changePolicy)
 	}
@@ -265,7 +269,7 @@ func (a actor) setUp() {
 		role := admin.CreateRoleRequest{Name: user, Receive: p.readable(nil), Create: p.readable(nil)}
 		if user == p.sender() {
 			role = admin.CreateRoleRequest{Name: user, Send: everything, Receive: everything, Forward: everything}
-			role.Create = []string{model.ExchangePrefix + "#"}
+			role.Create = []string{model.ExchangePrefix + "#", p.visitAddress("#")}
 			role.CreateQueue = append(p.manageable(), p.exclusiveQueue(), p.expiringName("#"))
 		} else {
 			role.Send = []string{p.prefix + "results.#"}

@@ -45,6 +45,20 @@ func TestG06RetentionIsExact(t *testing.T) {
 	}
 }
 
+// TestG19LinksAbandonNoBacklog makes each kind of visit, and has workers with durable sources empty a queue.
+func TestG19LinksAbandonNoBacklog(t *testing.T) {
+	t.Parallel()
+	p := &plan{prefix: "standard", features: []feature{standardSources}}
+	p.flows = []*flow{{namespace: p.prefix + "work", isQueue: true}}
+	p.addPlainQueue(p.flows[0].addresses()[0], p.owners()[0], p.flows[0]).consumers = 3
+	report := runWithoutFaults(t, p, time.Duration(len(visitKinds)+1)*4*time.Second)
+	for _, kind := range visitKinds {
+		if !slices.ContainsFunc(report.history.visits, func(v *visit) bool { return v.kind == kind && v.returned != 0 }) {
+			t.Errorf("no application that %s has returned", kind)
+		}
+	}
+}
+
 func retentionPlan() *plan {
 	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, wholeRuns, confirmations}}
 	addFlow := func(limits ...model.Limits) {

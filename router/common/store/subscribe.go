@@ -252,6 +252,10 @@ type Consumer interface {
 // again.
 const CondQueueBound amqp.Symbol = "posthouse:queue-bound"
 
+// CondNoSubscription is the error condition that refuses a link whose durable source does not get a subscription of its own, for
+// example because the address is a queue. The router attaches such a link as an ordinary receiver instead.
+const CondNoSubscription amqp.Symbol = "posthouse:no-subscription"
+
 // Subscription is the store's side of a subscriber link. The Subscription methods never block, and may be called from within a
 // Consumer method.
 type Subscription interface {

@@ -279,8 +279,8 @@ func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 }
 
 // adaptToPosthouse prepares source for a broker that is itself a Posthouse cluster. It removes the expiry policy "never" that
-// brokerAttach has set, unless the rule's BrokerCapability is "topic". With that expiry policy, Posthouse would create a durable
-// subscription even on a queue, and the rule would copy the queue's messages instead of consuming them.
+// brokerAttach has set, unless the rule's BrokerCapability is "topic". With that expiry policy, a cluster below feature level 3
+// would create a durable subscription even on a queue, and the rule would copy the queue's messages instead of consuming them.
 func adaptToPosthouse(source *amqp.Source) {
 	if !slices.Contains(source.Capabilities, "topic") {
 		source.ExpiryPolicy = ""

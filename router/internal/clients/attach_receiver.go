@@ -41,7 +41,11 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 				"%q cannot have a durable or shared subscription: its policy (distribution) gives each message to one consumer",
 				remote.Source.Address)
 		}
-		h.newDurable(l, remote).subscribe()
+		d := h.newDurable(l, remote)
+		d.onlyIfExists = queue && isOnlyDurable(remote) && req.expects != store.TopicType
+		d.request.NoCreate = d.request.NoCreate || d.onlyIfExists
+		d.attachOrdinary = func() *amqp.Error { return h.attachOrdinary(l, req) }
+		d.subscribe()
 		return nil
 	case queue:
 		return h.attachQueue(l, remote, nil)
@@ -106,6 +110,16 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	return nil
 }
 
+// attachOrdinary attaches a link whose durable source has got no subscription from the store (store.CondNoSubscription).
+func (h *clientConn) attachOrdinary(l *endpoint.Sender, req attachRequest) *amqp.Error {
+	if req.expects != store.TopicType && h.server.store.Distribution(req.address) == store.Queue {
+		return h.attachQueue(l, h.withStart(req.Attach), nil)
+	}
+	req.Source.Durable = amqp.DurabilityNone
+	req.Source.ExpiryPolicy = linkExpiry(req.Source.ExpiryPolicy)
+	return h.attachSubscriber(l, req, false)
+}
+
 // acceptConsumer answers the attach of c, which attachSubscriber has already subscribed as a non-durable receiver. If the address
 // has turned out to be a queue, c becomes a receiver of that queue instead.
 func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
@@ -139,15 +153,23 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 }
 
 // isDurable reports whether a link asks for a subscription that outlives the link. Clients ask in three ways: with the expiry
-// policy never, with a durable terminus that has a timeout, or by naming a subscription. Unless the link names a subscription, a
-// source with the capability "queue" is a queue consumer, regardless of durability.
+// policy never, with a durable terminus that does not end with the link, or by naming a subscription. Unless the link names a
+// subscription, a source with the capability "queue" is a queue consumer, regardless of durability.
 func isDurable(a *amqp.Attach) bool {
 	if _, named := a.Properties[wire.PropSubscription]; named {
 		return true
 	}
 	s := a.Source
-	outlivesLink := s.ExpiryPolicy == amqp.ExpireNever || (s.Durable != amqp.DurabilityNone && s.Timeout > 0)
+	endsWithLink := s.ExpiryPolicy == amqp.ExpireLinkDetach && s.Timeout == 0
+	outlivesLink := s.ExpiryPolicy == amqp.ExpireNever || (s.Durable != amqp.DurabilityNone && !endsWithLink)
 	return outlivesLink && !slices.Contains(s.Capabilities, capabilityQueue)
+}
+
+// isOnlyDurable reports whether the source's field durable is a link's only sign that it wants a subscription. Clients also set
+// that field as a matter of course, so it counts only where a subscription is possible.
+func isOnlyDurable(a *amqp.Attach) bool {
+	_, named := a.Properties[wire.PropSubscription]
+	return isDurable(a) && !named && !isShared(a) && a.Source.ExpiryPolicy != amqp.ExpireNever && a.Source.Timeout == 0
 }
 
 // directSource returns the effective source of a non-durable receiver (2.6.3), and the parsed selector, which may be nil. The

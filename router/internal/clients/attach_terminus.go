@@ -104,6 +104,9 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	}
 	if _, receives := l.(*endpoint.Sender); receives {
 		*capabilities = append(*capabilities, sharingCapabilities(requested)...)
+		if isOnlyDurable(&a) && (req.address == "" || !h.server.fwd.Publishers.HasType(req.address)) {
+			a.Source.Durable = amqp.DurabilityNone // the address is neither a topic nor a queue, and so stores nothing
+		}
 	}
 	return req, nil
 }

@@ -22,9 +22,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// propOnClose is the link property that says whether closing a link removes its subscription.
-const propOnClose amqp.Symbol = "posthouse:on-close"
-
 // durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates between
 // the store and the AMQP link. The subscription's state is in the store.
 //
@@ -52,6 +49,12 @@ type durableLink struct {
 	lookup    *lookup           // nil unless the link has no source, and only finds a subscription by name
 
 	addsRouting bool // addsRouting is set if deliveries get RabbitMQ's annotations for the exchange and the routing key (see addRouting).
+
+	// attachOrdinary, if not nil, attaches the link as an ordinary receiver, in case the store gives it no subscription.
+	attachOrdinary func() *amqp.Error
+	// onlyIfExists is set for a queue's consumer that must not get a new subscription even from the previous release of the store,
+	// which does not know store.CondNoSubscription. The request has NoCreate, and a refusal for that reason has the same meaning.
+	onlyIfExists bool
 
 	permissions func() *auth.Permissions // returns the link's current permissions
 
@@ -200,10 +203,26 @@ func (d *durableLink) Refused(err *amqp.Error) {
 	if d.retryInOutage(err) {
 		return
 	}
-	if err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess {
+	isDenied := err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess
+	hasNoSubscription := (err != nil && err.Condition == store.CondNoSubscription) || (isDenied && d.onlyIfExists)
+	if hasNoSubscription && d.attachOrdinary != nil {
+		d.end()
+		d.link.Post(d.becomeOrdinary)
+		return
+	}
+	if isDenied {
 		d.recordDenial(errors.New(err.Description))
 	}
 	d.Ended(err)
+}
+
+// becomeOrdinary replaces d with an ordinary receiver. It runs on the connection's reader goroutine.
+func (d *durableLink) becomeOrdinary() {
+	d.server.metrics.durableLinks.Dec()
+	d.link.SetData(nil)
+	if err := d.attachOrdinary(); err != nil {
+		d.link.Refuse(err)
+	}
 }
 
 // Ended closes the link. The detach always has the closed flag set, because some clients handle no other kind of detach.
@@ -599,7 +618,7 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	}
 	sub = d.txns.AfterTransactions(d.link, sub)
 	sub.Detach(info, done)
-	if d.mayExpireLater(info) {
+	if d.mayExpireLater() {
 		if d.edge != nil {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
 			return
@@ -610,22 +629,13 @@ func (d *durableLink) detached(how endpoint.Detached) {
 }
 
 // mayExpireLater reports whether the subscription may outlive its link, and expire with the link's session or connection.
-func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
+func (d *durableLink) mayExpireLater() bool {
 	r := &d.request
-	switch {
-	case r.Source == nil || r.Competes():
+	if r.Source == nil || r.Competes() || r.Volatile {
 		return false
-	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "":
-		// The subscription never expires. Without an address, the source's expiry policy has no effect.
-		return false
-	case !info.Closed || info.Abnormal:
-		return true
-	case r.Properties[propOnClose] != nil:
-		return true
 	}
-	// The client closed the link, which removes the subscription, unless the subscription is durable and named by
-	// wire.PropSubscription.
-	return !r.Volatile && r.Properties[wire.PropSubscription] != nil
+	// Without an address, the source's expiry policy has no effect.
+	return r.Source.ExpiryPolicy != amqp.ExpireNever || r.Source.Address == ""
 }
 
 // detachedKey identifies the subscription within a connection, in which the user and the container-id are fixed.

@@ -316,7 +316,7 @@ func (uc *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef
 // SenderFlow passes a subscription's backlog and properties to the client.
 func (uc *uplinkConn) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*subscription); ok {
-		x.noteSharing(properties)
+		x.noteSharing(properties, nil)
 		x.consumer.State(store.SubscriptionState{Backlog: uint64(r.Available()), Properties: properties})
 	}
 }

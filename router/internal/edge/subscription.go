@@ -136,7 +136,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	response := l.Remote()
 	properties := maps.Clone(response.Properties) // for the client
 	delete(properties, wire.PropEdgeEarlierLink)
-	sub.noteSharing(properties)
+	sub.noteSharing(properties, response.Source)
 	sub.mu.Lock()
 	if sub.closed { // The response has come after the attach timed out, so the link is not needed.
 		sub.mu.Unlock()

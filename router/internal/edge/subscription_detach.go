@@ -61,11 +61,13 @@ func (sub *subscription) isEnding() bool {
 	return sub.ending != nil || sub.closed
 }
 
-// noteSharing records whether the interior router reports a shared subscription, which the client may not have asked for.
-func (sub *subscription) noteSharing(properties map[amqp.Symbol]any) {
+// noteSharing records whether the interior router reports a shared subscription or a queue, which the client may not have asked
+// for. source may be nil.
+func (sub *subscription) noteSharing(properties map[amqp.Symbol]any, source *amqp.Source) {
+	isQueue := source != nil && source.DistributionMode == amqp.DistributionMove
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	sub.shared = sub.shared || properties[wire.PropShared] == true
+	sub.shared = sub.shared || isQueue || properties[wire.PropShared] == true
 }
 
 // handleTakeover is called when a newer local link has replaced sub as the holder. It ends sub with amqp:link:stolen, unless the
@@ -74,9 +76,9 @@ func (sub *subscription) handleTakeover() {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed
 	attached := sub.attached
-	// An operator may have made a named subscription shared, in which case both links can stay. Only the attach response shows
-	// that. If sub has no response yet, postpone the decision until resolveTakeover.
-	sub.takeoverPending = !attached && sub.request.Properties[wire.PropSubscription] != nil
+	// Both links can stay if an operator has made a named subscription shared, or if they consume a queue. Only the attach
+	// response shows that. So if sub is named or its response is on the way, postpone the decision until resolveTakeover.
+	sub.takeoverPending = !attached && (sub.request.Properties[wire.PropSubscription] != nil || sub.unanswered != nil)
 	stays := sub.shared || sub.takeoverPending
 	sub.mu.Unlock()
 	if !live || stays {

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
-// Closing a link keeps a subscription that the link names by property, or that an operator has created.
+// Closing a link keeps its subscription, unless the link asks for the removal.
 func TestClosingIsNotUnsubscribing(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -27,7 +27,8 @@ func TestClosingIsNotUnsubscribing(t *testing.T) {
 		{name: "operator", operator: []string{}, keeps: true},
 		{name: "operator-shared", operator: []string{"--shared"}, capabilities: []amqp.Symbol{"shared", "global"}, keeps: true},
 		{name: "operator-remove", operator: []string{}, onClose: "remove"},
-		{name: "jms-shared", capabilities: []amqp.Symbol{"shared", "global"}},
+		{name: "jms-shared", capabilities: []amqp.Symbol{"shared", "global"}, keeps: true},
+		{name: "jms-shared-remove", capabilities: []amqp.Symbol{"shared", "global"}, onClose: "remove"},
 	} {
 		name := s.Name(test.name)
 		if test.operator != nil {

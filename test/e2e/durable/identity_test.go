@@ -148,8 +148,8 @@ func TestG16CreditDoesNotLetALookupTakeASubscriptionInUse(t *testing.T) {
 	}
 }
 
-// A closing detach removes the subscription, unless it carries an error or the link has on-close=keep.
-func TestOnlyACleanLinkCloseRemovesTheSubscription(t *testing.T) {
+// A closing detach removes the subscription only if it carries no error, and the link has on-close=remove.
+func TestG19OnlyARequestedCloseRemovesTheSubscription(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -160,8 +160,8 @@ func TestOnlyACleanLinkCloseRemovesTheSubscription(t *testing.T) {
 		on    string
 	}{
 		{"detach", true, func(_ *raw, l *rawLink) { l.detach(false, nil) }, ""},
-		{"close", false, func(_ *raw, l *rawLink) { l.detach(true, nil) }, ""},
-		{"close with an error", true, func(_ *raw, l *rawLink) { l.detach(true, amqp.Errorf(amqp.ErrCondInternalError, "crash")) }, ""},
+		{"close", true, func(_ *raw, l *rawLink) { l.detach(true, nil) }, ""},
+		{"close with an error", true, func(_ *raw, l *rawLink) { l.detach(true, amqp.Errorf(amqp.ErrCondInternalError, "crash")) }, "remove"},
 		{"close, on-close=keep", true, func(_ *raw, l *rawLink) { l.detach(true, nil) }, "keep"},
 		{"close, on-close=remove", false, func(_ *raw, l *rawLink) { l.detach(true, nil) }, "remove"},
 		{"end of the session", true, func(c *raw, l *rawLink) { c.Session.End(nil); l.wantDetached() }, ""},

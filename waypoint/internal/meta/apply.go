@@ -103,6 +103,8 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.detach(o)
 	case *pb.MetaSetInUse:
 		return a.setInUse(o)
+	case *pb.MetaRequestEnd:
+		return a.requestEnd(o)
 	case *pb.MetaSetLimits:
 		return a.setLimits(o)
 	case *pb.MetaAdjustLimits:

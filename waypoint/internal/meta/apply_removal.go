@@ -10,9 +10,8 @@ import (
 
 // This file applies the operations that remove and restore a subscription. The operations are documented in meta.proto.
 //
-// A subscription is easily removed by mistake, because clients close a link when they only mean to detach. There are therefore
-// two kinds of removal. They differ in what happens to the subscription's interest, which is the entry that makes routers store
-// the messages of the subscription's address.
+// A subscription may be removed by mistake, so there are two kinds of removal. They differ in what happens to the subscription's
+// interest, which is the entry that makes routers store the messages of the subscription's address.
 //
 //   - A soft removal (the state Deleted) frees the name immediately. The subscription keeps its backlog and its interest for a
 //     period, the undelete window, during which it can be restored.

@@ -15,6 +15,7 @@ type limitsRequest struct {
 	operator, client model.Limits
 	payer            string
 	volatile         bool
+	endRequested     bool // see pb.Terminus
 
 	queue       string // the queue's own address, even if the queue is bound; empty for a subscription
 	autoCreated bool
@@ -24,7 +25,7 @@ type limitsRequest struct {
 func (s *Subscription) limitsRequest() limitsRequest {
 	r := limitsRequest{
 		address: s.Address, operator: s.OperatorLimits, client: s.ClientLimits, payer: s.payer(), volatile: s.Identity.Volatile,
-		autoCreated: s.autoCreated(), bound: s.Identity.Bound,
+		autoCreated: s.autoCreated(), bound: s.Identity.Bound, endRequested: s.Terminus.GetEndRequested(),
 	}
 	if hasQueueName(s.Identity) {
 		r.queue = s.queueAddress()
@@ -36,7 +37,7 @@ func (s *Subscription) limitsRequest() limitsRequest {
 func limitsRequestOf(s *pb.SubscriptionInfo) limitsRequest {
 	r := limitsRequest{
 		address: s.Address, operator: rpc.Limits(s.OperatorLimits), client: rpc.Limits(s.ClientLimits), payer: payerOf(s),
-		volatile: s.Volatile, autoCreated: s.AutoCreated, bound: s.Bound,
+		volatile: s.Volatile, autoCreated: s.AutoCreated, bound: s.Bound, endRequested: s.Terminus.GetEndRequested(),
 	}
 	if s.HasQueueName() {
 		r.queue = model.QueueAddress(s.Name)
@@ -107,8 +108,12 @@ func (r limitsRequest) resolve(policy *model.Policy) (limits model.Limits, adjus
 	// An idle declared queue can be removed, because its next use recreates it. But an auto-created queue's address would silently
 	// turn into a topic, and a queue with an operator's limits would come back without them.
 	canBeRecreated := r.queue != "" && !r.autoCreated && r.operator == model.Limits{}
-	if canBeRecreated && limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0 {
+	switch isChosen := limits.ExpiresAfterMS != model.Unlimited || requested.ExpiresAfterMS != 0; {
+	case isChosen:
+	case canBeRecreated:
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
+	case r.endRequested:
+		limits.ExpiresAfterMS = uint64(requestedEndExpiry.Milliseconds())
 	}
 	return limits, adjusted
 }

@@ -4,6 +4,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -148,6 +149,10 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		return
 	}
 	current, replacement := ls.machine.findForLink(o.in.Identity)
+	if err := ls.checkNeedsSubscription(o.in, current); err != nil {
+		q.fail(err)
+		return
+	}
 	if err := ls.checkOverflow(o.in, current); err != nil {
 		q.fail(err)
 		return
@@ -379,9 +384,9 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 		// too.
 		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
 	}
-	terminus := o.in.Terminus
-	if isLifetimeUnspecified(terminus) && !o.in.Identity.Volatile {
-		terminus = neverExpiring(terminus)
+	terminus := ls.terminusOf(o.in, nil)
+	if terminus == nil {
+		terminus = neverExpiring(o.in.Terminus)
 	}
 	c := &pb.MetaCreate{
 		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: requested.Encode(),
@@ -440,21 +445,11 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	})
 }
 
-// isLifetimeUnspecified reports whether a link's source has the AMQP default lifetime, as when the client sets only
-// posthouse:subscription. By default the subscription would end with the session (section 3.5.3). Meta ignores that default,
-// because a client names a subscription in order to keep the backlog.
-func isLifetimeUnspecified(t *pb.Terminus) bool {
-	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
-}
-
 // attach commits a new generation for the link, notifies the router of the previous link, and responds.
 func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
-	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
+	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation, Terminus: ls.terminusOf(o.in, s)}
 	if !s.Identity.Shared {
 		attach.AfterGen = new(s.Gen)
-	}
-	if !isLifetimeUnspecified(o.in.Terminus) && !isByName(o.in) {
-		attach.Terminus = o.in.Terminus
 	}
 	ls.proposer.add(attach, func(out outcome) {
 		if out.code != codeOK {
@@ -470,11 +465,16 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 		if current == nil {
 			current = s
 		}
+		if current.Terminus.GetEndRequested() != s.Terminus.GetEndRequested() {
+			ls.lifecycle.advance(s.ID) // adjusts expires-after
+		}
+		// An older router would report the close of its link as an unsubscribe, so it must not report the close at all.
+		isOldRouter := ls.keepsBacklogs() && o.in.FeatureLevel < storage.SafeDefaultsLevel
 		q.respond(&pb.OpenResponse{
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
 			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
-			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity), Replaced: o.replaced,
+			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity) || isOldRouter, Replaced: o.replaced,
 			Link: attachID(s.ID, out.gen),
 		})
 	})
@@ -517,6 +517,8 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 		q.respond(nil)
 	case s.Identity.Owner != in.Owner, s.Identity.Bound: // no link can unsubscribe a queue
 		q.fail(errNotOwner(s))
+	case in.OnlyClosed && ls.keepsBacklogs():
+		ls.keepClosed(q, s, in.Gen)
 	default:
 		o := &pb.MetaRemove{Id: s.ID, Gen: in.Gen, Reason: "unsubscribed", UndeleteMs: ls.cfg.UndeleteWindow.Milliseconds()}
 		if in.Gen != 0 && !s.Identity.Shared {

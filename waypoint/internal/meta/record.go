@@ -163,6 +163,9 @@ func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 	if s.Identity.Bound || s.Identity.Claim != nil {
 		r.MinVersion = storage.ExchangesLevel
 	}
+	if s.Terminus.GetEndRequested() {
+		r.MinVersion = storage.SafeDefaultsLevel
+	}
 	for _, l := range s.Losses {
 		r.Losses = append(r.Losses, &pb.MetaRouterLoss{Router: l.Router, Incarnation: l.Incarnation, Known: l.Known, AtMost: l.AtMost})
 	}

@@ -116,8 +116,8 @@ func (s *Subscription) isShared() bool { return s.Identity.Queue || s.Identity.S
 func isReader(i *pb.Identity) bool { return i.Volatile && !i.Shared }
 
 // hasExplicitName reports whether an operator or posthouse:subscription has given the name. Any other name is derived from a
-// link's name, and the rules of JMS apply: closing the link removes the subscription, and another address or selector replaces
-// the subscription.
+// link's name, and the rules of JMS apply: closing the link asks for the subscription to end, and another address or selector
+// replaces the subscription.
 func hasExplicitName(i *pb.Identity) bool { return i.Name != "" && !i.NamedByLink }
 
 // loss returns the sum of s.Losses.

@@ -102,6 +102,7 @@ type MetaOp struct {
 	//	*MetaOp_Attach
 	//	*MetaOp_Detach
 	//	*MetaOp_SetInUse
+	//	*MetaOp_RequestEnd
 	//	*MetaOp_SetLimits
 	//	*MetaOp_AdjustLimits
 	//	*MetaOp_LimitsApplied
@@ -283,6 +284,15 @@ func (x *MetaOp) GetSetInUse() *MetaSetInUse {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_SetInUse); ok {
 			return x.SetInUse
+		}
+	}
+	return nil
+}
+
+func (x *MetaOp) GetRequestEnd() *MetaRequestEnd {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_RequestEnd); ok {
+			return x.RequestEnd
 		}
 	}
 	return nil
@@ -510,6 +520,10 @@ type MetaOp_SetInUse struct {
 	SetInUse *MetaSetInUse `protobuf:"bytes,24,opt,name=set_in_use,json=setInUse,proto3,oneof"`
 }
 
+type MetaOp_RequestEnd struct {
+	RequestEnd *MetaRequestEnd `protobuf:"bytes,310,opt,name=request_end,json=requestEnd,proto3,oneof"`
+}
+
 type MetaOp_SetLimits struct {
 	SetLimits *MetaSetLimits `protobuf:"bytes,13,opt,name=set_limits,json=setLimits,proto3,oneof"`
 }
@@ -609,6 +623,8 @@ func (*MetaOp_Attach) isMetaOp_Op() {}
 func (*MetaOp_Detach) isMetaOp_Op() {}
 
 func (*MetaOp_SetInUse) isMetaOp_Op() {}
+
+func (*MetaOp_RequestEnd) isMetaOp_Op() {}
 
 func (*MetaOp_SetLimits) isMetaOp_Op() {}
 
@@ -1592,6 +1608,60 @@ func (x *MetaSetInUse) GetInUse() bool {
 	return false
 }
 
+// MetaRequestEnd sets Terminus.end_requested, after a client has closed its link. It fails unless gen is still the current
+// generation. It needs feature level 3.
+type MetaRequestEnd struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Gen           uint64                 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaRequestEnd) Reset() {
+	*x = MetaRequestEnd{}
+	mi := &file_meta_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaRequestEnd) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaRequestEnd) ProtoMessage() {}
+
+func (x *MetaRequestEnd) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaRequestEnd.ProtoReflect.Descriptor instead.
+func (*MetaRequestEnd) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *MetaRequestEnd) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaRequestEnd) GetGen() uint64 {
+	if x != nil {
+		return x.Gen
+	}
+	return 0
+}
+
 // MetaSetLimits replaces a subscription's requested limits and the resulting effective limits.
 type MetaSetLimits struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1605,7 +1675,7 @@ type MetaSetLimits struct {
 
 func (x *MetaSetLimits) Reset() {
 	*x = MetaSetLimits{}
-	mi := &file_meta_proto_msgTypes[16]
+	mi := &file_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1617,7 +1687,7 @@ func (x *MetaSetLimits) String() string {
 func (*MetaSetLimits) ProtoMessage() {}
 
 func (x *MetaSetLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[16]
+	mi := &file_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1630,7 +1700,7 @@ func (x *MetaSetLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSetLimits.ProtoReflect.Descriptor instead.
 func (*MetaSetLimits) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{16}
+	return file_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MetaSetLimits) GetId() uint64 {
@@ -1672,7 +1742,7 @@ type MetaAdjustLimits struct {
 
 func (x *MetaAdjustLimits) Reset() {
 	*x = MetaAdjustLimits{}
-	mi := &file_meta_proto_msgTypes[17]
+	mi := &file_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1754,7 @@ func (x *MetaAdjustLimits) String() string {
 func (*MetaAdjustLimits) ProtoMessage() {}
 
 func (x *MetaAdjustLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[17]
+	mi := &file_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1767,7 @@ func (x *MetaAdjustLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdjustLimits.ProtoReflect.Descriptor instead.
 func (*MetaAdjustLimits) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{17}
+	return file_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MetaAdjustLimits) GetId() uint64 {
@@ -1725,7 +1795,7 @@ type MetaLimitsApplied struct {
 
 func (x *MetaLimitsApplied) Reset() {
 	*x = MetaLimitsApplied{}
-	mi := &file_meta_proto_msgTypes[18]
+	mi := &file_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1737,7 +1807,7 @@ func (x *MetaLimitsApplied) String() string {
 func (*MetaLimitsApplied) ProtoMessage() {}
 
 func (x *MetaLimitsApplied) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[18]
+	mi := &file_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +1820,7 @@ func (x *MetaLimitsApplied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaLimitsApplied.ProtoReflect.Descriptor instead.
 func (*MetaLimitsApplied) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{18}
+	return file_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MetaLimitsApplied) GetId() uint64 {
@@ -1777,7 +1847,7 @@ type MetaShare struct {
 
 func (x *MetaShare) Reset() {
 	*x = MetaShare{}
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1789,7 +1859,7 @@ func (x *MetaShare) String() string {
 func (*MetaShare) ProtoMessage() {}
 
 func (x *MetaShare) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1802,7 +1872,7 @@ func (x *MetaShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaShare.ProtoReflect.Descriptor instead.
 func (*MetaShare) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{19}
+	return file_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MetaShare) GetId() uint64 {
@@ -1828,7 +1898,7 @@ type MetaBeginRebind struct {
 
 func (x *MetaBeginRebind) Reset() {
 	*x = MetaBeginRebind{}
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1840,7 +1910,7 @@ func (x *MetaBeginRebind) String() string {
 func (*MetaBeginRebind) ProtoMessage() {}
 
 func (x *MetaBeginRebind) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1853,7 +1923,7 @@ func (x *MetaBeginRebind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaBeginRebind.ProtoReflect.Descriptor instead.
 func (*MetaBeginRebind) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{20}
+	return file_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MetaBeginRebind) GetId() uint64 {
@@ -1895,7 +1965,7 @@ type MetaFinishRebind struct {
 
 func (x *MetaFinishRebind) Reset() {
 	*x = MetaFinishRebind{}
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1907,7 +1977,7 @@ func (x *MetaFinishRebind) String() string {
 func (*MetaFinishRebind) ProtoMessage() {}
 
 func (x *MetaFinishRebind) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1920,7 +1990,7 @@ func (x *MetaFinishRebind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRebind.ProtoReflect.Descriptor instead.
 func (*MetaFinishRebind) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{21}
+	return file_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MetaFinishRebind) GetId() uint64 {
@@ -1952,7 +2022,7 @@ type MetaRevision struct {
 
 func (x *MetaRevision) Reset() {
 	*x = MetaRevision{}
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2034,7 @@ func (x *MetaRevision) String() string {
 func (*MetaRevision) ProtoMessage() {}
 
 func (x *MetaRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2047,7 @@ func (x *MetaRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRevision.ProtoReflect.Descriptor instead.
 func (*MetaRevision) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{22}
+	return file_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MetaRevision) GetVersion() uint64 {
@@ -2021,7 +2091,7 @@ type MetaExpire struct {
 
 func (x *MetaExpire) Reset() {
 	*x = MetaExpire{}
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2033,7 +2103,7 @@ func (x *MetaExpire) String() string {
 func (*MetaExpire) ProtoMessage() {}
 
 func (x *MetaExpire) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2046,7 +2116,7 @@ func (x *MetaExpire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpire.ProtoReflect.Descriptor instead.
 func (*MetaExpire) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{23}
+	return file_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MetaExpire) GetId() uint64 {
@@ -2081,7 +2151,7 @@ type MetaRemove struct {
 
 func (x *MetaRemove) Reset() {
 	*x = MetaRemove{}
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2163,7 @@ func (x *MetaRemove) String() string {
 func (*MetaRemove) ProtoMessage() {}
 
 func (x *MetaRemove) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2176,7 @@ func (x *MetaRemove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemove.ProtoReflect.Descriptor instead.
 func (*MetaRemove) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{24}
+	return file_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MetaRemove) GetId() uint64 {
@@ -2156,7 +2226,7 @@ type MetaUndelete struct {
 
 func (x *MetaUndelete) Reset() {
 	*x = MetaUndelete{}
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2168,7 +2238,7 @@ func (x *MetaUndelete) String() string {
 func (*MetaUndelete) ProtoMessage() {}
 
 func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2181,7 +2251,7 @@ func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaUndelete.ProtoReflect.Descriptor instead.
 func (*MetaUndelete) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{25}
+	return file_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MetaUndelete) GetId() uint64 {
@@ -2211,7 +2281,7 @@ type MetaPurge struct {
 
 func (x *MetaPurge) Reset() {
 	*x = MetaPurge{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2293,7 @@ func (x *MetaPurge) String() string {
 func (*MetaPurge) ProtoMessage() {}
 
 func (x *MetaPurge) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2306,7 @@ func (x *MetaPurge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPurge.ProtoReflect.Descriptor instead.
 func (*MetaPurge) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MetaPurge) GetId() uint64 {
@@ -2263,7 +2333,7 @@ type MetaRetireQueue struct {
 
 func (x *MetaRetireQueue) Reset() {
 	*x = MetaRetireQueue{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2275,7 +2345,7 @@ func (x *MetaRetireQueue) String() string {
 func (*MetaRetireQueue) ProtoMessage() {}
 
 func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2288,7 +2358,7 @@ func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRetireQueue.ProtoReflect.Descriptor instead.
 func (*MetaRetireQueue) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaRetireQueue) GetId() uint64 {
@@ -2308,7 +2378,7 @@ type MetaRemoveInterest struct {
 
 func (x *MetaRemoveInterest) Reset() {
 	*x = MetaRemoveInterest{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2320,7 +2390,7 @@ func (x *MetaRemoveInterest) String() string {
 func (*MetaRemoveInterest) ProtoMessage() {}
 
 func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2333,7 +2403,7 @@ func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemoveInterest.ProtoReflect.Descriptor instead.
 func (*MetaRemoveInterest) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaRemoveInterest) GetId() uint64 {
@@ -2353,7 +2423,7 @@ type MetaFinishRemoval struct {
 
 func (x *MetaFinishRemoval) Reset() {
 	*x = MetaFinishRemoval{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2435,7 @@ func (x *MetaFinishRemoval) String() string {
 func (*MetaFinishRemoval) ProtoMessage() {}
 
 func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2448,7 @@ func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRemoval.ProtoReflect.Descriptor instead.
 func (*MetaFinishRemoval) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaFinishRemoval) GetId() uint64 {
@@ -2398,7 +2468,7 @@ type MetaExpireTombstone struct {
 
 func (x *MetaExpireTombstone) Reset() {
 	*x = MetaExpireTombstone{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2410,7 +2480,7 @@ func (x *MetaExpireTombstone) String() string {
 func (*MetaExpireTombstone) ProtoMessage() {}
 
 func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2423,7 +2493,7 @@ func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpireTombstone.ProtoReflect.Descriptor instead.
 func (*MetaExpireTombstone) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaExpireTombstone) GetAddress() string {
@@ -2445,7 +2515,7 @@ type MetaSetExchange struct {
 
 func (x *MetaSetExchange) Reset() {
 	*x = MetaSetExchange{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2457,7 +2527,7 @@ func (x *MetaSetExchange) String() string {
 func (*MetaSetExchange) ProtoMessage() {}
 
 func (x *MetaSetExchange) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2470,7 +2540,7 @@ func (x *MetaSetExchange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSetExchange.ProtoReflect.Descriptor instead.
 func (*MetaSetExchange) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaSetExchange) GetName() string {
@@ -2497,7 +2567,7 @@ type MetaRenew struct {
 
 func (x *MetaRenew) Reset() {
 	*x = MetaRenew{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2579,7 @@ func (x *MetaRenew) String() string {
 func (*MetaRenew) ProtoMessage() {}
 
 func (x *MetaRenew) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2592,7 @@ func (x *MetaRenew) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRenew.ProtoReflect.Descriptor instead.
 func (*MetaRenew) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaRenew) GetId() uint64 {
@@ -2547,7 +2617,7 @@ type MetaAdopt struct {
 
 func (x *MetaAdopt) Reset() {
 	*x = MetaAdopt{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2559,7 +2629,7 @@ func (x *MetaAdopt) String() string {
 func (*MetaAdopt) ProtoMessage() {}
 
 func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2572,7 +2642,7 @@ func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdopt.ProtoReflect.Descriptor instead.
 func (*MetaAdopt) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetaAdopt) GetId() uint64 {
@@ -2608,7 +2678,7 @@ type MetaRecover struct {
 
 func (x *MetaRecover) Reset() {
 	*x = MetaRecover{}
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2620,7 +2690,7 @@ func (x *MetaRecover) String() string {
 func (*MetaRecover) ProtoMessage() {}
 
 func (x *MetaRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2633,7 +2703,7 @@ func (x *MetaRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRecover.ProtoReflect.Descriptor instead.
 func (*MetaRecover) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{34}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaRecover) GetId() uint64 {
@@ -2659,7 +2729,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2671,7 +2741,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2684,7 +2754,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{35}
+	return file_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -2733,7 +2803,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2745,7 +2815,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2758,7 +2828,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{36}
+	return file_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -2786,7 +2856,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2798,7 +2868,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2811,7 +2881,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{37}
+	return file_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2839,7 +2909,7 @@ type MetaEditsRecord struct {
 
 func (x *MetaEditsRecord) Reset() {
 	*x = MetaEditsRecord{}
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2851,7 +2921,7 @@ func (x *MetaEditsRecord) String() string {
 func (*MetaEditsRecord) ProtoMessage() {}
 
 func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2864,7 +2934,7 @@ func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaEditsRecord.ProtoReflect.Descriptor instead.
 func (*MetaEditsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{38}
+	return file_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MetaEditsRecord) GetIds() []uint64 {
@@ -2892,7 +2962,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[39]
+	mi := &file_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2904,7 +2974,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[39]
+	mi := &file_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2917,7 +2987,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{39}
+	return file_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2953,7 +3023,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[40]
+	mi := &file_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2965,7 +3035,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[40]
+	mi := &file_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2978,7 +3048,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{40}
+	return file_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -3032,7 +3102,7 @@ type MetaTombstoneRecord struct {
 
 func (x *MetaTombstoneRecord) Reset() {
 	*x = MetaTombstoneRecord{}
-	mi := &file_meta_proto_msgTypes[41]
+	mi := &file_meta_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3044,7 +3114,7 @@ func (x *MetaTombstoneRecord) String() string {
 func (*MetaTombstoneRecord) ProtoMessage() {}
 
 func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[41]
+	mi := &file_meta_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3057,7 +3127,7 @@ func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaTombstoneRecord.ProtoReflect.Descriptor instead.
 func (*MetaTombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{41}
+	return file_meta_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MetaTombstoneRecord) GetRemovedAt() int64 {
@@ -3109,7 +3179,7 @@ type MetaExchangeRecord struct {
 
 func (x *MetaExchangeRecord) Reset() {
 	*x = MetaExchangeRecord{}
-	mi := &file_meta_proto_msgTypes[42]
+	mi := &file_meta_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3121,7 +3191,7 @@ func (x *MetaExchangeRecord) String() string {
 func (*MetaExchangeRecord) ProtoMessage() {}
 
 func (x *MetaExchangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[42]
+	mi := &file_meta_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3134,7 +3204,7 @@ func (x *MetaExchangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExchangeRecord.ProtoReflect.Descriptor instead.
 func (*MetaExchangeRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{42}
+	return file_meta_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MetaExchangeRecord) GetType() string {
@@ -3180,7 +3250,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[43]
+	mi := &file_meta_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3192,7 +3262,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[43]
+	mi := &file_meta_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3205,7 +3275,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{43}
+	return file_meta_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -3308,7 +3378,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[44]
+	mi := &file_meta_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3320,7 +3390,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[44]
+	mi := &file_meta_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3333,7 +3403,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{44}
+	return file_meta_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -3588,7 +3658,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[45]
+	mi := &file_meta_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3600,7 +3670,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[45]
+	mi := &file_meta_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3613,7 +3683,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{45}
+	return file_meta_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -3653,7 +3723,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xdf\x0e\n" +
+	"minVersion\"\x9e\x0f\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -3672,7 +3742,9 @@ const file_meta_proto_rawDesc = "" +
 	"\x06attach\x18\v \x01(\v2\x15.posthouse.MetaAttachH\x00R\x06attach\x12/\n" +
 	"\x06detach\x18\f \x01(\v2\x15.posthouse.MetaDetachH\x00R\x06detach\x127\n" +
 	"\n" +
-	"set_in_use\x18\x18 \x01(\v2\x17.posthouse.MetaSetInUseH\x00R\bsetInUse\x129\n" +
+	"set_in_use\x18\x18 \x01(\v2\x17.posthouse.MetaSetInUseH\x00R\bsetInUse\x12=\n" +
+	"\vrequest_end\x18\xb6\x02 \x01(\v2\x19.posthouse.MetaRequestEndH\x00R\n" +
+	"requestEnd\x129\n" +
 	"\n" +
 	"set_limits\x18\r \x01(\v2\x18.posthouse.MetaSetLimitsH\x00R\tsetLimits\x12B\n" +
 	"\radjust_limits\x18\x0e \x01(\v2\x1b.posthouse.MetaAdjustLimitsH\x00R\fadjustLimits\x12E\n" +
@@ -3766,7 +3838,10 @@ const file_meta_proto_rawDesc = "" +
 	"\fMetaSetInUse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x15\n" +
-	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\x85\x01\n" +
+	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"2\n" +
+	"\x0eMetaRequestEnd\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
+	"\x03gen\x18\x02 \x01(\x04R\x03gen\"\x85\x01\n" +
 	"\rMetaSetLimits\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12'\n" +
 	"\x0foperator_limits\x18\x02 \x01(\fR\x0eoperatorLimits\x12#\n" +
@@ -3948,7 +4023,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3966,40 +4041,41 @@ var file_meta_proto_goTypes = []any{
 	(*MetaAttach)(nil),             // 13: posthouse.MetaAttach
 	(*MetaDetach)(nil),             // 14: posthouse.MetaDetach
 	(*MetaSetInUse)(nil),           // 15: posthouse.MetaSetInUse
-	(*MetaSetLimits)(nil),          // 16: posthouse.MetaSetLimits
-	(*MetaAdjustLimits)(nil),       // 17: posthouse.MetaAdjustLimits
-	(*MetaLimitsApplied)(nil),      // 18: posthouse.MetaLimitsApplied
-	(*MetaShare)(nil),              // 19: posthouse.MetaShare
-	(*MetaBeginRebind)(nil),        // 20: posthouse.MetaBeginRebind
-	(*MetaFinishRebind)(nil),       // 21: posthouse.MetaFinishRebind
-	(*MetaRevision)(nil),           // 22: posthouse.MetaRevision
-	(*MetaExpire)(nil),             // 23: posthouse.MetaExpire
-	(*MetaRemove)(nil),             // 24: posthouse.MetaRemove
-	(*MetaUndelete)(nil),           // 25: posthouse.MetaUndelete
-	(*MetaPurge)(nil),              // 26: posthouse.MetaPurge
-	(*MetaRetireQueue)(nil),        // 27: posthouse.MetaRetireQueue
-	(*MetaRemoveInterest)(nil),     // 28: posthouse.MetaRemoveInterest
-	(*MetaFinishRemoval)(nil),      // 29: posthouse.MetaFinishRemoval
-	(*MetaExpireTombstone)(nil),    // 30: posthouse.MetaExpireTombstone
-	(*MetaSetExchange)(nil),        // 31: posthouse.MetaSetExchange
-	(*MetaRenew)(nil),              // 32: posthouse.MetaRenew
-	(*MetaAdopt)(nil),              // 33: posthouse.MetaAdopt
-	(*MetaRecover)(nil),            // 34: posthouse.MetaRecover
-	(*MetaHeaderRecord)(nil),       // 35: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 36: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 37: posthouse.MetaAuthRecord
-	(*MetaEditsRecord)(nil),        // 38: posthouse.MetaEditsRecord
-	(*MetaSlotsRecord)(nil),        // 39: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 40: posthouse.MetaInterestRecord
-	(*MetaTombstoneRecord)(nil),    // 41: posthouse.MetaTombstoneRecord
-	(*MetaExchangeRecord)(nil),     // 42: posthouse.MetaExchangeRecord
-	(*MetaRouterRecord)(nil),       // 43: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 44: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 45: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 46: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 47: posthouse.PartitionLoss
-	(*Identity)(nil),               // 48: posthouse.Identity
-	(*Terminus)(nil),               // 49: posthouse.Terminus
+	(*MetaRequestEnd)(nil),         // 16: posthouse.MetaRequestEnd
+	(*MetaSetLimits)(nil),          // 17: posthouse.MetaSetLimits
+	(*MetaAdjustLimits)(nil),       // 18: posthouse.MetaAdjustLimits
+	(*MetaLimitsApplied)(nil),      // 19: posthouse.MetaLimitsApplied
+	(*MetaShare)(nil),              // 20: posthouse.MetaShare
+	(*MetaBeginRebind)(nil),        // 21: posthouse.MetaBeginRebind
+	(*MetaFinishRebind)(nil),       // 22: posthouse.MetaFinishRebind
+	(*MetaRevision)(nil),           // 23: posthouse.MetaRevision
+	(*MetaExpire)(nil),             // 24: posthouse.MetaExpire
+	(*MetaRemove)(nil),             // 25: posthouse.MetaRemove
+	(*MetaUndelete)(nil),           // 26: posthouse.MetaUndelete
+	(*MetaPurge)(nil),              // 27: posthouse.MetaPurge
+	(*MetaRetireQueue)(nil),        // 28: posthouse.MetaRetireQueue
+	(*MetaRemoveInterest)(nil),     // 29: posthouse.MetaRemoveInterest
+	(*MetaFinishRemoval)(nil),      // 30: posthouse.MetaFinishRemoval
+	(*MetaExpireTombstone)(nil),    // 31: posthouse.MetaExpireTombstone
+	(*MetaSetExchange)(nil),        // 32: posthouse.MetaSetExchange
+	(*MetaRenew)(nil),              // 33: posthouse.MetaRenew
+	(*MetaAdopt)(nil),              // 34: posthouse.MetaAdopt
+	(*MetaRecover)(nil),            // 35: posthouse.MetaRecover
+	(*MetaHeaderRecord)(nil),       // 36: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 37: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 38: posthouse.MetaAuthRecord
+	(*MetaEditsRecord)(nil),        // 39: posthouse.MetaEditsRecord
+	(*MetaSlotsRecord)(nil),        // 40: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 41: posthouse.MetaInterestRecord
+	(*MetaTombstoneRecord)(nil),    // 42: posthouse.MetaTombstoneRecord
+	(*MetaExchangeRecord)(nil),     // 43: posthouse.MetaExchangeRecord
+	(*MetaRouterRecord)(nil),       // 44: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 45: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 46: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 47: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 48: posthouse.PartitionLoss
+	(*Identity)(nil),               // 49: posthouse.Identity
+	(*Terminus)(nil),               // 50: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -4017,44 +4093,45 @@ var file_meta_proto_depIdxs = []int32{
 	13, // 12: posthouse.MetaOp.attach:type_name -> posthouse.MetaAttach
 	14, // 13: posthouse.MetaOp.detach:type_name -> posthouse.MetaDetach
 	15, // 14: posthouse.MetaOp.set_in_use:type_name -> posthouse.MetaSetInUse
-	16, // 15: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
-	17, // 16: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
-	18, // 17: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
-	19, // 18: posthouse.MetaOp.share:type_name -> posthouse.MetaShare
-	20, // 19: posthouse.MetaOp.begin_rebind:type_name -> posthouse.MetaBeginRebind
-	21, // 20: posthouse.MetaOp.finish_rebind:type_name -> posthouse.MetaFinishRebind
-	23, // 21: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
-	24, // 22: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
-	25, // 23: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
-	26, // 24: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
-	27, // 25: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
-	28, // 26: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
-	29, // 27: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	30, // 28: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
-	31, // 29: posthouse.MetaOp.set_exchange:type_name -> posthouse.MetaSetExchange
-	32, // 30: posthouse.MetaOp.renew:type_name -> posthouse.MetaRenew
-	33, // 31: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
-	34, // 32: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	46, // 33: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	47, // 34: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	48, // 35: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	49, // 36: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	22, // 37: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
-	49, // 38: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	48, // 39: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	42, // 40: posthouse.MetaSetExchange.exchange:type_name -> posthouse.MetaExchangeRecord
-	10, // 41: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	48, // 42: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	49, // 43: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	45, // 44: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	47, // 45: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	22, // 46: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
-	20, // 47: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
-	48, // [48:48] is the sub-list for method output_type
-	48, // [48:48] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	16, // 15: posthouse.MetaOp.request_end:type_name -> posthouse.MetaRequestEnd
+	17, // 16: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
+	18, // 17: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
+	19, // 18: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
+	20, // 19: posthouse.MetaOp.share:type_name -> posthouse.MetaShare
+	21, // 20: posthouse.MetaOp.begin_rebind:type_name -> posthouse.MetaBeginRebind
+	22, // 21: posthouse.MetaOp.finish_rebind:type_name -> posthouse.MetaFinishRebind
+	24, // 22: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
+	25, // 23: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
+	26, // 24: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
+	27, // 25: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
+	28, // 26: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
+	29, // 27: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
+	30, // 28: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
+	31, // 29: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
+	32, // 30: posthouse.MetaOp.set_exchange:type_name -> posthouse.MetaSetExchange
+	33, // 31: posthouse.MetaOp.renew:type_name -> posthouse.MetaRenew
+	34, // 32: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
+	35, // 33: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
+	47, // 34: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	48, // 35: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	49, // 36: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	50, // 37: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	23, // 38: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
+	50, // 39: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	49, // 40: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	43, // 41: posthouse.MetaSetExchange.exchange:type_name -> posthouse.MetaExchangeRecord
+	10, // 42: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	49, // 43: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	50, // 44: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	46, // 45: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	48, // 46: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	23, // 47: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
+	21, // 48: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
+	49, // [49:49] is the sub-list for method output_type
+	49, // [49:49] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -4078,6 +4155,7 @@ func file_meta_proto_init() {
 		(*MetaOp_Attach)(nil),
 		(*MetaOp_Detach)(nil),
 		(*MetaOp_SetInUse)(nil),
+		(*MetaOp_RequestEnd)(nil),
 		(*MetaOp_SetLimits)(nil),
 		(*MetaOp_AdjustLimits)(nil),
 		(*MetaOp_LimitsApplied)(nil),
@@ -4104,7 +4182,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -34,7 +34,8 @@ type OpenRequest struct {
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// selector is empty to receive all messages.
 	Selector string `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
-	// keep_selector means that the link has no filter, so the selector of an existing subscription is unchanged.
+	// keep_selector means that the link has no filter, and names its subscription or gives no address. Such a link may accept
+	// the selector of an existing subscription; see linkService.serves.
 	KeepSelector bool      `protobuf:"varint,4,opt,name=keep_selector,json=keepSelector,proto3" json:"keep_selector,omitempty"`
 	Terminus     *Terminus `protobuf:"bytes,5,opt,name=terminus,proto3" json:"terminus,omitempty"`
 	// limits has the limits that the subscriber requested.
@@ -56,7 +57,9 @@ type OpenRequest struct {
 	RefuseLowerLimits bool `protobuf:"varint,14,opt,name=refuse_lower_limits,json=refuseLowerLimits,proto3" json:"refuse_lower_limits,omitempty"`
 	// may_displace names the earlier link that this request may end, or whose subscription this request may replace; see
 	// meta/takeover.go.
-	MayDisplace   string `protobuf:"bytes,15,opt,name=may_displace,json=mayDisplace,proto3" json:"may_displace,omitempty"`
+	MayDisplace string `protobuf:"bytes,15,opt,name=may_displace,json=mayDisplace,proto3" json:"may_displace,omitempty"`
+	// feature_level is the highest feature level that the link's router supports. Routers below level 3 omit this field.
+	FeatureLevel  uint32 `protobuf:"varint,310,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -187,6 +190,13 @@ func (x *OpenRequest) GetMayDisplace() string {
 		return x.MayDisplace
 	}
 	return ""
+}
+
+func (x *OpenRequest) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
 }
 
 // OpenResponse responds to OpenRequest.
@@ -509,7 +519,10 @@ type RemoveRequest struct {
 	Owner string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
 	// A nonzero gen must be the newest generation, so that a stolen link cannot remove the subscription. If gen is 0, the request
 	// fails with amqp:resource-locked while the subscription is in use.
-	Gen           uint64 `protobuf:"varint,3,opt,name=gen,proto3" json:"gen,omitempty"`
+	Gen uint64 `protobuf:"varint,3,opt,name=gen,proto3" json:"gen,omitempty"`
+	// only_closed means that the client has closed its link without asking for a removal. From feature level 3, meta then keeps
+	// the subscription, and responds with the condition rpc.CondKept.
+	OnlyClosed    bool `protobuf:"varint,310,opt,name=only_closed,json=onlyClosed,proto3" json:"only_closed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -563,6 +576,13 @@ func (x *RemoveRequest) GetGen() uint64 {
 		return x.Gen
 	}
 	return 0
+}
+
+func (x *RemoveRequest) GetOnlyClosed() bool {
+	if x != nil {
+		return x.OnlyClosed
+	}
+	return false
 }
 
 // ReportDetachRequest reports that a subscription's link is gone, so that meta can start the subscription's expiry timer. The
@@ -2865,7 +2885,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xe5\x03\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x8b\x04\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2882,7 +2902,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
 	"\breattach\x18\r \x01(\bR\breattach\x12.\n" +
 	"\x13refuse_lower_limits\x18\x0e \x01(\bR\x11refuseLowerLimits\x12!\n" +
-	"\fmay_displace\x18\x0f \x01(\tR\vmayDisplaceJ\x04\b\v\x10\f\"\xc8\x03\n" +
+	"\fmay_displace\x18\x0f \x01(\tR\vmayDisplace\x12$\n" +
+	"\rfeature_level\x18\xb6\x02 \x01(\rR\ffeatureLevelJ\x04\b\v\x10\f\"\xc8\x03\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2912,11 +2933,13 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12,\n" +
 	"\x04loss\x18\a \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
-	"acked_loss\x18\b \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\"I\n" +
+	"acked_loss\x18\b \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\"k\n" +
 	"\rRemoveRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x10\n" +
-	"\x03gen\x18\x03 \x01(\x04R\x03gen\"O\n" +
+	"\x03gen\x18\x03 \x01(\x04R\x03gen\x12 \n" +
+	"\vonly_closed\x18\xb6\x02 \x01(\bR\n" +
+	"onlyClosed\"O\n" +
 	"\x13ReportDetachRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +

@@ -222,7 +222,10 @@ type Terminus struct {
 	// timeout is in seconds.
 	Timeout uint32 `protobuf:"varint,3,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// capabilities lists the source capabilities that were honored.
-	Capabilities  []string `protobuf:"bytes,4,rep,name=capabilities,proto3" json:"capabilities,omitempty"`
+	Capabilities []string `protobuf:"bytes,4,rep,name=capabilities,proto3" json:"capabilities,omitempty"`
+	// end_requested means that the client has asked for the subscription to end, but has named no timeout. The subscription then
+	// has a default for expires-after. Only meta sets the field. Needs feature level 3.
+	EndRequested  bool `protobuf:"varint,310,opt,name=end_requested,json=endRequested,proto3" json:"end_requested,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -283,6 +286,13 @@ func (x *Terminus) GetCapabilities() []string {
 		return x.Capabilities
 	}
 	return nil
+}
+
+func (x *Terminus) GetEndRequested() bool {
+	if x != nil {
+		return x.EndRequested
+	}
+	return false
 }
 
 // PartitionLoss counts the messages that bypassed a subscription because partitioned routers did not know of the subscription
@@ -415,12 +425,13 @@ const file_subscription_proto_rawDesc = "" +
 	"QueueClaim\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x0e\n" +
-	"\x02id\x18\x03 \x01(\x04R\x02id\"\x87\x01\n" +
+	"\x02id\x18\x03 \x01(\x04R\x02id\"\xad\x01\n" +
 	"\bTerminus\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\rR\adurable\x12#\n" +
 	"\rexpiry_policy\x18\x02 \x01(\tR\fexpiryPolicy\x12\x18\n" +
 	"\atimeout\x18\x03 \x01(\rR\atimeout\x12\"\n" +
-	"\fcapabilities\x18\x04 \x03(\tR\fcapabilities\"M\n" +
+	"\fcapabilities\x18\x04 \x03(\tR\fcapabilities\x12$\n" +
+	"\rend_requested\x18\xb6\x02 \x01(\bR\fendRequested\"M\n" +
 	"\rPartitionLoss\x12\x17\n" +
 	"\aat_most\x18\x01 \x01(\x04R\x06atMost\x12#\n" +
 	"\rpending_nodes\x18\x02 \x01(\x04R\fpendingNodes\"D\n" +

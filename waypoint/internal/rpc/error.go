@@ -84,3 +84,10 @@ const InfoDisplaces = "displaces"
 // InfoLowers is a key of Error.Info. When a pb.OpenRequest is refused because it would lower a subscription's limits, the value
 // describes these limits. AMQP clients see this entry.
 const InfoLowers = "lowers"
+
+// CondKept is the condition with which meta answers a pb.RemoveRequest if the closing of a link has not removed the subscription.
+const CondKept = "posthouse:kept"
+
+// CondNoSubscription is the condition with which meta refuses a link that is to be an ordinary receiver in spite of its durable
+// source. The router knows it as store.CondNoSubscription.
+const CondNoSubscription = "posthouse:no-subscription"

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // This file ends a consumer's link to a stored subscription or queue, without losing the outcomes that the consumer has given.
@@ -124,7 +125,7 @@ func (s *subscription) deletesOnDetach() bool {
 	return !s.req.Queue && !s.isShared() && s.unsubscribes(s.ending.info)
 }
 
-// unsubscribes reports whether the detach e is a request to remove the subscription. The caller holds s.mu.
+// unsubscribes reports whether the detach e may remove the subscription, and so must be sent to meta. The caller holds s.mu.
 func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	switch requested := onClose(s.req.Properties); {
 	case !e.Closed || e.Abnormal:
@@ -142,7 +143,9 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	case s.ending.keepOnClose:
 		return false
 	}
-	return true // by default, a closing detach unsubscribes, as in JMS and AMQP 2.6.6
+	// The subscription is named after the link. What closing the link does depends on the cluster's feature level, which may have
+	// changed since the attach, so meta decides.
+	return true
 }
 
 // settleAll puts the messages of all deliveries without an outcome back into the backlog, and moves the link to the given phase.
@@ -293,10 +296,10 @@ func (s *subscription) terminate(condition, text string) {
 	s.shard.markDirty(s)
 }
 
-// delete asks meta to delete the subscription. If the request fails, the link falls back to an ordinary detach, and reports the
-// detach to meta. Without the report, meta would consider the subscription attached, and never let it expire.
+// delete asks meta to delete the subscription. If meta keeps it or the request fails, the link falls back to an ordinary detach,
+// and reports the detach to meta. Without the report, meta would consider the subscription attached, and never let it expire.
 func (s *subscription) delete() {
-	if err := s.requestRemoval(s.link.sub, s.link.gen); err != nil {
+	if removed, err := s.requestRemoval(s.link.sub, s.link.gen); !removed {
 		s.reportDetach(s.ending.info.Event)
 		s.awaitCommit(err)
 		return
@@ -308,10 +311,14 @@ func (s *subscription) delete() {
 	s.finish(nil)
 }
 
-func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
+func (s *subscription) requestRemoval(sub, gen uint64) (removed bool, _ *amqp.Error) {
 	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
-	err := s.client.callMeta(ctx, &pb.RemoveRequest{Sub: sub, Owner: s.req.Owner, Gen: gen})
+	onlyClosed := onClose(s.req.Properties) == "" && !s.req.Lookup && !s.req.Volatile
+	err := s.client.callMeta(ctx, &pb.RemoveRequest{Sub: sub, Owner: s.req.Owner, Gen: gen, OnlyClosed: onlyClosed})
+	if refusal, ok := err.(*amqp.Error); ok && refusal.Condition == rpc.CondKept {
+		return false, nil
+	}
 	s.mu.Lock()
 	attrs := []any{"subscription", s.info.Name, "id", sub, "address", s.info.Source.Address}
 	s.mu.Unlock()
@@ -322,7 +329,7 @@ func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
 		// Meta may have committed the removal without responding.
 		s.audit("client may have deleted a subscription", attrs...)
 	}
-	return toAMQP(err)
+	return err == nil, toAMQP(err)
 }
 
 // audit records the deletion of a backlog. Volatile subscriptions are not audited, because they always end with their links. If
@@ -345,8 +352,8 @@ func (s *subscription) detachUnjoined() {
 	// lookup has generation 0, and needs no report, because meta never counts a lookup as attached.
 	if deletes {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
-			err := s.requestRemoval(s.link.sub, s.link.gen)
-			if err != nil && s.link.gen != 0 {
+			removed, err := s.requestRemoval(s.link.sub, s.link.gen)
+			if !removed && s.link.gen != 0 {
 				s.reportDetach(s.ending.info.Event)
 			}
 			s.finish(err)

@@ -142,6 +142,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
 		Start: s.options.start, Reattach: s.req.Reattach, RefuseLowerLimits: s.options.refuseLowerLimits, MayDisplace: s.req.EarlierLink,
+		FeatureLevel: pb.FeatureLevel,
 	}
 	r, err := s.requestOpen(ctx, req)
 	if err != nil {

@@ -59,7 +59,7 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 	sub := s.link.sub
 	return func(*amqp.Error) {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
-			err := s.requestRemoval(sub, 0)
+			_, err := s.requestRemoval(sub, 0)
 			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
 				// Report success to the client in two cases. If the subscription is volatile, meta eventually removes it anyway.
 				// If other links still use the subscription (resource-locked), that is an error only for a link that has

@@ -663,7 +663,7 @@ func TestDetachRemovesTheSubscriptionOnlyOnANormalClose(t *testing.T) {
 				}
 				if test.removes != (len(w.meta.removed) == 1) {
 					t.Errorf("%+v", w.meta.removed)
-				} else if test.removes && !proto.Equal(w.meta.removed[0], &pb.RemoveRequest{Sub: 100, Owner: "alice", Gen: 1}) {
+				} else if test.removes && !proto.Equal(w.meta.removed[0], &pb.RemoveRequest{Sub: 100, Owner: "alice", Gen: 1, OnlyClosed: true}) {
 					t.Errorf("%+v", w.meta.removed)
 				}
 				if (test.event != "") != (len(w.meta.left) == 1) {

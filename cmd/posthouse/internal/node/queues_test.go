@@ -21,9 +21,10 @@ import (
 // amqpClient is a session with one node. Its methods fail the test on unexpected errors.
 type amqpClient struct {
 	*goamqp.Session
-	conn *goamqp.Conn
-	t    *testing.T
-	ctx  context.Context
+	conn    *goamqp.Conn
+	address string // of the node's listener
+	t       *testing.T
+	ctx     context.Context
 }
 
 func connect(t *testing.T, n *testNode) amqpClient {
@@ -35,7 +36,7 @@ func connect(t *testing.T, n *testNode) amqpClient {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	return amqpClient{conn: conn, t: t, ctx: ctx}.newSession()
+	return amqpClient{conn: conn, address: n.clientListener.Addr().String(), t: t, ctx: ctx}.newSession()
 }
 
 // newSession returns a client with another session of the connection. A link that the node will detach needs its own,

@@ -114,9 +114,9 @@ func newSubscriptionUndelete(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "undelete NAME",
 		Short: "Restore a removed subscription with its backlog",
-		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching it. The
-restored backlog is complete, except for messages that its limits have dropped. If another subscription now has the same
-name, choose a new name with --as. "ls --deleted" lists the subscriptions that can be restored.
+		Long: `Restore a subscription that an operator removed, or from which a client unsubscribed. The restored backlog is complete,
+except for messages that its limits have dropped. If another subscription now has the same name, choose a new name with
+--as. "ls --deleted" lists the subscriptions that can be restored.
 
 If several users have a removed subscription with this name, select one with --owner or --id. If one user has several, the
 command restores the one that was removed last, unless you pass --id.`,

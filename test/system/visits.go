@@ -1,0 +1,126 @@
+package system
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// visitKind is what an application does that could cost it its backlog.
+type visitKind string
+
+const (
+	closesLink    visitKind = "closes its link"
+	isOnlyDurable visitKind = "leaves the expiry policy at its default"
+)
+
+var visitKinds = []visitKind{closesLink, isOnlyDurable}
+
+// visit is an application with a topic of its own. It subscribes and leaves, one message is published, and it returns at any
+// node. A fault may end a visit at any step.
+type visit struct {
+	kind     visitKind
+	address  string // also the name of its link
+	returned moment // when the second attach was accepted, or 0
+	found    uint64 // the messages in the backlog and in its gaps, at that attach
+}
+
+// visitAddress returns the topic of a visit, or for "#" the pattern of all.
+func (p *plan) visitAddress(suffix string) string { return p.prefix + "visits." + suffix }
+
+// makeVisits makes one visit after another, until the faults end.
+func (a actor) makeVisits() {
+	first := a.IntN(len(visitKinds))
+	a.repeat(a.calm, func() {
+		number := len(a.history.visits)
+		v := &visit{kind: visitKinds[(first+number)%len(visitKinds)], address: a.plan.visitAddress(fmt.Sprint(number))}
+		a.history.record(func() { a.history.visits = append(a.history.visits, v) })
+		if a.subscribeAndLeave(a.calm, v) == nil && sleep(a.calm, a.between(time.Second, 3*time.Second)) && a.publishFor(a.calm, v) {
+			a.comeBack(a.calm, v)
+		}
+	})
+}
+
+func (v *visit) attach() amqp.Attach {
+	source := &amqp.Source{Address: v.address, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
+	if v.kind == isOnlyDurable {
+		source.ExpiryPolicy = amqp.ExpireSessionEnd
+	}
+	return amqp.Attach{Name: v.address, Source: source}
+}
+
+func (a actor) subscribeAndLeave(ctx context.Context, v *visit) error {
+	c, err := a.connect(ctx, a.plan.sender(), a.anyNode(), nil)
+	if err != nil {
+		return err
+	}
+	defer c.Abort()
+	in, err := c.Receiver(ctx, v.attach(), 0)
+	if err != nil || v.kind != closesLink {
+		return err
+	}
+	in.Link.Detach(true, nil)
+	return awaitDetach(ctx, in, c.Timeout)
+}
+
+// publishFor reports whether a message to the topic of v was accepted.
+func (a actor) publishFor(ctx context.Context, v *visit) bool {
+	c, err := a.connect(ctx, a.plan.sender(), a.anyNode(), nil)
+	if err != nil {
+		return false
+	}
+	defer c.Abort()
+	out, err := c.Sender(ctx, v.address)
+	if err != nil {
+		return false
+	}
+	state, _ := out.Transfer(ctx, endpoint.Outgoing{Tail: (&amqp.Message{Value: v.address}).Append(nil)})
+	return state == amqp.Accepted{}
+}
+
+func (a actor) comeBack(ctx context.Context, v *visit) {
+	c, err := a.connect(ctx, a.plan.sender(), a.anyNode(), nil)
+	if err != nil {
+		return
+	}
+	defer c.Abort()
+	if in, err := c.Receiver(ctx, v.attach(), 0); err == nil {
+		v.returned, v.found = a.history.now(), countBacklog(in)
+	}
+}
+
+// countBacklog returns the messages that an attach response reports as stored or dropped.
+func countBacklog(in *endpointtest.Receiver) uint64 {
+	properties := in.Link.Remote().Properties
+	stored, _ := properties["posthouse:backlog-messages"].(uint64)
+	dropped, _ := properties["posthouse:gap-total"].(uint64)
+	return stored + dropped
+}
+
+func (a actor) removeVisited() {
+	for _, v := range a.history.visits {
+		request := admin.DeleteSubscriptionRequest{Name: a.plan.sender() + "/" + v.address, Now: true}
+		a.poll(func() error {
+			_, err := a.system.Admin(pick(a.random, a.system.Members())).DeleteSubscription(a.ctx, request)
+			if errors.Is(err, admin.ErrNotFound) {
+				return nil
+			}
+			return err
+		})
+	}
+}
+
+// G19: an application that returns finds the message that was accepted while it was away.
+func (c checker) linksAbandonNoBacklog() {
+	for _, v := range c.visits {
+		if v.returned != 0 && v.found == 0 {
+			c.violation(fmt.Sprintf("G19: the subscriber of %s, which %s, has found no backlog at %v", v.address, v.kind, v.returned))
+		}
+	}
+}

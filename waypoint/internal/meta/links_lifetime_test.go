@@ -1,0 +1,123 @@
+package meta
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// beforeAndAfterUpgrade runs a test in a cluster at feature level 2. finishUpgrade raises the level to 3.
+func beforeAndAfterUpgrade(t *testing.T, test func(t *testing.T, c *cluster, finishUpgrade func())) {
+	var level atomic.Uint32
+	level.Store(storage.ExchangesLevel)
+	inCluster(t, 1, func(c *Config) { c.FeatureLevel = level.Load }, func(t *testing.T, c *cluster) {
+		test(t, c, func() { level.Store(storage.SafeDefaultsLevel) })
+	})
+}
+
+func (c *cluster) tryOpen(in *pb.OpenRequest) error {
+	_, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
+	return err
+}
+
+// closeLink sends what a router sends when a client has closed a link without asking for a removal.
+func (c *cluster) closeLink(link *pb.OpenResponse) error {
+	_, err := c.client.CallLeader(c.ctx, rpc.MetaGroup, &pb.RemoveRequest{Sub: link.Sub, Owner: "anna", Gen: link.Gen, OnlyClosed: true})
+	return err
+}
+
+func (c *cluster) awaitExpiresAfter(link *pb.OpenResponse, want time.Duration) {
+	c.t.Helper()
+	c.until("expires-after is "+want.String(), func() bool { return c.machine().sub(link.Sub).Limits.ExpiresAfter() == want })
+}
+
+func TestG19ClosingALinkKeepsItsSubscription(t *testing.T) {
+	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
+		request := func(name string) *pb.OpenRequest {
+			in := attachRequest(name, "orders", c.routers[0])
+			in.FeatureLevel = pb.FeatureLevel
+			return in
+		}
+		early, link := c.open(request("early")), c.open(request("billing"))
+		if err := c.closeLink(early); err != nil {
+			t.Fatal(err)
+		}
+		c.until("the close has deleted the subscription", func() bool {
+			s := c.machine().sub(early.Sub)
+			return s == nil || s.State.ended()
+		})
+
+		finishUpgrade()
+		wantRefused(t, c.closeLink(link), rpc.CondKept, "is kept") // although the link attached before the upgrade
+		c.awaitExpiresAfter(link, requestedEndExpiry)
+		if version := c.machine().sub(link.Sub).record().MinVersion; version != storage.SafeDefaultsLevel {
+			t.Errorf("the record has the version %d", version)
+		}
+
+		t.Log("the next link takes the request back, and the earlier link cannot repeat it")
+		again := request("billing")
+		again.MayDisplace = link.Link
+		if next := c.open(again); next.Sub != link.Sub || next.KeepOnClose {
+			t.Errorf("got %v", next)
+		}
+		wantRefused(t, c.closeLink(link), rpc.CondKept, "is kept")
+		c.awaitExpiresAfter(link, 0)
+
+		if old := c.open(attachRequest("old", "orders", c.routers[0])); !old.KeepOnClose {
+			t.Error("a router of the previous release would delete the subscription")
+		}
+	})
+}
+
+func TestG19DurableAloneGetsASubscriptionThatExpires(t *testing.T) {
+	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
+		request := func(name string, limits model.Limits) *pb.OpenRequest {
+			in := attachRequest(name, "orders", c.routers[0])
+			in.Terminus, in.Limits = &pb.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, limits.Encode()
+			return in
+		}
+		wantRefused(t, c.tryOpen(request("billing", model.Limits{})), rpc.CondNoSubscription, "feature level 3")
+
+		finishUpgrade()
+		c.awaitExpiresAfter(c.open(request("billing", model.Limits{})), requestedEndExpiry)
+		c.awaitExpiresAfter(c.open(request("forever", model.Limits{ExpiresAfterMS: model.Unlimited})), 0)
+		c.awaitExpiresAfter(c.open(request("month", model.Limits{ExpiresAfterMS: days(30)})), 30*24*time.Hour)
+
+		create := &pb.CreateSubscriptionRequest{Owner: "anna", Name: "c/audit", Address: "orders"}
+		if _, err := callMeta[*pb.SubscriptionInfo](c.sim, c.client, create); err != nil {
+			t.Fatal(err)
+		}
+		if got := c.open(request("audit", model.Limits{})).Terminus; got.EndRequested || got.ExpiryPolicy != "never" {
+			t.Errorf("the link has changed an operator's subscription to %v", got)
+		}
+	})
+}
+
+func TestG19WorkerGetsNoSubscriptionOnAQueue(t *testing.T) {
+	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
+		if _, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "jobs", AutoCreate: true}); err != nil {
+			t.Fatal(err)
+		}
+		early := c.open(attachRequest("early", "jobs", c.routers[0]))
+
+		finishUpgrade()
+		wantRefused(t, c.tryOpen(attachRequest("worker", "jobs", c.routers[0])), rpc.CondNoSubscription, "is a queue")
+		for name, change := range map[string]func(*pb.OpenRequest){
+			"early":  func(in *pb.OpenRequest) { in.MayDisplace = early.Link },
+			"named":  func(in *pb.OpenRequest) { in.Identity.Name = "audit" },
+			"shared": func(in *pb.OpenRequest) { in.Identity.Shared = true },
+			"topic":  func(in *pb.OpenRequest) { in.Terminus.Capabilities = []string{"topic"} },
+		} {
+			in := attachRequest(name, "jobs", c.routers[0])
+			change(in)
+			if err := c.tryOpen(in); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+		}
+	})
+}
