@@ -4,13 +4,14 @@ package conformance
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// 3.5.3 filter: the sender's source lists only the filters in effect, so it omits unknown ones. A null filter is valid
-// and matches everything (3.5.8).
+// 3.5.3 filter: the sender's source lists only the filters in effect, so it omits unknown ones or refuses the link.
+// Posthouse refuses. A null filter is valid and matches everything (3.5.8).
 func TestS3_5_3_FiltersInPlace(t *testing.T) {
 	for name, filter := range map[string]enc{
 		"unknown filter":              map8(sym8("bogus"), described(sym8("test:bogus-filter:string"), str8("x"))),
@@ -24,9 +25,17 @@ func TestS3_5_3_FiltersInPlace(t *testing.T) {
 			s.raw(composite(0x12, str8("filtered"), uint1(9), yes, null, null,
 				composite(0x28, str8(address), null, null, null, null, null, null, filter), composite(0x29)))
 			a, _ := want[*amqp.Attach](s.p)
+			isUnknown := strings.Contains(name, "unknown")
 			if a.Source == nil {
 				d, _ := want[*amqp.Detach](s.p)
-				t.Fatalf("refused: %v", d.Error)
+				if !isUnknown {
+					t.Fatalf("refused: %v", d.Error)
+				}
+				s.p.checkCondition("detach", d.Error, ifPosthouse(amqp.ErrCondNotImplemented))
+				return
+			}
+			if isUnknown && !foreign() {
+				t.Fatal("the link is not refused")
 			}
 			if len(a.Source.Filter) > 0 || a.Source.Address != address {
 				t.Fatalf("got source %+v", a.Source)

@@ -979,6 +979,18 @@ var mutants = []mutant{
 		assertion: `has a subscription of its own`,
 	},
 	{
+		name: "link-keeps-a-dropped-selector", guarantee: "G19",
+		edits: []edit{{"waypoint/internal/meta/links.go", `s.Selector != "" && !isSetByOperator`, `s.Selector != "" && !isSetByOperator && false`}},
+		pkg:   "./test/system", test: "TestG19LinksAbandonNoBacklog",
+		assertion: `without its selector, was not refused`,
+	},
+	{
+		name: "link-filter-is-ignored", guarantee: "G19",
+		edits: []edit{{"router/internal/clients/attach_terminus.go", `case mayStart && f.Descriptor == filterStreamOffset:`, `case mayStart:`}},
+		pkg:   "./test/system", test: "TestG19LinksAbandonNoBacklog",
+		assertion: `with an unknown filter, was not refused`,
+	},
+	{
 		name: "unsubscribe-races-with-attach", guarantee: "G02",
 		edits: []edit{{"waypoint/internal/meta/links.go", "o.Gen = s.Gen\n\t\to.Unused = true", `o.Gen = 0`}},
 		pkg:   "./waypoint/internal/meta", test: "TestG02AttachWinsAgainstRemovalAsUnused",

@@ -18,17 +18,22 @@ type visitKind string
 const (
 	closesLink    visitKind = "closes its link"
 	isOnlyDurable visitKind = "leaves the expiry policy at its default"
+	dropsSelector visitKind = "first returns without its selector"
+	addsFilter    visitKind = "first returns with an unknown filter"
 )
 
-var visitKinds = []visitKind{closesLink, isOnlyDurable}
+var visitKinds = []visitKind{closesLink, isOnlyDurable, dropsSelector, addsFilter}
 
 // visit is an application with a topic of its own. It subscribes and leaves, one message is published, and it returns at any
 // node. A fault may end a visit at any step.
 type visit struct {
 	kind     visitKind
 	address  string // also the name of its link
+	name     string // of its subscription
 	returned moment // when the second attach was accepted, or 0
 	found    uint64 // the messages in the backlog and in its gaps, at that attach
+
+	wasMisled bool // an attach that had to be refused was accepted
 }
 
 // visitAddress returns the topic of a visit, or for "#" the pattern of all.
@@ -40,6 +45,7 @@ func (a actor) makeVisits() {
 	a.repeat(a.calm, func() {
 		number := len(a.history.visits)
 		v := &visit{kind: visitKinds[(first+number)%len(visitKinds)], address: a.plan.visitAddress(fmt.Sprint(number))}
+		v.name = a.plan.sender() + "/" + v.address
 		a.history.record(func() { a.history.visits = append(a.history.visits, v) })
 		if a.subscribeAndLeave(a.calm, v) == nil && sleep(a.calm, a.between(time.Second, 3*time.Second)) && a.publishFor(a.calm, v) {
 			a.comeBack(a.calm, v)
@@ -52,7 +58,26 @@ func (v *visit) attach() amqp.Attach {
 	if v.kind == isOnlyDurable {
 		source.ExpiryPolicy = amqp.ExpireSessionEnd
 	}
-	return amqp.Attach{Name: v.address, Source: source}
+	attach := amqp.Attach{Name: v.address, Source: source}
+	if v.kind == dropsSelector {
+		attach = endpointtest.WithSelector(attach, "color IS NULL")
+		attach.Properties = map[amqp.Symbol]any{"posthouse:subscription": v.name}
+	}
+	return attach
+}
+
+// mistakenAttach returns the attach with which the application first tries to return, if that must be refused.
+func (v *visit) mistakenAttach() (_ amqp.Attach, ok bool) {
+	attach := v.attach()
+	switch v.kind {
+	case dropsSelector:
+		attach.Source.Filter = nil
+	case addsFilter:
+		attach.Source.Filter = amqp.FilterSet{{Name: "sql", Descriptor: amqp.Symbol("amqp:sql-filter"), Value: "color = 'red'"}}
+	default:
+		return attach, false
+	}
+	return attach, true
 }
 
 func (a actor) subscribeAndLeave(ctx context.Context, v *visit) error {
@@ -90,6 +115,10 @@ func (a actor) comeBack(ctx context.Context, v *visit) {
 		return
 	}
 	defer c.Abort()
+	if attach, ok := v.mistakenAttach(); ok {
+		_, err := c.Receiver(ctx, attach, 0)
+		v.wasMisled = err == nil
+	}
 	if in, err := c.Receiver(ctx, v.attach(), 0); err == nil {
 		v.returned, v.found = a.history.now(), countBacklog(in)
 	}
@@ -105,7 +134,7 @@ func countBacklog(in *endpointtest.Receiver) uint64 {
 
 func (a actor) removeVisited() {
 	for _, v := range a.history.visits {
-		request := admin.DeleteSubscriptionRequest{Name: a.plan.sender() + "/" + v.address, Now: true}
+		request := admin.DeleteSubscriptionRequest{Name: v.name, Now: true}
 		a.poll(func() error {
 			_, err := a.system.Admin(pick(a.random, a.system.Members())).DeleteSubscription(a.ctx, request)
 			if errors.Is(err, admin.ErrNotFound) {
@@ -116,9 +145,13 @@ func (a actor) removeVisited() {
 	}
 }
 
-// G19: an application that returns finds the message that was accepted while it was away.
+// G19: an application that returns finds the message that was accepted while it was away. It is refused if it
+// would get other messages than it asks for.
 func (c checker) linksAbandonNoBacklog() {
 	for _, v := range c.visits {
+		if v.wasMisled {
+			c.violation(fmt.Sprintf("G19: the subscriber of %s, which %s, was not refused", v.address, v.kind))
+		}
 		if v.returned != 0 && v.found == 0 {
 			c.violation(fmt.Sprintf("G19: the subscriber of %s, which %s, has found no backlog at %v", v.address, v.kind, v.returned))
 		}

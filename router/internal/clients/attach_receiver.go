@@ -17,6 +17,12 @@ import (
 // known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
 	remote := h.withStart(req.Attach)
+	consumesQueue := queue && remote.Source != nil && !isDurable(remote) && !isShared(remote)
+	if remote.Source != nil && !consumesQueue { // attachQueue has its own check
+		if err := checkFilters(remote.Source, true); err != nil {
+			return err
+		}
+	}
 	switch {
 	case remote.OtherSource != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")
@@ -47,7 +53,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		d.attachOrdinary = func() *amqp.Error { return h.attachOrdinary(l, req) }
 		d.subscribe()
 		return nil
-	case queue:
+	case consumesQueue:
 		return h.attachQueue(l, remote, nil)
 	case req.address != "" && naming.TemporaryOwner(req.address) == "" && h.server.store.Distribution(req.address).Anycast():
 		if err := checkCompeting(remote.Source); err != nil {

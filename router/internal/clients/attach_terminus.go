@@ -218,6 +218,22 @@ func checkCompeting(s *amqp.Source) *amqp.Error {
 	return nil
 }
 
+// checkFilters refuses a filter that the router does not apply. Omitting the filter from the attach response is not enough,
+// because most clients do not check the response, and would process messages that are meant for others. mayStart allows the
+// filter that gives a start position.
+func checkFilters(s *amqp.Source, mayStart bool) *amqp.Error {
+	for _, f := range s.Filter {
+		switch {
+		case f.Is(amqp.FilterSelectorCode, amqp.FilterSelectorName), f.Is(amqp.FilterNoLocalCode, amqp.FilterNoLocalName):
+		case mayStart && f.Descriptor == filterStreamOffset:
+		default:
+			return amqp.Errorf(amqp.ErrCondNotImplemented, "%q does not support the filter %.200q; use a selector (%s)",
+				s.Address, f.Name, amqp.FilterSelectorName)
+		}
+	}
+	return nil
+}
+
 func hasNoLocal(s *amqp.Source) bool {
 	_, found := selector.FindNoLocal(s.Filter)
 	return found

@@ -25,11 +25,8 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 		}
 	}
 	browse := remote.Source.DistributionMode == amqp.DistributionCopy
-	for _, f := range remote.Source.Filter {
-		// Refuse an unknown filter. If it were ignored, the consumer would take messages that are meant for other consumers.
-		if !browse && !f.Is(amqp.FilterSelectorCode, amqp.FilterSelectorName) && !f.Is(amqp.FilterNoLocalCode, amqp.FilterNoLocalName) {
-			return amqp.Errorf(amqp.ErrCondNotImplemented, "queue %q does not support the filter %q; use a selector", remote.Source.Address, f.Name)
-		}
+	if err := checkFilters(remote.Source, false); err != nil && !browse {
+		return err
 	}
 	source, _, err := directSource(remote.Source)
 	if err != nil {

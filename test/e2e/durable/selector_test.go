@@ -18,7 +18,7 @@ import (
 )
 
 // A subscription with a selector stores only matching messages, across a leader change, and its limits count only
-// those. A reattach by name keeps the selector. "subscription why" reports a selector that matches nothing.
+// those. "subscription why" reports a selector that matches nothing.
 func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()
@@ -88,7 +88,7 @@ func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	if got := s.MustShow(others[1], blue); got.Messages != 20 || got.Selector != *selects("blue") {
 		t.Errorf("blue holds %d messages by the selector %q", got.Messages, got.Selector)
 	}
-	r, leave = subscribe(others[1], red, plainamqp.Subscription{})
+	r, leave = subscribe(others[1], red, plainamqp.Subscription{Selector: selects("red")})
 	defer leave()
 	for i := range n {
 		m, err := r.Receive(ctx, nil)

@@ -182,7 +182,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		ls.await(q, o, current.ID)
 	case !current.servesSharing(o.in):
 		q.fail(errSharing(current))
-	case !current.serves(o.in):
+	case !current.serves(o.in), ls.hasDroppedSelector(o.in, current):
 		ls.redefine(q, o, current)
 	case needsAddressCheck(current, o.in):
 		q.fail(errUncheckedAddress(current))
@@ -198,6 +198,15 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	default:
 		ls.attach(q, o, current)
 	}
+}
+
+// hasDroppedSelector reports whether a link has no selector although its application once gave one to s. Keeping that selector
+// would silently filter out messages that the application now expects. A link need not repeat an operator's selector, and a link
+// without an address takes the subscription as it is.
+func (ls *linkService) hasDroppedSelector(in *pb.OpenRequest, s *Subscription) bool {
+	isSetByOperator := s.CreatedBy != createdByLink || len(s.Revision.GetFormerSelectors()) > 0
+	isChecked := ls.keepsBacklogs() && !isByName(in) && !in.Reattach // an edge's failover must not end its client's link
+	return isChecked && in.KeepSelector && s.Selector != "" && !isSetByOperator
 }
 
 // redefine handles a link whose address or selector differs from that of the existing subscription s.
@@ -306,7 +315,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	field := "address"
 	stored := s.Address
 	requested := in.Address
-	if stored == requested || isByName(in) {
+	if isByName(in) || s.hasAddresses(requested) {
 		field = "selector"
 		stored = s.Selector
 		requested = in.Selector

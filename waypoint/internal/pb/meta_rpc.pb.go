@@ -35,7 +35,7 @@ type OpenRequest struct {
 	// selector is empty to receive all messages.
 	Selector string `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
 	// keep_selector means that the link has no filter, and names its subscription or gives no address. Such a link may accept
-	// the selector of an existing subscription; see linkService.serves.
+	// the selector of an existing subscription; see linkService.hasDroppedSelector.
 	KeepSelector bool      `protobuf:"varint,4,opt,name=keep_selector,json=keepSelector,proto3" json:"keep_selector,omitempty"`
 	Terminus     *Terminus `protobuf:"bytes,5,opt,name=terminus,proto3" json:"terminus,omitempty"`
 	// limits has the limits that the subscriber requested.

@@ -133,8 +133,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 		// The shard applies no-local as a selector that excludes this client's own messages.
 		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
 	}
-	// A link without a selector keeps the subscription's existing selector, provided that the link gives no address, or names the
-	// subscription with PropertySubscription.
+	// A link without a selector may keep the subscription's existing selector, provided that the link gives no address, or names
+	// the subscription with PropertySubscription.
 	keepSelector := !hasSelector && (src.Address == "" || s.options.name != "")
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: keepSelector,

@@ -116,3 +116,44 @@ func TestG19DurableSourceConsumesAQueue(t *testing.T) {
 	}
 	atInteriorAndEdge(t, tests)
 }
+
+func TestG19NoFilterIsSilentlyKeptOrIgnored(t *testing.T) {
+	t.Parallel()
+	named := func(name string, filters ...goamqp.LinkFilter) *goamqp.ReceiverOptions {
+		return &goamqp.ReceiverOptions{Properties: map[string]any{"posthouse:subscription": name}, Filters: filters}
+	}
+	leave := func(c amqpClient, _ *goamqp.Receiver) {
+		if err := c.Close(c.ctx); err != nil {
+			c.t.Fatal(err)
+		}
+	}
+	atInteriorAndEdge(t, linkTests{
+		"dropped selector": func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			leave(c.attach(p+"orders", named(p, goamqp.NewSelectorFilter("region = 'eu'"))))
+			_, err := c.newSession().NewReceiver(c.ctx, p+"orders", named(p))
+			wantCondition(t, "a link without the selector", err, goamqp.ErrCondPreconditionFailed)
+			leave(c.attach("", named(p)))
+
+			edit := admin.EditSubscriptionRequest{Name: p, Selector: new("region = 'us'")}
+			if _, err := interior.client().EditSubscription(c.ctx, edit); err != nil {
+				t.Fatal(err)
+			}
+			c.attach(p+"orders", named(p))
+		},
+		"operator's selector": func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			create := admin.CreateSubscriptionRequest{Name: p, Address: p + "orders", Selector: "region = 'eu'"}
+			if _, err := interior.client().CreateSubscription(c.ctx, create); err != nil {
+				t.Fatal(err)
+			}
+			c.attach(p+"orders", named(p))
+		},
+		"unknown filter": func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			sql := goamqp.NewLinkFilter("amqp:sql-filter", 0, "place = 'EBBR'")
+			for kind, o := range map[string]*goamqp.ReceiverOptions{"durable": named(p, sql), "non-durable": {Filters: []goamqp.LinkFilter{sql}}} {
+				_, err := c.newSession().NewReceiver(c.ctx, p+"weather", o)
+				wantCondition(t, kind, err, goamqp.ErrCondNotImplemented)
+			}
+			c.attach(p+"weather", named(p, goamqp.NewLinkFilter("rabbitmq:stream-offset-spec", 0, "next")))
+		},
+	})
+}
