@@ -257,8 +257,8 @@ func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsReques
 			if x.Shared && !cur.Shared {
 				c.Share = append(c.Share, x.Sub)
 			}
-			if x.Name != cur.Name {
-				c.Rename = append(c.Rename, &shard.Rename{Sub: x.Sub, Name: []byte(x.Name)})
+			if rename := cur.RenameFor(x); rename != nil {
+				c.Rename = append(c.Rename, rename)
 			}
 			if status := cur.Status; status.Removed != x.Removed {
 				status.Removed = x.Removed

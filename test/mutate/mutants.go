@@ -991,6 +991,12 @@ var mutants = []mutant{
 		assertion: `with an unknown filter, was not refused`,
 	},
 	{
+		name: "link-of-a-new-login-starts-empty", guarantee: "G19",
+		edits: []edit{{"waypoint/internal/meta/handover.go", `owner == auth.Anonymous || isRemoved {`, `owner == auth.Anonymous && isRemoved {`}},
+		pkg:   "./test/system", test: "TestG19LinksAbandonNoBacklog",
+		assertion: `has had another login, was not refused`,
+	},
+	{
 		name: "unsubscribe-races-with-attach", guarantee: "G02",
 		edits: []edit{{"waypoint/internal/meta/links.go", "o.Gen = s.Gen\n\t\to.Unused = true", `o.Gen = 0`}},
 		pkg:   "./waypoint/internal/meta", test: "TestG02AttachWinsAgainstRemovalAsUnused",

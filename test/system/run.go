@@ -162,7 +162,6 @@ func (a actor) conduct(o Options) {
 	a.nemesis.working.Wait()
 	producing.Wait()
 	consuming.Wait()
-	step("the removal of the visited subscriptions", drainTime, a.removeVisited)
 	step("the removal of the backlogs", drainTime, a.tearDown)
 	step("the return to idle memory", drainTime, a.awaitIdle)
 	// The accounts of a user leave the metrics with that user.

@@ -2,11 +2,11 @@ package system
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -20,9 +20,10 @@ const (
 	isOnlyDurable visitKind = "leaves the expiry policy at its default"
 	dropsSelector visitKind = "first returns without its selector"
 	addsFilter    visitKind = "first returns with an unknown filter"
+	changesLogin  visitKind = "has had another login"
 )
 
-var visitKinds = []visitKind{closesLink, isOnlyDurable, dropsSelector, addsFilter}
+var visitKinds = []visitKind{closesLink, isOnlyDurable, dropsSelector, addsFilter, changesLogin}
 
 // visit is an application with a topic of its own. It subscribes and leaves, one message is published, and it returns at any
 // node. A fault may end a visit at any step.
@@ -74,6 +75,7 @@ func (v *visit) mistakenAttach() (_ amqp.Attach, ok bool) {
 		attach.Source.Filter = nil
 	case addsFilter:
 		attach.Source.Filter = amqp.FilterSet{{Name: "sql", Descriptor: amqp.Symbol("amqp:sql-filter"), Value: "color = 'red'"}}
+	case changesLogin: // the subscription has not been handed over yet
 	default:
 		return attach, false
 	}
@@ -81,6 +83,11 @@ func (v *visit) mistakenAttach() (_ amqp.Attach, ok bool) {
 }
 
 func (a actor) subscribeAndLeave(ctx context.Context, v *visit) error {
+	if v.kind == changesLogin {
+		// The subscription is from the time before the cluster required logins.
+		create := admin.CreateSubscriptionRequest{Name: v.name, Address: v.address, Owner: auth.Anonymous}
+		return a.askOnce(ctx, ignoring((*admin.Client).CreateSubscription, create))
+	}
 	c, err := a.connect(ctx, a.plan.sender(), a.anyNode(), nil)
 	if err != nil {
 		return err
@@ -119,9 +126,22 @@ func (a actor) comeBack(ctx context.Context, v *visit) {
 		_, err := c.Receiver(ctx, attach, 0)
 		v.wasMisled = err == nil
 	}
+	if v.kind == changesLogin {
+		handOver := admin.EditSubscriptionRequest{Name: v.name, NewOwner: a.plan.sender()}
+		if a.askOnce(ctx, ignoring((*admin.Client).EditSubscription, handOver)) != nil {
+			return
+		}
+	}
 	if in, err := c.Receiver(ctx, v.attach(), 0); err == nil {
 		v.returned, v.found = a.history.now(), countBacklog(in)
 	}
+}
+
+// askOnce sends a request to any member, and gives up as a client would.
+func (a actor) askOnce(ctx context.Context, request adminRequest) error {
+	ctx, cancel := context.WithTimeout(ctx, a.patience())
+	defer cancel()
+	return request(ctx, a.system.Admin(pick(a.random, a.system.Members())))
 }
 
 // countBacklog returns the messages that an attach response reports as stored or dropped.
@@ -130,19 +150,6 @@ func countBacklog(in *endpointtest.Receiver) uint64 {
 	stored, _ := properties["posthouse:backlog-messages"].(uint64)
 	dropped, _ := properties["posthouse:gap-total"].(uint64)
 	return stored + dropped
-}
-
-func (a actor) removeVisited() {
-	for _, v := range a.history.visits {
-		request := admin.DeleteSubscriptionRequest{Name: v.name, Now: true}
-		a.poll(func() error {
-			_, err := a.system.Admin(pick(a.random, a.system.Members())).DeleteSubscription(a.ctx, request)
-			if errors.Is(err, admin.ErrNotFound) {
-				return nil
-			}
-			return err
-		})
-	}
 }
 
 // G19: an application that returns finds the message that was accepted while it was away. It is refused if it

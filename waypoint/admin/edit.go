@@ -13,6 +13,7 @@ type EditSubscriptionRequest struct {
 	RemoveAddresses []string `json:"removeAddresses,omitempty" doc:"Addresses or patterns to remove. The subscription must have them."`
 	Selector        *string  `json:"selector,omitempty" doc:"The new JMS selector. An empty one selects all messages."`
 	Shared          *bool    `json:"shared,omitempty" doc:"Let several consumers share the messages. This cannot be undone."`
+	NewOwner        string   `json:"newOwner,omitempty" doc:"Hand it over to this user. It must have no consumer. Not with other changes."`
 	DryRun          bool     `json:"-" query:"dry-run" doc:"Report the changes, and make none."`
 }
 
@@ -26,7 +27,7 @@ type SubscriptionEdit struct {
 	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that fill a new address, and can make a backlog drop messages."`
 }
 
-// EditSubscription changes the addresses or the selector of a durable subscription, or makes the subscription shared. The
+// EditSubscription changes the addresses, the selector or the owner of a durable subscription, or makes it shared. The
 // subscription keeps its backlog and its consumers. The change applies to every message that is published after the call returns.
 // After [ErrUnavailable], the change may still take effect.
 func (c *Client) EditSubscription(ctx context.Context, req EditSubscriptionRequest) (SubscriptionEdit, error) {

@@ -258,9 +258,9 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	c.limiter.Resume(req.Resume)
 }
 
-// collectSettings adds three kinds of change to the batch: a new name, making the subscription shared, and a change of the flag
-// Removed (deleted, but still restorable). It returns the limits to set. If the update is older than the last change of Removed,
-// collectSettings adds nothing and returns the cursor's current limits.
+// collectSettings adds three kinds of change to the batch: a new name or owner, making the subscription shared, and a change of
+// the flag Removed (deleted, but still restorable). It returns the limits to set. If the update is older than the last change of
+// Removed, collectSettings adds nothing and returns the cursor's current limits.
 func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)
@@ -277,8 +277,8 @@ func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model
 	if update.Shared && !cur.Shared {
 		b.Cmd.Share = append(b.Cmd.Share, update.Sub)
 	}
-	if update.Name != "" && update.Name != cur.Name {
-		b.Cmd.Rename = append(b.Cmd.Rename, &shard.Rename{Sub: update.Sub, Name: []byte(update.Name)})
+	if rename := cur.RenameFor(update); rename != nil {
+		b.Cmd.Rename = append(b.Cmd.Rename, rename)
 	}
 	return limits
 }

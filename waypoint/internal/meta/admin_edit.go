@@ -19,6 +19,8 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, operator model.Limi
 		return refuse("%q is a queue, which is shared and has one address; create a shared subscription instead", s.Name)
 	case s.Volatile:
 		return refuse("subscription %q is not durable; change its consumers instead", s.Name)
+	case s.Bound && in.Owner != "":
+		return refuse("owner: %q is a queue, which every user with the receive permission may consume", s.Name)
 	case s.Shared && !in.Shared:
 		return refuse("shared: %q cannot become exclusive again; for one consumer at a time, set max-active-consumers to 1", s.Name)
 	case in.Shared && !s.Shared && s.LinkName != "":
@@ -98,10 +100,10 @@ func (s *Subscription) checkPendingEdit(policy *model.Policy, r limitsRequest) e
 	return nil
 }
 
-// edit handles a request to edit a subscription. It first changes the address and selector (a rebind), then makes the
-// subscription shared, and finally waits until the shard has the limits. Each call does one of these steps, and arranges to be
-// called again. The step is derived from the current state, so a request that is retried after a leader change continues where
-// the first attempt stopped.
+// edit handles a request to edit a subscription. It first changes the owner, then the address and selector (a rebind), then
+// makes the subscription shared, and finally waits until the shard has the limits. Each call does one of these steps, and arranges
+// to be called again. The step is derived from the current state, so a request that is retried after a leader change continues
+// where the first attempt stopped.
 func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	if q.answered {
 		return
@@ -128,6 +130,8 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 		as.lifecycle.await(s.ID, q, retry)
 	case rebinds && s.Revision.GetVersion() != in.BaseVersion:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has just been edited; check it, and try again", s.Name()))
+	case in.Owner != "" && in.Owner != s.Identity.Owner:
+		as.handOver(q, s, in, retry)
 	case rebinds:
 		as.admitRebind(q, s, in, retry)
 	case in.DryRun:

@@ -26,6 +26,7 @@ type adminService struct {
 	lifecycle         *lifecycle
 	sweep             *policySweep
 	expirer           *expirer
+	checker           *linkChecker
 	historyReconciler *historyReconciler
 }
 

@@ -111,6 +111,8 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.adjustLimits(o)
 	case *pb.MetaLimitsApplied:
 		return a.limitsApplied(o)
+	case *pb.MetaHandOver:
+		return a.handOver(o)
 	case *pb.MetaShare:
 		return a.share(o)
 	case *pb.MetaBeginRebind:

@@ -29,6 +29,10 @@ func (a *applyContext) setAuth(o *pb.MetaSetAuth) outcome {
 		a.auth = state
 		a.encodedAuth = o.State
 		a.authChanged = true
+		a.formerOwners = nil
+		for owner := range a.accounts.byUser {
+			a.noteOwner(owner)
+		}
 		a.recordEdit(o.EditId)
 		a.startEpoch()
 	}

@@ -42,6 +42,7 @@ func allOps(id uint64) []op {
 		&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(sessionEnded)},
 		&pb.MetaSetInUse{Id: id, Gen: 1, InUse: true},
 		&pb.MetaRequestEnd{Id: id, Gen: 1},
+		&pb.MetaHandOver{Id: id, Gen: 1, Owner: "bert"},
 		&pb.MetaSetLimits{Id: id, ClientLimits: limits, Limits: limits},
 		&pb.MetaAdjustLimits{Id: id, Limits: limits},
 		&pb.MetaLimitsApplied{Id: id, Version: 9},

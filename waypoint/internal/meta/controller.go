@@ -106,7 +106,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, admission: c.admission, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
 	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer,
-		historyReconciler: c.historyReconciler, admission: c.admission}
+		historyReconciler: c.historyReconciler, admission: c.admission, checker: c.checker}
 
 	if c.machine.isSeeded() {
 		c.serve()

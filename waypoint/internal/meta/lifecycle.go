@@ -408,9 +408,13 @@ func cursorLimits(s *Subscription) *pb.CursorLimits {
 	if s.State == Deleted && limits.Enforced().Overflow == model.OverflowReject {
 		limits.Overflow = model.OverflowDropOldest
 	}
-	return &pb.CursorLimits{
+	update := &pb.CursorLimits{
 		Sub: s.ID, Limits: limits.Encode(), Version: s.LimitsVersion, Name: s.Name(), Removed: s.State == Deleted, Shared: s.Identity.Shared,
 	}
+	if s.Revision.GetWasHandedOver() {
+		update.Owner = s.Identity.Owner
+	}
+	return update
 }
 
 // Reasons for a removal.

@@ -383,6 +383,12 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 		q.fail(err)
 		return
 	}
+	if old == nil && !o.in.Identity.Volatile && ls.keepsBacklogs() {
+		if err := ls.machine.checkNotLeftBehind(o.in); err != nil {
+			q.fail(err)
+			return
+		}
+	}
 	if old != nil && !mayTakeOver(o.in, old) {
 		q.fail(errUnconfirmedTakeover(old))
 		return
@@ -473,6 +479,10 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 		current := ls.machine.sub(s.ID)
 		if current == nil {
 			current = s
+		}
+		if current.Identity.Owner != s.Identity.Owner {
+			ls.continueOpen(q, o) // an operator has just handed the subscription over
+			return
 		}
 		if current.Terminus.GetEndRequested() != s.Terminus.GetEndRequested() {
 			ls.lifecycle.advance(s.ID) // adjusts expires-after

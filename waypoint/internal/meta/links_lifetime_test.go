@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -118,6 +119,36 @@ func TestG19WorkerGetsNoSubscriptionOnAQueue(t *testing.T) {
 			if err := c.tryOpen(in); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
+		}
+	})
+}
+
+func TestG19HandOverNeedsLevelThreeAndLowersNoLimit(t *testing.T) {
+	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
+		handOver := func(id uint64, owner string) error {
+			_, err := callMeta[*pb.SubscriptionInfo](c.sim, c.client, &pb.EditSubscriptionRequest{Id: id, Address: "orders", Owner: owner})
+			return err
+		}
+		create := &pb.CreateSubscriptionRequest{Owner: "anna", Name: "billing", Address: "orders"}
+		create.Limits = model.Limits{MaxBytes: 2 << 30}.Encode()
+		s, err := callMeta[*pb.SubscriptionInfo](c.sim, c.client, create)
+		if err != nil {
+			t.Fatal(err)
+		}
+		wantRefused(t, handOver(s.Id, "bert"), amqp.ErrCondNotAllowed, "feature level 3")
+
+		finishUpgrade()
+		policy := model.Policy{UserPolicy: model.UserPolicy{Users: []model.UserRule{{Name: "small", UserCaps: model.UserCaps{MaxBytes: 1 << 30}}}}}
+		if _, err := callMeta[*pb.PolicyResponse](c.sim, c.client, &pb.SetPolicyRequest{Policy: policy.Encode()}); err != nil {
+			t.Fatal(err)
+		}
+		wantRefused(t, handOver(s.Id, "small"), amqp.ErrCondResourceLimitExceeded, "are limited to")
+		unbounded := c.open(attachRequest("audit", "orders", c.routers[0]))
+		c.until("the backlog is unbounded", func() bool { return c.machine().sub(unbounded.Sub).Limits.MaxBytes == model.Unlimited })
+		wantRefused(t, handOver(unbounded.Sub, "small"), amqp.ErrCondPreconditionFailed, "would lower the limits")
+		wantGranted(t, handOver(s.Id, "bert"))
+		if got := c.machine().sub(s.Id); got.Identity.Owner != "bert" || got.Limits.MaxBytes != 2<<30 {
+			t.Errorf("got %+v", got)
 		}
 	})
 }

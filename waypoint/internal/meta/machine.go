@@ -73,6 +73,7 @@ type Machine struct {
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
 	durablePatterns    model.PatternMap[*patternUse]    // the patterns of Active durable subscriptions
 	subscribers        subscriberIndex                  // whether each address has no durable subscription, one or several
+	formerOwners       set[string]                      // anonymous and the removed users, if they have had subscriptions
 	accounts           accounts                         // each user's usage of quotas
 	interestLogBytes   int                              // the memory that interestLog takes
 	interestLog        []interestChange                 // recent changes to interests, oldest first; not stored
@@ -130,6 +131,7 @@ func (m *Machine) clear() {
 	m.durablePatterns = model.PatternMap[*patternUse]{}
 	m.subscribers = subscriberIndex{}
 	m.accounts = accounts{}
+	m.formerOwners = nil
 	m.interestLogBytes = 0
 	m.interestLog = nil
 	m.trimmedEpoch = 0
@@ -250,6 +252,7 @@ func (m *Machine) signalSeeded() {
 // and addToIndexes, so no other function maintains the indexes.
 func (m *Machine) addToIndexes(s *Subscription) {
 	m.accounts.charge(s.payer(), s.usage())
+	m.noteOwner(s.Identity.Owner)
 	k := nameKeyOf(s.Identity)
 	switch {
 	case s.State == Creating && s.Replaces != 0:

@@ -163,7 +163,7 @@ func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 	if s.Identity.Bound || s.Identity.Claim != nil {
 		r.MinVersion = storage.ExchangesLevel
 	}
-	if s.Terminus.GetEndRequested() {
+	if s.Terminus.GetEndRequested() || s.Revision.GetWasHandedOver() {
 		r.MinVersion = storage.SafeDefaultsLevel
 	}
 	for _, l := range s.Losses {

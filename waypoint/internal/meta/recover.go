@@ -247,6 +247,7 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	case create.Identity.Bound && r.hasQueueWithBacklog(c.Name):
 		return nil, errors.New("it is the first binding of a queue that has messages, and would have been refused")
 	}
+	create.Identity.Owner = c.Owner             // the subscription may have been handed over
 	if displayName(create.Identity) != c.Name { // the subscription was undeleted under another name
 		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: create.Identity.Shared}
 	}

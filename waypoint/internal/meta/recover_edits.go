@@ -1,6 +1,8 @@
 package meta
 
 import (
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -16,7 +18,17 @@ func (c *Cursor) belongsTo(s *Subscription) bool {
 	sameKind := c.Shared == s.isShared() || c.Name == s.Name() || s.Revision.GetWasExclusive()
 	wasRebound := c.BindingVersion > 0 || s.Revision.GetVersion() > 0
 	sameView := s.view() == view{c.Address, c.Selector}
-	return c.Owner == s.Identity.Owner && sameKind && (sameView || wasRebound)
+	sameOwner := c.Owner == s.Identity.Owner || s.Revision.GetWasHandedOver() || c.wasHandedOver()
+	return sameOwner && sameKind && (sameView || wasRebound)
+}
+
+// wasHandedOver reports whether the cursor has had another owner. Its definition is from its creation or its last rebind.
+func (c *Cursor) wasHandedOver() bool {
+	var create pb.MetaCreate
+	if proto.Unmarshal([]byte(c.Definition), &create) != nil || create.Identity == nil {
+		return false
+	}
+	return create.Identity.Owner != c.Owner || create.Revision.GetWasHandedOver()
 }
 
 // reconcileEdits returns the operations that make the records and cursors agree about edits. A subscription that is shared only
@@ -30,6 +42,10 @@ func (r *recoverer) reconcileEdits() (ops []op) {
 		}
 		if c.Shared && !s.isShared() {
 			ops = append(ops, &pb.MetaShare{Id: id})
+		}
+		if c.Owner != s.Identity.Owner && !s.Revision.GetWasHandedOver() {
+			// Only the shard has seen the hand-over. The preceding MetaRecover has made r.ID the generation.
+			ops = append(ops, &pb.MetaHandOver{Id: id, Gen: r.ID, Owner: c.Owner})
 		}
 		ops = append(ops, r.reconcileBinding(s, c)...)
 	}

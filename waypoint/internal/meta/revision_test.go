@@ -161,6 +161,29 @@ func recoverDuringEdit(t *testing.T, metaSteps int, shardHasIt bool) {
 	}
 }
 
+func TestG19RecoveryKeepsAHandOverThatOnlyOneSideHasSeen(t *testing.T) {
+	for _, metaHasIt := range []bool{true, false} {
+		l := newLog(t)
+		id := l.active("s", "a")
+		c := Cursor{Sub: id, Owner: "bert", Name: l.sub(id).Name(), Address: "a", Definition: string(l.sub(id).definition())}
+		if metaHasIt {
+			l.applyAll(&pb.MetaHandOver{Id: id, Owner: "bert"})
+			c.Owner = "anna"
+		}
+		shard := l.m.Shard(c.Address)
+		updates, repairs, err := l.m.Recover(Recovery{ID: 100, Cursors: map[uint32][]Cursor{shard: {c}}, Apply: func(command []byte) (any, error) {
+			l.index++
+			return l.m.apply(l.state, l.index, l.time, nil, command), l.m.checkInvariants()
+		}})
+		if err != nil || len(repairs) > 0 {
+			t.Fatalf("repairs %+v, error %v", repairs, err)
+		}
+		if l.sub(id).Identity.Owner != "bert" || updates[shard].Limits[0].Owner != "bert" {
+			t.Errorf("meta has %v, and the shard gets %v", l.sub(id).Identity, updates[shard])
+		}
+	}
+}
+
 func TestG16NamedLinkMayAskForRemovedAddresses(t *testing.T) {
 	s := &Subscription{Identity: &pb.Identity{Name: "s"}, Address: "o.a,o.b,o.c"}
 	s = s.rebound(&pb.MetaBeginRebind{Address: "o.b,o.d", Selector: "v = 2", Version: 1})

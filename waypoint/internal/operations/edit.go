@@ -20,7 +20,7 @@ import (
 // stateEditing is shown for an active subscription whose address or selector is being changed.
 const stateEditing = "editing"
 
-// EditSubscription changes a subscription's addresses, selector or sharing.
+// EditSubscription changes a subscription's addresses, selector, sharing or owner.
 func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.EditSubscriptionRequest) (result admin.SubscriptionEdit, err error) {
 	defer a.translate(ctx, &err)
@@ -54,7 +54,11 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 			return result, err
 		}
 	}
-	_, err = callMeta[*pb.SubscriptionInfo](ctx, a, e.to)
+	edited, err := callMeta[*pb.SubscriptionInfo](ctx, a, e.to)
+	if err == nil && e.to.Owner != "" && edited.Owner != e.to.Owner {
+		// A leader of the previous release ignores the field.
+		return result, admin.Errorf(admin.ErrConflict, "owner: upgrade all members first, and run `posthouse cluster finish-upgrade`")
+	}
 	return result, err
 }
 
@@ -88,6 +92,12 @@ func newEdit(s *pb.SubscriptionInfo, req *admin.EditSubscriptionRequest) (e subs
 	}
 	e = editTo(s, address, s.Selector, *cmp.Or(req.Shared, &s.Shared))
 	e.to.DryRun = req.DryRun
+	if req.NewOwner != "" {
+		if e.rebinds() || req.Selector != nil || req.Shared != nil {
+			return e, invalidf("owner: change the owner with one request, and the addresses, selector or sharing with another")
+		}
+		return e, e.handOver(req.NewOwner)
+	}
 	if req.Selector == nil {
 		return e, nil
 	}
@@ -101,6 +111,23 @@ func newEdit(s *pb.SubscriptionInfo, req *admin.EditSubscriptionRequest) (e subs
 		e.to.Selector = selector.Exclude(client, *req.Selector)
 	}
 	return e, nil
+}
+
+// handOver makes e give the subscription to another user.
+func (e subscriptionEdit) handOver(owner string) error {
+	e.to.Owner = owner
+	client, text := selector.CutExcluded(e.from.Selector)
+	switch {
+	case client == 0:
+	case e.from.LinkName == "":
+		return admin.Errorf(admin.ErrConflict, "owner: %q excludes the messages of one client (no-local), whose container-id is not known; "+
+			"move its backlog with `posthouse subscription export` instead", e.from.Name)
+	default:
+		// The exclusion of a no-local subscription names the user. With the old exclusion, the new owner's link would ask for
+		// another selector, and so replace the subscription.
+		e.to.Selector = selector.Exclude(selector.HashClient(owner, e.from.ContainerId), text)
+	}
+	return nil
 }
 
 // editAddresses applies req to the current list of addresses, and returns the new list in canonical form.
@@ -141,6 +168,9 @@ func uncovered(list, other string) string {
 }
 
 func (e subscriptionEdit) changes() []admin.FieldChange {
+	if e.to.Owner != "" && e.to.Owner != e.from.Owner {
+		return []admin.FieldChange{{Name: "owner", From: e.from.Owner, To: e.to.Owner}}
+	}
 	return diffEntries(
 		subscriptionEntries(e.from.Address, e.from.Selector, e.from.Shared, model.Limits{}),
 		subscriptionEntries(e.to.Address, e.to.Selector, e.to.Shared, model.Limits{}))
@@ -159,7 +189,7 @@ func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (wa
 		warnings = append(warnings, fmt.Sprintf("the messages that %s has stored from %.200q stay readable for its consumers, "+
 			"who need the permission and their router's grant for that address until those messages are gone", e.from.Name, removed))
 	}
-	if e.to.Selector != e.from.Selector && e.to.Selector != "" {
+	if e.to.Selector != e.from.Selector && e.to.Selector != "" && e.to.Owner == "" {
 		warnings = append(warnings, fmt.Sprintf("consumers of %s must spell this selector, or an earlier one, exactly; with any other "+
 			"they are refused, or replace the subscription and lose its backlog if JMS has created it", e.from.Name))
 	}
@@ -205,6 +235,13 @@ func (e subscriptionEdit) check(policy *model.Policy, operator model.Limits) err
 
 // authorize returns an error if the edit would reveal messages to a user who lacks the receive permission (G13).
 func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(user, address string) error) error {
+	if e.to.Owner != "" {
+		// The backlog may still have messages from the addresses that the subscription had before an edit.
+		if err := mayReceive(e.to.Owner, cmp.Or(e.from.Stats.GetStoredAddresses(), e.from.Address)); err != nil {
+			return admin.Errorf(admin.ErrConflict, "owner: the new owner of %q could not attach: %v", e.from.Name, err)
+		}
+		return nil
+	}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
 		if err := mayReceive(e.from.Owner, added); err != nil {
 			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could no longer attach: %v", e.from.Name, err)

@@ -107,6 +107,7 @@ type MetaOp struct {
 	//	*MetaOp_AdjustLimits
 	//	*MetaOp_LimitsApplied
 	//	*MetaOp_Share
+	//	*MetaOp_HandOver
 	//	*MetaOp_BeginRebind
 	//	*MetaOp_FinishRebind
 	//	*MetaOp_Expire
@@ -334,6 +335,15 @@ func (x *MetaOp) GetShare() *MetaShare {
 	return nil
 }
 
+func (x *MetaOp) GetHandOver() *MetaHandOver {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_HandOver); ok {
+			return x.HandOver
+		}
+	}
+	return nil
+}
+
 func (x *MetaOp) GetBeginRebind() *MetaBeginRebind {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_BeginRebind); ok {
@@ -540,6 +550,10 @@ type MetaOp_Share struct {
 	Share *MetaShare `protobuf:"bytes,26,opt,name=share,proto3,oneof"`
 }
 
+type MetaOp_HandOver struct {
+	HandOver *MetaHandOver `protobuf:"bytes,311,opt,name=hand_over,json=handOver,proto3,oneof"`
+}
+
 type MetaOp_BeginRebind struct {
 	BeginRebind *MetaBeginRebind `protobuf:"bytes,27,opt,name=begin_rebind,json=beginRebind,proto3,oneof"`
 }
@@ -633,6 +647,8 @@ func (*MetaOp_AdjustLimits) isMetaOp_Op() {}
 func (*MetaOp_LimitsApplied) isMetaOp_Op() {}
 
 func (*MetaOp_Share) isMetaOp_Op() {}
+
+func (*MetaOp_HandOver) isMetaOp_Op() {}
 
 func (*MetaOp_BeginRebind) isMetaOp_Op() {}
 
@@ -1882,6 +1898,68 @@ func (x *MetaShare) GetId() uint64 {
 	return 0
 }
 
+// MetaHandOver gives an active subscription to another owner. It fails unless gen is still the current generation, and the name is
+// free for that owner. It needs feature level 3.
+type MetaHandOver struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Gen           uint64                 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
+	Owner         string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaHandOver) Reset() {
+	*x = MetaHandOver{}
+	mi := &file_meta_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaHandOver) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaHandOver) ProtoMessage() {}
+
+func (x *MetaHandOver) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaHandOver.ProtoReflect.Descriptor instead.
+func (*MetaHandOver) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *MetaHandOver) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaHandOver) GetGen() uint64 {
+	if x != nil {
+		return x.Gen
+	}
+	return 0
+}
+
+func (x *MetaHandOver) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
 // MetaBeginRebind gives a subscription a pending address and selector, and adds the subscription to the interest of the pending
 // address. It fails if a rebind is already pending, if the subscription is being replaced, or if the address belongs to another
 // shard.
@@ -1898,7 +1976,7 @@ type MetaBeginRebind struct {
 
 func (x *MetaBeginRebind) Reset() {
 	*x = MetaBeginRebind{}
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1910,7 +1988,7 @@ func (x *MetaBeginRebind) String() string {
 func (*MetaBeginRebind) ProtoMessage() {}
 
 func (x *MetaBeginRebind) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1923,7 +2001,7 @@ func (x *MetaBeginRebind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaBeginRebind.ProtoReflect.Descriptor instead.
 func (*MetaBeginRebind) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{21}
+	return file_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MetaBeginRebind) GetId() uint64 {
@@ -1965,7 +2043,7 @@ type MetaFinishRebind struct {
 
 func (x *MetaFinishRebind) Reset() {
 	*x = MetaFinishRebind{}
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1977,7 +2055,7 @@ func (x *MetaFinishRebind) String() string {
 func (*MetaFinishRebind) ProtoMessage() {}
 
 func (x *MetaFinishRebind) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1990,7 +2068,7 @@ func (x *MetaFinishRebind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRebind.ProtoReflect.Descriptor instead.
 func (*MetaFinishRebind) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{22}
+	return file_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MetaFinishRebind) GetId() uint64 {
@@ -2016,13 +2094,15 @@ type MetaRevision struct {
 	FormerAddresses []uint64 `protobuf:"fixed64,2,rep,packed,name=former_addresses,json=formerAddresses,proto3" json:"former_addresses,omitempty"`
 	FormerSelectors []uint64 `protobuf:"fixed64,3,rep,packed,name=former_selectors,json=formerSelectors,proto3" json:"former_selectors,omitempty"`
 	WasExclusive    bool     `protobuf:"varint,4,opt,name=was_exclusive,json=wasExclusive,proto3" json:"was_exclusive,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// was_handed_over means that the subscription has had another owner. Needs feature level 3.
+	WasHandedOver bool `protobuf:"varint,310,opt,name=was_handed_over,json=wasHandedOver,proto3" json:"was_handed_over,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MetaRevision) Reset() {
 	*x = MetaRevision{}
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2034,7 +2114,7 @@ func (x *MetaRevision) String() string {
 func (*MetaRevision) ProtoMessage() {}
 
 func (x *MetaRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2047,7 +2127,7 @@ func (x *MetaRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRevision.ProtoReflect.Descriptor instead.
 func (*MetaRevision) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{23}
+	return file_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MetaRevision) GetVersion() uint64 {
@@ -2078,6 +2158,13 @@ func (x *MetaRevision) GetWasExclusive() bool {
 	return false
 }
 
+func (x *MetaRevision) GetWasHandedOver() bool {
+	if x != nil {
+		return x.WasHandedOver
+	}
+	return false
+}
+
 // MetaExpire starts removing a subscription if, at the entry's time, the subscription has had no link for longer than its
 // expiry allows. A bound queue without x-expires only starts to retire (see MetaRetireQueue).
 type MetaExpire struct {
@@ -2091,7 +2178,7 @@ type MetaExpire struct {
 
 func (x *MetaExpire) Reset() {
 	*x = MetaExpire{}
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2190,7 @@ func (x *MetaExpire) String() string {
 func (*MetaExpire) ProtoMessage() {}
 
 func (x *MetaExpire) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2203,7 @@ func (x *MetaExpire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpire.ProtoReflect.Descriptor instead.
 func (*MetaExpire) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{24}
+	return file_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MetaExpire) GetId() uint64 {
@@ -2151,7 +2238,7 @@ type MetaRemove struct {
 
 func (x *MetaRemove) Reset() {
 	*x = MetaRemove{}
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2163,7 +2250,7 @@ func (x *MetaRemove) String() string {
 func (*MetaRemove) ProtoMessage() {}
 
 func (x *MetaRemove) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2176,7 +2263,7 @@ func (x *MetaRemove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemove.ProtoReflect.Descriptor instead.
 func (*MetaRemove) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{25}
+	return file_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MetaRemove) GetId() uint64 {
@@ -2226,7 +2313,7 @@ type MetaUndelete struct {
 
 func (x *MetaUndelete) Reset() {
 	*x = MetaUndelete{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2238,7 +2325,7 @@ func (x *MetaUndelete) String() string {
 func (*MetaUndelete) ProtoMessage() {}
 
 func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2251,7 +2338,7 @@ func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaUndelete.ProtoReflect.Descriptor instead.
 func (*MetaUndelete) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MetaUndelete) GetId() uint64 {
@@ -2281,7 +2368,7 @@ type MetaPurge struct {
 
 func (x *MetaPurge) Reset() {
 	*x = MetaPurge{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2293,7 +2380,7 @@ func (x *MetaPurge) String() string {
 func (*MetaPurge) ProtoMessage() {}
 
 func (x *MetaPurge) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2306,7 +2393,7 @@ func (x *MetaPurge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPurge.ProtoReflect.Descriptor instead.
 func (*MetaPurge) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaPurge) GetId() uint64 {
@@ -2333,7 +2420,7 @@ type MetaRetireQueue struct {
 
 func (x *MetaRetireQueue) Reset() {
 	*x = MetaRetireQueue{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2345,7 +2432,7 @@ func (x *MetaRetireQueue) String() string {
 func (*MetaRetireQueue) ProtoMessage() {}
 
 func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2358,7 +2445,7 @@ func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRetireQueue.ProtoReflect.Descriptor instead.
 func (*MetaRetireQueue) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaRetireQueue) GetId() uint64 {
@@ -2378,7 +2465,7 @@ type MetaRemoveInterest struct {
 
 func (x *MetaRemoveInterest) Reset() {
 	*x = MetaRemoveInterest{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2390,7 +2477,7 @@ func (x *MetaRemoveInterest) String() string {
 func (*MetaRemoveInterest) ProtoMessage() {}
 
 func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2403,7 +2490,7 @@ func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemoveInterest.ProtoReflect.Descriptor instead.
 func (*MetaRemoveInterest) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaRemoveInterest) GetId() uint64 {
@@ -2423,7 +2510,7 @@ type MetaFinishRemoval struct {
 
 func (x *MetaFinishRemoval) Reset() {
 	*x = MetaFinishRemoval{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2435,7 +2522,7 @@ func (x *MetaFinishRemoval) String() string {
 func (*MetaFinishRemoval) ProtoMessage() {}
 
 func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2448,7 +2535,7 @@ func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRemoval.ProtoReflect.Descriptor instead.
 func (*MetaFinishRemoval) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaFinishRemoval) GetId() uint64 {
@@ -2468,7 +2555,7 @@ type MetaExpireTombstone struct {
 
 func (x *MetaExpireTombstone) Reset() {
 	*x = MetaExpireTombstone{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +2567,7 @@ func (x *MetaExpireTombstone) String() string {
 func (*MetaExpireTombstone) ProtoMessage() {}
 
 func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +2580,7 @@ func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpireTombstone.ProtoReflect.Descriptor instead.
 func (*MetaExpireTombstone) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaExpireTombstone) GetAddress() string {
@@ -2515,7 +2602,7 @@ type MetaSetExchange struct {
 
 func (x *MetaSetExchange) Reset() {
 	*x = MetaSetExchange{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2527,7 +2614,7 @@ func (x *MetaSetExchange) String() string {
 func (*MetaSetExchange) ProtoMessage() {}
 
 func (x *MetaSetExchange) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2540,7 +2627,7 @@ func (x *MetaSetExchange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSetExchange.ProtoReflect.Descriptor instead.
 func (*MetaSetExchange) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaSetExchange) GetName() string {
@@ -2567,7 +2654,7 @@ type MetaRenew struct {
 
 func (x *MetaRenew) Reset() {
 	*x = MetaRenew{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2579,7 +2666,7 @@ func (x *MetaRenew) String() string {
 func (*MetaRenew) ProtoMessage() {}
 
 func (x *MetaRenew) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2592,7 +2679,7 @@ func (x *MetaRenew) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRenew.ProtoReflect.Descriptor instead.
 func (*MetaRenew) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetaRenew) GetId() uint64 {
@@ -2617,7 +2704,7 @@ type MetaAdopt struct {
 
 func (x *MetaAdopt) Reset() {
 	*x = MetaAdopt{}
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2629,7 +2716,7 @@ func (x *MetaAdopt) String() string {
 func (*MetaAdopt) ProtoMessage() {}
 
 func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2642,7 +2729,7 @@ func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdopt.ProtoReflect.Descriptor instead.
 func (*MetaAdopt) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{34}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaAdopt) GetId() uint64 {
@@ -2678,7 +2765,7 @@ type MetaRecover struct {
 
 func (x *MetaRecover) Reset() {
 	*x = MetaRecover{}
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2690,7 +2777,7 @@ func (x *MetaRecover) String() string {
 func (*MetaRecover) ProtoMessage() {}
 
 func (x *MetaRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2703,7 +2790,7 @@ func (x *MetaRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRecover.ProtoReflect.Descriptor instead.
 func (*MetaRecover) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{35}
+	return file_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetaRecover) GetId() uint64 {
@@ -2729,7 +2816,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +2828,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +2841,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{36}
+	return file_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -2803,7 +2890,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2902,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2915,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{37}
+	return file_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -2856,7 +2943,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2868,7 +2955,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2881,7 +2968,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{38}
+	return file_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2909,7 +2996,7 @@ type MetaEditsRecord struct {
 
 func (x *MetaEditsRecord) Reset() {
 	*x = MetaEditsRecord{}
-	mi := &file_meta_proto_msgTypes[39]
+	mi := &file_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2921,7 +3008,7 @@ func (x *MetaEditsRecord) String() string {
 func (*MetaEditsRecord) ProtoMessage() {}
 
 func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[39]
+	mi := &file_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2934,7 +3021,7 @@ func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaEditsRecord.ProtoReflect.Descriptor instead.
 func (*MetaEditsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{39}
+	return file_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MetaEditsRecord) GetIds() []uint64 {
@@ -2962,7 +3049,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[40]
+	mi := &file_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2974,7 +3061,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[40]
+	mi := &file_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3074,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{40}
+	return file_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -3023,7 +3110,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[41]
+	mi := &file_meta_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3035,7 +3122,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[41]
+	mi := &file_meta_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3048,7 +3135,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{41}
+	return file_meta_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -3102,7 +3189,7 @@ type MetaTombstoneRecord struct {
 
 func (x *MetaTombstoneRecord) Reset() {
 	*x = MetaTombstoneRecord{}
-	mi := &file_meta_proto_msgTypes[42]
+	mi := &file_meta_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3114,7 +3201,7 @@ func (x *MetaTombstoneRecord) String() string {
 func (*MetaTombstoneRecord) ProtoMessage() {}
 
 func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[42]
+	mi := &file_meta_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3127,7 +3214,7 @@ func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaTombstoneRecord.ProtoReflect.Descriptor instead.
 func (*MetaTombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{42}
+	return file_meta_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MetaTombstoneRecord) GetRemovedAt() int64 {
@@ -3179,7 +3266,7 @@ type MetaExchangeRecord struct {
 
 func (x *MetaExchangeRecord) Reset() {
 	*x = MetaExchangeRecord{}
-	mi := &file_meta_proto_msgTypes[43]
+	mi := &file_meta_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3278,7 @@ func (x *MetaExchangeRecord) String() string {
 func (*MetaExchangeRecord) ProtoMessage() {}
 
 func (x *MetaExchangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[43]
+	mi := &file_meta_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3291,7 @@ func (x *MetaExchangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExchangeRecord.ProtoReflect.Descriptor instead.
 func (*MetaExchangeRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{43}
+	return file_meta_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MetaExchangeRecord) GetType() string {
@@ -3250,7 +3337,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[44]
+	mi := &file_meta_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3262,7 +3349,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[44]
+	mi := &file_meta_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3275,7 +3362,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{44}
+	return file_meta_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -3378,7 +3465,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[45]
+	mi := &file_meta_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3390,7 +3477,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[45]
+	mi := &file_meta_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3403,7 +3490,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{45}
+	return file_meta_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -3658,7 +3745,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[46]
+	mi := &file_meta_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3670,7 +3757,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[46]
+	mi := &file_meta_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3683,7 +3770,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{46}
+	return file_meta_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -3723,7 +3810,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x9e\x0f\n" +
+	"minVersion\"\xd7\x0f\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -3749,7 +3836,8 @@ const file_meta_proto_rawDesc = "" +
 	"set_limits\x18\r \x01(\v2\x18.posthouse.MetaSetLimitsH\x00R\tsetLimits\x12B\n" +
 	"\radjust_limits\x18\x0e \x01(\v2\x1b.posthouse.MetaAdjustLimitsH\x00R\fadjustLimits\x12E\n" +
 	"\x0elimits_applied\x18\x0f \x01(\v2\x1c.posthouse.MetaLimitsAppliedH\x00R\rlimitsApplied\x12,\n" +
-	"\x05share\x18\x1a \x01(\v2\x14.posthouse.MetaShareH\x00R\x05share\x12?\n" +
+	"\x05share\x18\x1a \x01(\v2\x14.posthouse.MetaShareH\x00R\x05share\x127\n" +
+	"\thand_over\x18\xb7\x02 \x01(\v2\x17.posthouse.MetaHandOverH\x00R\bhandOver\x12?\n" +
 	"\fbegin_rebind\x18\x1b \x01(\v2\x1a.posthouse.MetaBeginRebindH\x00R\vbeginRebind\x12B\n" +
 	"\rfinish_rebind\x18\x1c \x01(\v2\x1b.posthouse.MetaFinishRebindH\x00R\ffinishRebind\x12/\n" +
 	"\x06expire\x18\x10 \x01(\v2\x15.posthouse.MetaExpireH\x00R\x06expire\x12/\n" +
@@ -3854,7 +3942,11 @@ const file_meta_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\"\x1b\n" +
 	"\tMetaShare\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\"q\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"F\n" +
+	"\fMetaHandOver\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
+	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
+	"\x05owner\x18\x03 \x01(\tR\x05owner\"q\n" +
 	"\x0fMetaBeginRebind\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -3862,12 +3954,13 @@ const file_meta_proto_rawDesc = "" +
 	"\aversion\x18\x04 \x01(\x04R\aversion\"<\n" +
 	"\x10MetaFinishRebind\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\xa3\x01\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\xcc\x01\n" +
 	"\fMetaRevision\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12)\n" +
 	"\x10former_addresses\x18\x02 \x03(\x06R\x0fformerAddresses\x12)\n" +
 	"\x10former_selectors\x18\x03 \x03(\x06R\x0fformerSelectors\x12#\n" +
-	"\rwas_exclusive\x18\x04 \x01(\bR\fwasExclusive\".\n" +
+	"\rwas_exclusive\x18\x04 \x01(\bR\fwasExclusive\x12'\n" +
+	"\x0fwas_handed_over\x18\xb6\x02 \x01(\bR\rwasHandedOver\".\n" +
 	"\n" +
 	"MetaExpire\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -4023,7 +4116,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -4046,36 +4139,37 @@ var file_meta_proto_goTypes = []any{
 	(*MetaAdjustLimits)(nil),       // 18: posthouse.MetaAdjustLimits
 	(*MetaLimitsApplied)(nil),      // 19: posthouse.MetaLimitsApplied
 	(*MetaShare)(nil),              // 20: posthouse.MetaShare
-	(*MetaBeginRebind)(nil),        // 21: posthouse.MetaBeginRebind
-	(*MetaFinishRebind)(nil),       // 22: posthouse.MetaFinishRebind
-	(*MetaRevision)(nil),           // 23: posthouse.MetaRevision
-	(*MetaExpire)(nil),             // 24: posthouse.MetaExpire
-	(*MetaRemove)(nil),             // 25: posthouse.MetaRemove
-	(*MetaUndelete)(nil),           // 26: posthouse.MetaUndelete
-	(*MetaPurge)(nil),              // 27: posthouse.MetaPurge
-	(*MetaRetireQueue)(nil),        // 28: posthouse.MetaRetireQueue
-	(*MetaRemoveInterest)(nil),     // 29: posthouse.MetaRemoveInterest
-	(*MetaFinishRemoval)(nil),      // 30: posthouse.MetaFinishRemoval
-	(*MetaExpireTombstone)(nil),    // 31: posthouse.MetaExpireTombstone
-	(*MetaSetExchange)(nil),        // 32: posthouse.MetaSetExchange
-	(*MetaRenew)(nil),              // 33: posthouse.MetaRenew
-	(*MetaAdopt)(nil),              // 34: posthouse.MetaAdopt
-	(*MetaRecover)(nil),            // 35: posthouse.MetaRecover
-	(*MetaHeaderRecord)(nil),       // 36: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 37: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 38: posthouse.MetaAuthRecord
-	(*MetaEditsRecord)(nil),        // 39: posthouse.MetaEditsRecord
-	(*MetaSlotsRecord)(nil),        // 40: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 41: posthouse.MetaInterestRecord
-	(*MetaTombstoneRecord)(nil),    // 42: posthouse.MetaTombstoneRecord
-	(*MetaExchangeRecord)(nil),     // 43: posthouse.MetaExchangeRecord
-	(*MetaRouterRecord)(nil),       // 44: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 45: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 46: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 47: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 48: posthouse.PartitionLoss
-	(*Identity)(nil),               // 49: posthouse.Identity
-	(*Terminus)(nil),               // 50: posthouse.Terminus
+	(*MetaHandOver)(nil),           // 21: posthouse.MetaHandOver
+	(*MetaBeginRebind)(nil),        // 22: posthouse.MetaBeginRebind
+	(*MetaFinishRebind)(nil),       // 23: posthouse.MetaFinishRebind
+	(*MetaRevision)(nil),           // 24: posthouse.MetaRevision
+	(*MetaExpire)(nil),             // 25: posthouse.MetaExpire
+	(*MetaRemove)(nil),             // 26: posthouse.MetaRemove
+	(*MetaUndelete)(nil),           // 27: posthouse.MetaUndelete
+	(*MetaPurge)(nil),              // 28: posthouse.MetaPurge
+	(*MetaRetireQueue)(nil),        // 29: posthouse.MetaRetireQueue
+	(*MetaRemoveInterest)(nil),     // 30: posthouse.MetaRemoveInterest
+	(*MetaFinishRemoval)(nil),      // 31: posthouse.MetaFinishRemoval
+	(*MetaExpireTombstone)(nil),    // 32: posthouse.MetaExpireTombstone
+	(*MetaSetExchange)(nil),        // 33: posthouse.MetaSetExchange
+	(*MetaRenew)(nil),              // 34: posthouse.MetaRenew
+	(*MetaAdopt)(nil),              // 35: posthouse.MetaAdopt
+	(*MetaRecover)(nil),            // 36: posthouse.MetaRecover
+	(*MetaHeaderRecord)(nil),       // 37: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 38: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 39: posthouse.MetaAuthRecord
+	(*MetaEditsRecord)(nil),        // 40: posthouse.MetaEditsRecord
+	(*MetaSlotsRecord)(nil),        // 41: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 42: posthouse.MetaInterestRecord
+	(*MetaTombstoneRecord)(nil),    // 43: posthouse.MetaTombstoneRecord
+	(*MetaExchangeRecord)(nil),     // 44: posthouse.MetaExchangeRecord
+	(*MetaRouterRecord)(nil),       // 45: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 46: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 47: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 48: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 49: posthouse.PartitionLoss
+	(*Identity)(nil),               // 50: posthouse.Identity
+	(*Terminus)(nil),               // 51: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -4098,40 +4192,41 @@ var file_meta_proto_depIdxs = []int32{
 	18, // 17: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
 	19, // 18: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
 	20, // 19: posthouse.MetaOp.share:type_name -> posthouse.MetaShare
-	21, // 20: posthouse.MetaOp.begin_rebind:type_name -> posthouse.MetaBeginRebind
-	22, // 21: posthouse.MetaOp.finish_rebind:type_name -> posthouse.MetaFinishRebind
-	24, // 22: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
-	25, // 23: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
-	26, // 24: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
-	27, // 25: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
-	28, // 26: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
-	29, // 27: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
-	30, // 28: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	31, // 29: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
-	32, // 30: posthouse.MetaOp.set_exchange:type_name -> posthouse.MetaSetExchange
-	33, // 31: posthouse.MetaOp.renew:type_name -> posthouse.MetaRenew
-	34, // 32: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
-	35, // 33: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	47, // 34: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	48, // 35: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	49, // 36: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	50, // 37: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	23, // 38: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
-	50, // 39: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	49, // 40: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	43, // 41: posthouse.MetaSetExchange.exchange:type_name -> posthouse.MetaExchangeRecord
-	10, // 42: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	49, // 43: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	50, // 44: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	46, // 45: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	48, // 46: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	23, // 47: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
-	21, // 48: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
-	49, // [49:49] is the sub-list for method output_type
-	49, // [49:49] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	21, // 20: posthouse.MetaOp.hand_over:type_name -> posthouse.MetaHandOver
+	22, // 21: posthouse.MetaOp.begin_rebind:type_name -> posthouse.MetaBeginRebind
+	23, // 22: posthouse.MetaOp.finish_rebind:type_name -> posthouse.MetaFinishRebind
+	25, // 23: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
+	26, // 24: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
+	27, // 25: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
+	28, // 26: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
+	29, // 27: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
+	30, // 28: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
+	31, // 29: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
+	32, // 30: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
+	33, // 31: posthouse.MetaOp.set_exchange:type_name -> posthouse.MetaSetExchange
+	34, // 32: posthouse.MetaOp.renew:type_name -> posthouse.MetaRenew
+	35, // 33: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
+	36, // 34: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
+	48, // 35: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	49, // 36: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	50, // 37: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	51, // 38: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	24, // 39: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
+	51, // 40: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	50, // 41: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	44, // 42: posthouse.MetaSetExchange.exchange:type_name -> posthouse.MetaExchangeRecord
+	10, // 43: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	50, // 44: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	51, // 45: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	47, // 46: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	49, // 47: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	24, // 48: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
+	22, // 49: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
+	50, // [50:50] is the sub-list for method output_type
+	50, // [50:50] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -4160,6 +4255,7 @@ func file_meta_proto_init() {
 		(*MetaOp_AdjustLimits)(nil),
 		(*MetaOp_LimitsApplied)(nil),
 		(*MetaOp_Share)(nil),
+		(*MetaOp_HandOver)(nil),
 		(*MetaOp_BeginRebind)(nil),
 		(*MetaOp_FinishRebind)(nil),
 		(*MetaOp_Expire)(nil),
@@ -4182,7 +4278,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   47,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

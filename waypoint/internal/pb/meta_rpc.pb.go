@@ -1856,7 +1856,9 @@ type EditSubscriptionRequest struct {
 	// happened since.
 	BaseVersion uint64 `protobuf:"varint,5,opt,name=base_version,json=baseVersion,proto3" json:"base_version,omitempty"`
 	// dry_run only validates the request.
-	DryRun        bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// owner is the user to hand the subscription over to, or empty.
+	Owner         string `protobuf:"bytes,310,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1931,6 +1933,13 @@ func (x *EditSubscriptionRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *EditSubscriptionRequest) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
 }
 
 // DeleteSubscriptionRequest deletes a subscription. Meta responds once the subscription's names are free. The backlog remains
@@ -3041,14 +3050,15 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
 	"\areplace\x18\x03 \x01(\bR\areplace\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xb3\x01\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xca\x01\n" +
 	"\x17EditSubscriptionRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x03 \x01(\tR\bselector\x12\x16\n" +
 	"\x06shared\x18\x04 \x01(\bR\x06shared\x12!\n" +
 	"\fbase_version\x18\x05 \x01(\x04R\vbaseVersion\x12\x17\n" +
-	"\adry_run\x18\x06 \x01(\bR\x06dryRun\"[\n" +
+	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12\x15\n" +
+	"\x05owner\x18\xb6\x02 \x01(\tR\x05owner\"[\n" +
 	"\x19DeleteSubscriptionRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x10\n" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +

@@ -1893,11 +1893,13 @@ func (x *ShardReportReplaced) GetMessages() uint64 {
 	return 0
 }
 
-// ShardRename changes a subscription's name.
+// ShardRename changes a subscription's name, and its owner unless owner is empty.
 type ShardRename struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	Name          []byte                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Name  []byte                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Needs feature level 3.
+	Owner         []byte `protobuf:"bytes,310,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1942,6 +1944,13 @@ func (x *ShardRename) GetSub() uint64 {
 func (x *ShardRename) GetName() []byte {
 	if x != nil {
 		return x.Name
+	}
+	return nil
+}
+
+func (x *ShardRename) GetOwner() []byte {
+	if x != nil {
+		return x.Owner
 	}
 	return nil
 }
@@ -3840,10 +3849,11 @@ const file_shard_proto_rawDesc = "" +
 	"\x05cause\x18\x02 \x01(\rR\x05cause\"C\n" +
 	"\x13ShardReportReplaced\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
-	"\bmessages\x18\x02 \x01(\x04R\bmessages\"3\n" +
+	"\bmessages\x18\x02 \x01(\x04R\bmessages\"J\n" +
 	"\vShardRename\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\fR\x04name\"c\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\x12\x15\n" +
+	"\x05owner\x18\xb6\x02 \x01(\fR\x05owner\"c\n" +
 	"\x12ShardRefusalRecord\x12,\n" +
 	"\arefusal\x18\x01 \x01(\v2\x12.posthouse.RefusalR\arefusal\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +

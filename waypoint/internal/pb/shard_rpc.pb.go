@@ -261,7 +261,9 @@ type CursorLimits struct {
 	// version orders the updates. An update that is older than the last deletion or undeletion is ignored.
 	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	// shared makes an exclusive cursor shared, permanently. The current link stays attached.
-	Shared        bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	Shared bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	// owner is set if the subscription has been handed over, which needs feature level 3.
+	Owner         string `protobuf:"bytes,310,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -336,6 +338,13 @@ func (x *CursorLimits) GetShared() bool {
 		return x.Shared
 	}
 	return false
+}
+
+func (x *CursorLimits) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
 }
 
 // UpdateCursorsResponse responds to UpdateCursorsRequest.
@@ -3195,14 +3204,15 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12\x1e\n" +
 	"\n" +
 	"definition\x18\b \x01(\fR\n" +
-	"definition\"\x98\x01\n" +
+	"definition\"\xaf\x01\n" +
 	"\fCursorLimits\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x16\n" +
-	"\x06shared\x18\x06 \x01(\bR\x06shared\"t\n" +
+	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x15\n" +
+	"\x05owner\x18\xb6\x02 \x01(\tR\x05owner\"t\n" +
 	"\x15UpdateCursorsResponse\x122\n" +
 	"\arefused\x18\x01 \x03(\v2\x18.posthouse.CursorRefusalR\arefused\x12'\n" +
 	"\x0fexpected_number\x18\x02 \x01(\x04R\x0eexpectedNumber\"P\n" +

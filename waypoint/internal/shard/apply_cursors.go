@@ -417,8 +417,17 @@ func (ac *applyContext) reportReplaced(x *ReportReplaced) {
 }
 
 func (ac *applyContext) rename(x *Rename) {
-	if c := ac.m.cursors[x.Sub]; c != nil && c.name != string(x.Name) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil {
+		return
+	}
+	if c.name != string(x.Name) {
 		c.name = string(x.Name)
+		ac.touch(c, dirtyCursor)
+	}
+	if len(x.Owner) > 0 {
+		c.owner = string(x.Owner)
+		c.readDefinition() // sets the payer
 		ac.touch(c, dirtyCursor)
 	}
 }

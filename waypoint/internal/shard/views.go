@@ -146,6 +146,15 @@ func (c *Cursor) RuleKey(address string) (string, string) {
 	return c.Owner, address
 }
 
+// RenameFor returns the operation that gives the cursor the name and the owner in update, or nil if the cursor has both.
+func (c *Cursor) RenameFor(update *pb.CursorLimits) *Rename {
+	name := cmp.Or(update.Name, c.Name)
+	if name == c.Name && cmp.Or(update.Owner, c.Owner) == c.Owner {
+		return nil
+	}
+	return &Rename{Sub: c.Sub, Name: []byte(name), Owner: []byte(update.Owner)}
+}
+
 // IsQueue reports whether the cursor belongs to a queue.
 func (c *Cursor) IsQueue() bool { return c.Shared && c.Owner == model.QueueOwner }
 

@@ -151,7 +151,7 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 	})
 
 	route(api, "POST "+admin.PathSubscription+"/edit", auth.Operator, operation{
-		id: "edit-subscription", summary: "Change a subscription's addresses or selector, or share it", errors: []int{404, 409, 429, 503},
+		id: "edit-subscription", summary: "Change a subscription's addresses, selector, sharing or owner", errors: []int{404, 409, 429, 503},
 		description: "The change applies to later messages. The backlog and the consumers stay. The namespace cannot change.",
 	}, withCaller(a.EditSubscription))
 

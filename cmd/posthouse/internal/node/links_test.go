@@ -1,12 +1,16 @@
 package node
 
 import (
+	"bytes"
 	"errors"
+	"net/http"
+	"strings"
 	"testing"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -155,5 +159,82 @@ func TestG19NoFilterIsSilentlyKeptOrIgnored(t *testing.T) {
 			}
 			c.attach(p+"weather", named(p, goamqp.NewLinkFilter("rabbitmq:stream-offset-spec", 0, "next")))
 		},
+	})
+}
+
+func TestG19ChangedLoginIsRefusedUntilTheHandOver(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--amqp.plain-without-tls=true")
+	anonymous, api := connect(t, n), n.client()
+	ctx := anonymous.ctx
+	login := func(user string) amqpClient {
+		o := &goamqp.ConnOptions{ContainerID: "app"}
+		if user != "anonymous" {
+			o.SASLType = goamqp.SASLTypePlain(user, "password")
+		}
+		conn, err := goamqp.Dial(ctx, "amqp://"+anonymous.address, o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Close() })
+		return amqpClient{conn: conn, t: t, ctx: ctx}.newSession()
+	}
+	// The filter no-local depends on the user, and yet must not make the new owner's link replace the subscription.
+	o := durableSource("billing", goamqp.ExpiryPolicyNever)
+	o.Credit = -1
+	o.Filters = []goamqp.LinkFilter{goamqp.NewLinkFilter("no-local", amqp.FilterNoLocalCode, "x")}
+	handOver := func(from, to string) error {
+		_, err := api.EditSubscription(ctx, admin.EditSubscriptionRequest{Name: "app/billing", Owner: from, NewOwner: to})
+		return err
+	}
+	wantRefusal := func(err error, text string) {
+		t.Helper()
+		if err == nil || !strings.Contains(err.Error(), text) {
+			t.Fatalf("got %v, want an error with %q", err, text)
+		}
+	}
+	leave := func(c amqpClient, _ *goamqp.Receiver) {
+		if err := c.Close(ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, user := range []string{"ann", "bob", "eve"} {
+		managerWith(t, n, admin.CreateRoleRequest{Name: user, Receive: []string{"#"}, Create: []string{"#"}})
+	}
+	first, r := login("anonymous").attach("orders", o)
+	anonymous.send(anonymous.sender("orders"), message("waiting"))
+
+	_, err := login("ann").NewReceiver(ctx, "orders", o)
+	wantRefusal(err, "posthouse subscription set app/billing --owner anonymous --new-owner ann")
+	wantRefusal(handOver("anonymous", "ann"), "is in use")
+	leave(first, r)
+	wantRefusal(handOver("anonymous", "nobody"), "could not attach")
+	if err := handOver("anonymous", "ann"); err != nil {
+		t.Fatal(err)
+	}
+	leave(login("ann").attach("orders", o))
+
+	t.Log("a live user's subscription is no obstacle, but a removed user's is")
+	leave(login("eve").attach("orders", o))
+	wantRefusal(handOver("ann", "eve"), "already has a subscription")
+	if _, err := api.DeleteUser(ctx, admin.DeleteRequest{Name: "ann"}); err != nil {
+		t.Fatal(err)
+	}
+	_, err = login("bob").NewReceiver(ctx, "orders", o)
+	wantRefusal(err, "--owner ann --new-owner bob")
+	if err := handOver("ann", "bob"); err != nil {
+		t.Fatal(err)
+	}
+	bob, r := login("bob").attach("orders", o)
+	if err := r.IssueCredit(1); err != nil {
+		t.Fatal(err)
+	}
+	bob.expect(r, "waiting")
+
+	var metrics bytes.Buffer
+	waitFor(t, "the shard has the new owner", func() bool {
+		metrics.Reset()
+		n.call(http.MethodGet, "/metrics", "", &metrics)
+		return strings.Contains(metrics.String(), `owner="bob"`)
 	})
 }

@@ -17,20 +17,22 @@ import (
 // editFlags holds the flags of subscription set that change something other than limits.
 type editFlags struct {
 	addresses, added, removed []string
-	selector                  string
+	selector, newOwner        string
 	shared                    bool
 }
 
-var editFlagNames = []string{"address", "add-address", "remove-address", "selector", "shared"}
+var editFlagNames = []string{"address", "add-address", "remove-address", "selector", "shared", "new-owner"}
 
 // add declares the flags, and extends the help of cmd.
 func (e *editFlags) add(cmd *cobra.Command) {
-	cmd.Short = "Change a subscription's limits, addresses, selector or sharing"
+	cmd.Short = "Change a subscription's limits, addresses, selector, sharing or owner"
 	cmd.Long += `
 
 A change of the addresses or the selector applies only to later messages. The backlog stays, and consumers keep running,
 even if they still request the old addresses or selector. All addresses must be in the subscription's namespace. --shared
-cannot be undone.`
+cannot be undone.
+
+--new-owner hands the subscription and its backlog over to another user, for an application whose login has changed.`
 	cmd.Example += "\n  posthouse subscription set billing --add-address orders.refunded\n  posthouse subscription set billing --shared"
 	flags := cmd.Flags()
 	flags.StringArrayVar(&e.addresses, "address", nil, "replace all addresses with this `ADDRESS`, pattern or comma-separated list")
@@ -38,11 +40,12 @@ cannot be undone.`
 	flags.StringArrayVar(&e.removed, "remove-address", nil, "stop subscribing to this `ADDRESS` or pattern")
 	flags.StringVar(&e.selector, "selector", "", `replace the JMS selector; "" selects all messages`)
 	flags.BoolVar(&e.shared, "shared", false, "let several consumers attach; messages are then no longer processed in order")
-	command.GroupFlags(flags, "Addresses, selector and sharing", editFlagNames...)
+	flags.StringVar(&e.newOwner, "new-owner", "", "hand the subscription over to this `USER`; it must have no consumer")
+	command.GroupFlags(flags, "Addresses, selector, sharing and owner", editFlagNames...)
 }
 
 func (e *editFlags) request(cmd *cobra.Command, ref admin.SubscriptionRef) admin.EditSubscriptionRequest {
-	req := admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: e.added, RemoveAddresses: e.removed}
+	req := admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: e.added, RemoveAddresses: e.removed, NewOwner: e.newOwner}
 	if cmd.Flags().Changed("address") {
 		req.Address = new(strings.Join(e.addresses, ","))
 	}

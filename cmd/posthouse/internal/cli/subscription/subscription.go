@@ -272,7 +272,7 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 		case edits && setsLimits:
 			// Refuse the combination. An edit and a change of limits need separate requests, so a failure could leave the command
 			// half done.
-			return exit.Usagef("change the limits with one command, and the addresses, selector or sharing with another")
+			return exit.Usagef("change the limits with one command, and the addresses, selector, sharing or owner with another")
 		case edits:
 			return runEdit(cmd, env, confirm, edit.request(cmd, sel.ref(args[0])))
 		case !setsLimits:
