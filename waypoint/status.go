@@ -78,8 +78,8 @@ func (w *Waypoint) Status() (s Status) {
 	return s
 }
 
-// Conditions returns the conditions (problems to show to operators) that concern the shards which this node leads, and the
-// node's disk forecast. It may scan all subscriptions of these shards.
+// Conditions returns the conditions (problems to show to operators) that concern the groups which this node leads, and the
+// node's disk forecast. It may scan all subscriptions of the shards among them.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	var dropping, suspended, rejecting []leader.NamedSubscription
 	var outOfMemory []uint32
@@ -119,6 +119,12 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	}
 	if warning := w.disk.forecaster.warning.Load(); warning != nil {
 		conditions = append(conditions, *warning)
+	}
+	if w.meta != nil && w.meta.group.Leadership().Leader {
+		if group, count := w.meta.machine.MostIdleNamesakes(); count > 0 {
+			conditions = append(conditions, admin.Orphaned.Newf("%d subscriptions of user %.100q on %.200q store messages without a subscriber, "+
+				"and have the link name %.100q but different container IDs", count, group.Owner, group.Address, group.LinkName))
+		}
 	}
 	if omitted > 0 {
 		c := admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted)

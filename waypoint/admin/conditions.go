@@ -73,6 +73,7 @@ const (
 	CRLStale            ConditionKind = "crl-stale"
 	Dropping            ConditionKind = "dropping"
 	Rejecting           ConditionKind = "rejecting"
+	Orphaned            ConditionKind = "orphaned"
 	RuleStalled         ConditionKind = "rule-stalled"
 	MetricsOmitted      ConditionKind = "metrics-omitted"
 	NodeDrained         ConditionKind = "node-drained"
@@ -109,6 +110,8 @@ var ConditionKinds = []Condition{
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
 	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check the consumers and limits; `posthouse top` lists the fullest backlogs"},
 	{Kind: Rejecting, Severity: SeverityWarning, Remedy: "consume the backlog or raise the limits; see `posthouse subscription ls --risk`"},
+	{Kind: Orphaned, Severity: SeverityWarning, Remedy: "give the application a fixed container ID or the link property " +
+		"posthouse:subscription, and remove the old subscriptions; if their clients will return, set expires-after to end this warning"},
 	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
 	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},
 	{Kind: NodeDrained, Severity: SeverityWarning, Remedy: "`posthouse cluster resume` returns it to service"},

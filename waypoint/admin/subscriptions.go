@@ -39,6 +39,7 @@ type Subscription struct {
 	Warning    string       `json:"warning,omitempty" doc:"A warning, such as a limit lowered by a cap, or max-bytes above the disk size."`
 
 	DurablePattern string `json:"durablePattern,omitempty" doc:"A durable subscription's pattern that matches this undeclared queue."`
+	IdleNamesakes  uint64 `json:"idleNamesakes,omitempty" doc:"Number of idle subscriptions that differ from it only in the container ID."`
 
 	Messages    uint64 `json:"messages" doc:"Number of messages in the backlog."`
 	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`

@@ -1542,6 +1542,9 @@ components:
         address:
           description: "Replaces all addresses: an address, a pattern, or a comma-separated list of them."
           type: string
+        newOwner:
+          description: Hand it over to this user. It must have no consumer. Not with other changes.
+          type: string
         removeAddresses:
           description: Addresses or patterns to remove. The subscription must have them.
           items:
@@ -4315,6 +4318,11 @@ components:
           type: integer
         id:
           description: Unique in the cluster.
+          format: int64
+          minimum: 0
+          type: integer
+        idleNamesakes:
+          description: Number of idle subscriptions that differ from it only in the container ID.
           format: int64
           minimum: 0
           type: integer
@@ -7717,7 +7725,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Change a subscription's addresses or selector, or share it
+      summary: Change a subscription's addresses, selector, sharing or owner
       tags:
         - subscriptions
       x-role: operator

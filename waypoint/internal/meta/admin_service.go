@@ -424,6 +424,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
 		DurablePattern: as.machine.durablePatternOver(s), BindingVersion: s.Revision.GetVersion(), Editing: s.Pending != nil,
 		Bound: s.Identity.Bound, Claim: s.Identity.Claim, ExpiresOnlyIfEmpty: s.expiresOnlyIfEmpty(policy),
+		IdleNamesakes: as.machine.idleNamesakesOf(s),
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router

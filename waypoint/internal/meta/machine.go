@@ -73,6 +73,7 @@ type Machine struct {
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
 	durablePatterns    model.PatternMap[*patternUse]    // the patterns of Active durable subscriptions
 	subscribers        subscriberIndex                  // whether each address has no durable subscription, one or several
+	namesakes          namesakeIndex                    // idle subscriptions that differ only in their container-id
 	formerOwners       set[string]                      // anonymous and the removed users, if they have had subscriptions
 	accounts           accounts                         // each user's usage of quotas
 	interestLogBytes   int                              // the memory that interestLog takes
@@ -132,6 +133,7 @@ func (m *Machine) clear() {
 	m.subscribers = subscriberIndex{}
 	m.accounts = accounts{}
 	m.formerOwners = nil
+	m.namesakes = namesakeIndex{idle: map[Namesakes]int{}}
 	m.interestLogBytes = 0
 	m.interestLog = nil
 	m.trimmedEpoch = 0
@@ -294,6 +296,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	}
 	m.countPattern(s, 1)
 	m.subscribers.add(s, 1)
+	m.namesakes.add(s, 1)
 }
 
 func (m *Machine) removeFromIndexes(s *Subscription) {
@@ -321,6 +324,7 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 	}
 	m.countPattern(s, -1)
 	m.subscribers.add(s, -1)
+	m.namesakes.add(s, -1)
 }
 
 func addToSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint64) {

@@ -105,6 +105,11 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 	case len(texts) == 0:
 		texts = append(texts, fmt.Sprintf("not blocked: %d of %s in flight", s.InFlight, countMessages(s.Messages)))
 	}
+	if s.IdleNamesakes > 0 {
+		texts = append(texts, fmt.Sprintf("other subscriptions with this link name but another container ID store messages without a "+
+			"subscriber (%d): if the application generates its container ID, it misses what is published between its runs, "+
+			"so set a fixed one", s.IdleNamesakes))
+	}
 	if c != nil {
 		client := fmt.Sprintf("the client is %s, user %s, at %s (connection %s)", c.ContainerID, c.User, c.Remote, c.Connection)
 		if c.Stalled != "" {

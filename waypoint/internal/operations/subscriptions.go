@@ -387,6 +387,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), RestorableUntil: optionalTime(i.DeletedUntil),
+		IdleNamesakes: i.IdleNamesakes,
 	}
 	if loss := rpc.PartitionLossFromProto(i.Loss); loss != (rpc.PartitionLoss{}) {
 		s.PartitionLoss = &admin.PartitionLoss{

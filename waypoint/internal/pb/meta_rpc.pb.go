@@ -2118,8 +2118,11 @@ type SubscriptionInfo struct {
 	Claim *QueueClaim `protobuf:"bytes,40,opt,name=claim,proto3" json:"claim,omitempty"`
 	// expires_only_if_empty marks a bound queue that does not expire while it has messages or is paused.
 	ExpiresOnlyIfEmpty bool `protobuf:"varint,41,opt,name=expires_only_if_empty,json=expiresOnlyIfEmpty,proto3" json:"expires_only_if_empty,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// idle_namesakes counts the owner's other subscriptions on the address that differ only in their container-id, and that have
+	// neither a link nor a chosen expiry.
+	IdleNamesakes uint64 `protobuf:"varint,311,opt,name=idle_namesakes,json=idleNamesakes,proto3" json:"idle_namesakes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscriptionInfo) Reset() {
@@ -2437,6 +2440,13 @@ func (x *SubscriptionInfo) GetExpiresOnlyIfEmpty() bool {
 		return x.ExpiresOnlyIfEmpty
 	}
 	return false
+}
+
+func (x *SubscriptionInfo) GetIdleNamesakes() uint64 {
+	if x != nil {
+		return x.IdleNamesakes
+	}
+	return 0
 }
 
 // GetAccountRequest requests a user's resource usage in the whole cluster.
@@ -3064,8 +3074,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xdb\n" +
-	"\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\x83\v\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -3116,7 +3125,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\aediting\x18& \x01(\bR\aediting\x12\x14\n" +
 	"\x05bound\x18' \x01(\bR\x05bound\x12+\n" +
 	"\x05claim\x18( \x01(\v2\x15.posthouse.QueueClaimR\x05claim\x121\n" +
-	"\x15expires_only_if_empty\x18) \x01(\bR\x12expiresOnlyIfEmpty\"'\n" +
+	"\x15expires_only_if_empty\x18) \x01(\bR\x12expiresOnlyIfEmpty\x12&\n" +
+	"\x0eidle_namesakes\x18\xb7\x02 \x01(\x04R\ridleNamesakes\"'\n" +
 	"\x11GetAccountRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
 	"\x0fAccountResponse\x12.\n" +

@@ -11,6 +11,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -237,4 +238,43 @@ func TestG19ChangedLoginIsRefusedUntilTheHandOver(t *testing.T) {
 		n.call(http.MethodGet, "/metrics", "", &metrics)
 		return strings.Contains(metrics.String(), `owner="bob"`)
 	})
+}
+
+func TestG19GeneratedContainerIDsRaiseACondition(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	api := n.client()
+	warnings := func() (text string) {
+		status, err := api.ClusterDetails(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, c := range status.Conditions {
+			if c.Kind == admin.Orphaned {
+				text += c.Message
+			}
+		}
+		return text
+	}
+	for range 3 {
+		c, _ := connect(t, n).attach("orders", durableSource("orders-in", goamqp.ExpiryPolicyNever))
+		if got := warnings(); got != "" {
+			t.Errorf("the warning is too early: %s", got)
+		}
+		if err := c.Close(c.ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	waitFor(t, "the status warns", func() bool { return strings.HasPrefix(warnings(), `3 subscriptions of user "anonymous" on "orders"`) })
+	ref := admin.SubscriptionRef{Name: n.subscriptionsOn("orders")[0].Name}
+	if why, err := api.Diagnose(t.Context(), ref); err != nil || !strings.Contains(why.Text, "without a subscriber (2)") {
+		t.Errorf("got the diagnosis %q, %v", why.Text, err)
+	}
+
+	if _, err := api.SetLimits(t.Context(), admin.SetLimitsRequest{SubscriptionRef: ref, Limits: model.Limits{ExpiresAfterMS: 3_600_000}}); err != nil {
+		t.Fatal(err)
+	}
+	if got := warnings(); got != "" {
+		t.Errorf("a subscription with a chosen expiry still counts: %s", got)
+	}
 }
