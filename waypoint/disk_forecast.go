@@ -239,7 +239,7 @@ func diskFillingCondition(b growingBacklog, timeLeft time.Duration) admin.Condit
 		math.Ceil(b.rate*3600/(1<<20)), model.FormatDuration(max(timeLeft.Round(precision), precision)))
 	if b.name.Owner == model.RetentionOwner {
 		c := admin.DiskFilling.Newf("the history of %.100q has %s", b.name.Name, event)
-		return c.WithRemedy("lower retain or retain-bytes in its policy rule, or enlarge the volumes")
+		return c.WithRemedy("set or lower retain-bytes or retain-age in its policy rule, or enlarge the volumes")
 	}
 	c := subscriptionsCondition(admin.DiskFilling, []leader.NamedSubscription{b.name}, event)
 	return c.WithRemedy("consume or remove the backlog, limit it with `%s --max-bytes SIZE`, or enlarge the volumes",
