@@ -67,13 +67,21 @@ type Copy struct {
 	// Copied is used by a temporary queue. It means that consumers at other routers got their own copies when the message
 	// arrived, so the queue must not forward this copy to them later.
 	Copied bool
+	// Provisional is used by a temporary queue that is full. The copy does not count against the window, and the delivery's
+	// outcome waits until the copy has left the buffer. As with a paced copy, the publisher's credit bounds such copies.
+	Provisional bool
 
 	Messages uint8 // messages still to be sent; 1 unless the copy is a bundle
 	Sent     uint8 // messages of a bundle that have been sent
 
+	TTL uint32 // the Age in milliseconds at which the message expires; 0 unless the owner has set it for Rules.Drop
+
 	size  int64 // bytes that count against the window
 	since time.Time
 }
+
+// Age returns how long the copy has been in the buffer.
+func (c *Copy) Age(now time.Time) time.Duration { return now.Sub(c.since) }
 
 // Config configures a buffer.
 type Config struct {
@@ -99,6 +107,7 @@ type Buffer struct {
 
 	counted   usage
 	paced     usage
+	excess    usage // the provisional copies
 	expiring  int
 	sweepAt   usage // the paced usage above which NeedsSweep asks for a sweep
 	unsettled int64 // bytes of sent copies that Retain keeps for redelivery
@@ -113,7 +122,7 @@ type usage struct {
 func (q *Buffer) Len() int { return len(q.copies) - q.head }
 
 // Messages returns the number of messages in the copies.
-func (q *Buffer) Messages() int { return q.counted.copies + q.paced.copies }
+func (q *Buffer) Messages() int { return q.counted.copies + q.paced.copies + q.excess.copies }
 
 // Copies returns the copies, oldest first. The result is valid until the buffer changes.
 func (q *Buffer) Copies() []Copy { return q.copies[q.head:] }
@@ -166,14 +175,16 @@ func (q *Buffer) IsOverfull() bool { return !q.Fits(new(Copy), 1) }
 // has already ended. idle says that the receiver is not active, which lowers its limit on slots; see UserMemory.SlotsExhausted.
 func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	// Credit bounds the paced copies of each publisher, but not their total over many publishers. So when memory is low, a
-	// client's paced copies are limited to Window.Bytes as well.
-	tooMuchPaced := !q.ForRouter && q.paced.bytes > q.Window.Bytes && q.Memory.IsLow()
+	// client's paced and provisional copies are limited to Window.Bytes as well.
+	tooMuchPaced := !q.ForRouter && q.paced.bytes+q.excess.bytes > q.Window.Bytes && q.Memory.IsLow()
 	if q.Memory.Exhausted() || tooMuchPaced {
 		q.Dropped(c.Delivery, int(c.Messages), delivery.DropMemory, b)
 		return
 	}
 	c.Paced = c.Paced && c.Delivery.AddWaiter()
-	if !c.Paced {
+	if c.Provisional {
+		c.Delivery.AddPart()
+	} else if !c.Paced {
 		if cause := q.refusal(&c, idle); cause != delivery.NotDropped {
 			q.Dropped(c.Delivery, int(c.Messages), cause, b)
 			return
@@ -244,6 +255,8 @@ type Rules struct {
 	// KeepExcess keeps the copies whose pacing ends even if they do not fit. The owner must then add no paced copies while
 	// IsOverfull, which bounds the excess by the publishers' credit.
 	KeepExcess bool
+	// Drop, unless nil, returns the owner's reason to drop a copy, or delivery.NotDropped.
+	Drop func(Copy) delivery.Cause
 }
 
 // NeedsSweep reports whether the paced copies have grown so much since the last Sweep that the owner must sweep before Add. A
@@ -256,7 +269,7 @@ func (q *Buffer) NeedsSweep() bool {
 // Sweep turns the copies that are no longer paced into counted copies, and drops the copies that do not fit or have expired.
 func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 	reclaim := rules.Idle && (q.Memory.UnderPressure() || q.Memory.SlotsExhausted(false))
-	if q.paced.copies == 0 && q.expiring == 0 && !reclaim {
+	if q.paced.copies == 0 && q.expiring == 0 && !reclaim && rules.Drop == nil {
 		return
 	}
 	moving := q.IsMoving(now)
@@ -279,6 +292,9 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 		mayExpire := (c.Expires || reclaim) && !waitsItsTurn
 		if cause == delivery.NotDropped && mayExpire && now.Sub(c.since) >= q.Window.Timeout {
 			cause = delivery.DropTime
+		}
+		if cause == delivery.NotDropped && rules.Drop != nil {
+			cause = rules.Drop(c)
 		}
 		if cause == delivery.NotDropped {
 			remaining = append(remaining, c)
@@ -356,6 +372,8 @@ func (q *Buffer) count(c *Copy, delta int) {
 	u := &q.counted
 	if c.Paced {
 		u = &q.paced
+	} else if c.Provisional {
+		u = &q.excess
 	}
 	u.copies += delta * int(c.Messages)
 	u.bytes += int64(delta) * c.size
@@ -378,6 +396,9 @@ func (q *Buffer) release(c *Copy, b *endpoint.Batch) {
 	q.unhold(c.Delivery)
 	if c.Paced {
 		c.Delivery.RemoveWaiter(b)
+	}
+	if c.Provisional {
+		c.Delivery.Finish(delivery.NoReceiver, nil, b) // leaves the outcome as the owner has recorded it
 	}
 }
 

@@ -25,6 +25,7 @@ type Unsettled struct {
 // The caller must hold a reference to the delivery.
 func (q *Buffer) Retain(c Copy) Unsettled {
 	c.Paced = false
+	c.Provisional = false
 	hasRoom := q.unsettled < q.Window.Bytes && !q.Memory.UnderPressure()
 	u := Unsettled{Copy: c, retained: hasRoom && !c.Delivery.IsStream()}
 	if u.retained {

@@ -38,8 +38,13 @@ type Message struct {
 // NewMessage returns a message to the address "news". The message is end to end: its outcome comes from the receivers' outcomes.
 // The caller must distribute the message, for example with Router.Distribute.
 func (r *Router) NewMessage(name string, size int) *Message {
+	return r.NewEncodedMessage(Encode(name, size))
+}
+
+// NewEncodedMessage is like NewMessage for a message that the caller has encoded.
+func (r *Router) NewEncodedMessage(encoded []byte) *Message {
 	m := &Message{t: r.t}
-	payload := endpoint.NewMessage(Encode(name, size), r.Budget)
+	payload := endpoint.NewMessage(encoded, r.Budget)
 	envelope := delivery.Envelope{Address: "news", Priority: endpoint.PriorityNormal}
 	m.Delivery = delivery.NewLocal(m, envelope, content.New(payload, wire.FormatAMQP))
 	must(r.t, m.Scan(new(amqp.Sections)))

@@ -27,6 +27,10 @@ import (
 // One dispatcher serves the consumers round-robin. With up to maxInlineConsumers consumers and no selectors, the dispatcher is
 // the goroutine that brings a message or credit. That goroutine may also serve other users, who must not be delayed (G15). So
 // with more consumers, or with selectors, the queue starts its own goroutine (Queue.run).
+//
+// Messages that no selector matches, such as late replies, can fill the queue. They must not keep out a message that a consumer
+// wants (G14), but they were accepted, so they cannot be evicted (G19). A full queue that is read with selectors therefore adds a
+// new message provisionally, and delays its outcome: the message is accepted if a consumer takes it soon, and otherwise rejected.
 
 const (
 	// maxInlineConsumers is how many consumers are served without the queue's own goroutine.
@@ -35,6 +39,10 @@ const (
 	// expect after a rollback. After that, the message waits for the next periodic Queue.tick and moves to the end of the list,
 	// so that a poison message neither causes a busy loop nor blocks the queue.
 	maxImmediateRetries = 5
+	// A provisional message waits for minProvisionalWait, because a requester may attach its consumer just after the reply has
+	// arrived. It waits up to maxProvisionalWait for a consumer that has credit, but is still skipping earlier messages.
+	minProvisionalWait = time.Second
+	maxProvisionalWait = 3 * time.Second
 )
 
 // Queue holds the messages of a temporary queue at the router that created the queue. Each message goes to one local consumer.
@@ -44,15 +52,16 @@ type Queue struct {
 	subscribers *subscriber.Set
 	activity    subscriber.Activity // combined for all consumers
 
-	mu        sync.Mutex
-	messages  buffer.Buffer      // charged to the memory budget of the queue's creator
-	postponed []buffer.Unsettled // messages that were given back too often, and wait for the next tick
-	skipped   uint64             // the highest serial number (buffer.Copy.Seq) that any consumer has skipped
-	returns   uint64             // counts the messages put back into the list; a change makes each consumer rescan the list
-	dropped   uint64
-	consumers []*Consumer
-	selective int // the number of consumers that may skip messages (Consumer.selective)
-	turn      int // the index of the consumer that is served next
+	mu           sync.Mutex
+	messages     buffer.Buffer      // charged to the memory budget of the queue's creator
+	postponed    []buffer.Unsettled // messages that were given back too often, and wait for the next tick
+	skipped      uint64             // the highest serial number (buffer.Copy.Seq) that any consumer has skipped
+	returns      uint64             // counts the messages put back into the list; a change makes each consumer rescan the list
+	dropped      uint64
+	consumers    []*Consumer
+	selective    int  // the number of consumers that may skip messages (Consumer.selective)
+	wasSelective bool // there has been such a consumer
+	turn         int  // the index of the consumer that is served next
 	// unserved is the number of turns left before the dispatcher stops. It is reset to the number of consumers whenever a
 	// consumer takes or skips a message, so the dispatcher stops after a whole round without progress.
 	unserved int
@@ -152,6 +161,10 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	// replies to many temporary queues, and one queue should not delay the replies to the others.
 	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2) && !q.messages.IsOverfull()
 	m.Expires = m.Delivery.IsStream()
+	m.Provisional = q.wasSelective && !m.Paced && !q.messages.Fits(&m, 1)
+	if m.Provisional && !m.Delivery.IsSettled() {
+		m.Delivery.Retract(errFull) // Consumer.sendLocked overrides the rejection
+	}
 	q.messages.Add(m, false, b)
 }
 
@@ -177,7 +190,8 @@ func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 }
 
 // sweepLocked chooses which paced messages stop holding their publishers' credit. buffer.Buffer.Sweep then counts these messages
-// against the queue's limits. They are accepted already, so they stay even if they do not fit. Sweep drops only expired streams.
+// against the queue's limits. They are accepted already, so they stay even if they do not fit. Sweep drops only expired streams,
+// and the messages that dropCauseLocked names.
 func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	// Publishers must wait only for messages that an active (recently consuming) consumer may still take (G9). So stop pacing the
 	// messages that every active consumer has skipped, or all messages if no consumer is active.
@@ -193,7 +207,38 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		// that were skipped.
 		rules.UnpaceUpTo = q.skipped
 	}
+	if q.wasSelective {
+		rules.Drop = func(m buffer.Copy) delivery.Cause { return q.dropCauseLocked(&m, now) }
+	}
 	q.messages.Sweep(now, rules, b)
+}
+
+// dropCauseLocked returns why a waiting message must go, or delivery.NotDropped.
+func (q *Queue) dropCauseLocked(m *buffer.Copy, now time.Time) delivery.Cause {
+	if m.TTL > 0 && m.Age(now).Milliseconds() >= int64(m.TTL) {
+		return delivery.DropTime
+	}
+	if !m.Provisional || m.Age(now) < minProvisionalWait {
+		return delivery.NotDropped
+	}
+	mayTake := func(c *Consumer) bool { return c.skippedUpTo < m.Seq && c.hasCredit() }
+	if m.Age(now) < maxProvisionalWait && slices.ContainsFunc(q.consumers, mayTake) {
+		return delivery.NotDropped
+	}
+	return delivery.DropWindow
+}
+
+// timeToLive returns the value for m.TTL: the earlier of the message's ttl and absolute-expiry-time, or 0 if it has neither.
+func timeToLive(m *buffer.Copy) uint32 {
+	sections := m.Delivery.Content.Sections()
+	header, _ := sections.Header() // validated when the message arrived
+	ttl := header.TTL.Value
+	if at := sections.ExpiryTime(); at != 0 {
+		now := time.Now()
+		untilExpiry := at - now.Add(-m.Age(now)).UnixMilli()
+		ttl = uint32(min(max(untilExpiry, 1), int64(cmp.Or(ttl, math.MaxUint32))))
+	}
+	return ttl
 }
 
 func (q *Queue) tick(now time.Time) {
@@ -258,6 +303,7 @@ func (c *Consumer) markSelectiveLocked() {
 	if !c.selective {
 		c.selective = true
 		c.queue.selective++
+		c.queue.wasSelective = true
 	}
 }
 
@@ -379,7 +425,8 @@ func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 // skipLocked moves the consumer past the message at an index.
 func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 	q := c.queue
-	m := q.messages.Copies()[i]
+	m := &q.messages.Copies()[i]
+	m.TTL = timeToLive(m) // perhaps no consumer will ever take the message, so let it expire
 	c.markSelectiveLocked()
 	c.skippedUpTo = m.Seq
 	q.skipped = max(q.skipped, m.Seq)
@@ -422,6 +469,9 @@ func (c *Consumer) sendLocked(m buffer.Copy, b *endpoint.Batch) bool {
 	}
 	if sent {
 		q.subscribers.Touch(&q.activity)
+	}
+	if sent && m.Provisional {
+		m.Delivery.Record(delivery.Accepted, b)
 	}
 	return sent
 }

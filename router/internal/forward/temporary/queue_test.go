@@ -203,14 +203,77 @@ func TestRefusedMessagesDoNotReturn(t *testing.T) {
 func TestG19FullQueueRejectsAndKeepsWhatItHasAccepted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
-		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 1, Selector: "name = 'wanted'"})
+		c := r.Subscribe("", 0)
 		r.Publish(c.Address, forwardtest.Numbers(1, capacity)...)
-		wantWaiting(t, r, c.Address, capacity)
+		r.Publish(c.Address, "excess")[0].WantResults(delivery.Rejected)
+		c.Grant(2 * capacity)
+		c.Want(forwardtest.Numbers(1, capacity)...)
+	})
+}
 
-		r.Publish(c.Address, "wanted")[0].WantResults(delivery.Rejected)
-		r.Subscribe(c.Address, 1).Want("1")
-		r.Publish(c.Address, "wanted")[0].WantResults(delivery.Accepted)
-		c.Want("wanted")
+func TestG14SelectedMessageGetsThroughAFullQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		address, _ := create(t, r, amqp.CodeDeleteOnClose)
+		await := func(name string) *forwardtest.Receiver {
+			return r.SubscribeWith(address, forwardtest.ReceiverOptions{Credit: 1, Selector: "name = '" + name + "'"})
+		}
+		c := await("awaited")
+		late := forwardtest.Numbers(1, capacity)
+		r.Publish(address, late...)
+		r.Tick(subscriber.ActiveTicks + 1)
+
+		unwanted := r.Publish(address, "unwanted")[0]
+		r.Publish(address, "awaited")[0].WantResults(delivery.Accepted)
+		c.Want("awaited")[0].Settle(amqp.Accepted{})
+		c.Disconnect()
+		r.Tick(subscriber.ActiveTicks + 1)
+		unwanted.WantResults(delivery.Rejected)
+
+		// The next reply arrives before its consumer, which gives it back once.
+		early := r.Publish(address, "early")[0]
+		r.Tick(1)
+		early.WantResults()
+		await("early").Want("early")[0].Settle(amqp.Released{})
+		early.WantResults(delivery.Accepted)
+
+		r.Tick(forwardtest.TimeoutTicks)
+		r.Subscribe(address, 2*capacity).Want(append(late, "early")...)
+	})
+}
+
+func TestG07DeletedQueueAnswersAProvisionalMessage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 1, Selector: "name = 'wanted'"})
+		excess := r.Publish(c.Address, forwardtest.Numbers(0, capacity)...)[capacity]
+		excess.WantResults()
+		r.Temporaries.Delete(c.Address)
+		excess.WantResults(delivery.Rejected)
+		c.Disconnect()
+		forwardtest.Equal(t, "bytes charged", r.Budget.Used(), 0)
+	})
+}
+
+func TestSkippedMessagesExpire(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC))) // the simulated clock starts before AMQP 1.0 existed
+		r := forwardtest.New(t)
+		c := r.SubscribeWith("", forwardtest.ReceiverOptions{Credit: 1, Selector: "name = 'wanted'"})
+		inTwoSeconds := amqp.Some(time.Now().Add(2 * time.Second).UnixMilli())
+		for _, m := range []amqp.Message{
+			{Header: &amqp.Header{TTL: amqp.Some[uint32](1000)}, Value: "late"},
+			{Properties: &amqp.Properties{AbsoluteExpiryTime: inTwoSeconds}, Value: "late"},
+		} {
+			r.Distribute(c.Address, r.NewEncodedMessage(m.Append(nil)).Paced())
+		}
+		r.Publish(c.Address, "lasting")
+		for _, waiting := range []int{3, 2, 2, 1} {
+			r.Tick(1)
+			wantWaiting(t, r, c.Address, waiting)
+		}
+		r.WantDropped(delivery.DropTime, 2)
+		r.Subscribe(c.Address, 10).Want("lasting")
 	})
 }
 
