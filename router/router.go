@@ -163,6 +163,16 @@ func (r *Router) SetStore(s store.Store, drain func()) {
 // SetEdgeState sets an edge's persistent state, and loads the policies from that state. It must be called before Run.
 func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetState(s) }
 
+// KnownTopics returns the addresses and patterns that have a non-durable subscriber, or have had one in the last ten minutes. A
+// durable message to such an address is not rejected for lack of a subscriber.
+func (r *Router) KnownTopics() []string { return r.fwd.Table.KnownTopics() }
+
+// TopicsChanged returns a channel, for one receiver, that signals when KnownTopics should be saved again.
+func (r *Router) TopicsChanged() <-chan struct{} { return r.fwd.Table.TopicsChanged() }
+
+// RestoreTopics makes the KnownTopics of an earlier process known for ten minutes. It must be called before Run.
+func (r *Router) RestoreTopics(names []string) { r.fwd.Table.RestoreTopics(names) }
+
 // Announce publishes an encoded message to an address that begins with "$events.". The message goes to the current receivers at
 // all routers, and to the store if the address has a durable subscription.
 //

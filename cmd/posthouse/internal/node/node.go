@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -323,7 +324,7 @@ func (n *Node) Run(ctx context.Context) error {
 	if n.webListener != nil {
 		wg.Go(func() { webErr = serve("WebSockets", n.web.http, n.webListener) })
 	}
-	// Follow the member list until the router has stopped, so that the list stays current during a slow shutdown.
+	// Follow the member list and the topics until the router has stopped, so that both stay current during a slow shutdown.
 	following, stopFollowing := context.WithCancel(context.WithoutCancel(ctx))
 	wg.Go(func() {
 		switch excluded = n.followMembers(following); {
@@ -338,6 +339,9 @@ func (n *Node) Run(ctx context.Context) error {
 		n.SkipDrain() // Disconnect all clients at once, because this node can no longer serve them durable messages.
 		cancel()
 	})
+	topics := filepath.Join(n.cfg.Data, topicsFile)
+	n.router.RestoreTopics(loadTopics(topics, n.log))
+	wg.Go(func() { saveTopics(following, topics, n.router.KnownTopics, n.router.TopicsChanged(), n.log) })
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
 	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
 		"amqp", n.AMQPAddress(), "admin", n.AdminAddress(), "console", n.consoleURL(), "data", n.cfg.Data}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
 // recentTopicTime is how long an address still counts as a topic after its last non-durable subscriber has left. Within this
@@ -16,7 +17,8 @@ const recentTopicTime = 10 * time.Minute
 // router knows the subscribers of the whole network, so each router keeps its own list. When the list is full, the oldest entry
 // is evicted early. That loses no message, because it can only turn the outcome accepted into a rejection.
 type recentTopics struct {
-	bound int64 // in bytes
+	bound   int64           // in bytes
+	changed syncutil.Signal // see Table.TopicsChanged
 
 	mu      sync.Mutex
 	entries list.List // of recentTopic, oldest first
@@ -56,6 +58,16 @@ func (r *recentTopics) expire(now time.Time) {
 	defer r.mu.Unlock()
 	for r.entries.Len() > 0 && now.Sub(r.entries.Front().Value.(recentTopic).left) >= recentTopicTime {
 		r.removeLocked(r.entries.Front())
+		r.changed.Notify()
+	}
+}
+
+// subscribed is called when an address or pattern gets its first subscriber.
+func (r *recentTopics) subscribed(name string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if _, known := r.byName.Get(name); !known {
+		r.changed.Notify()
 	}
 }
 
@@ -70,6 +82,35 @@ func (r *recentTopics) matches(address string) bool {
 // of a matching pattern count, and so do subscribers that are unreachable or have a selector.
 func (a *Address) IsKnownTopic() bool {
 	return a.Targets().hasTopicSubscribers() || a.table.recent.matches(a.Name)
+}
+
+// KnownTopics returns the addresses and patterns that make IsKnownTopic true. Those that still have a subscriber come last, so
+// that RestoreTopics evicts them last. A name may appear twice.
+func (t *Table) KnownTopics() (names []string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.recent.mu.Lock()
+	for e := t.recent.entries.Front(); e != nil; e = e.Next() {
+		names = append(names, e.Value.(recentTopic).name)
+	}
+	t.recent.mu.Unlock()
+	for name, a := range t.addresses {
+		if a.balancer == nil && !a.IsTemporary() && a.exact.Load().hasTopicSubscribers() {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// TopicsChanged returns a channel that signals when a topic has become known or has expired.
+func (t *Table) TopicsChanged() <-chan struct{} { return t.recent.changed }
+
+// RestoreTopics takes the KnownTopics of an earlier process. Each gets the full recentTopicTime, because its subscribers could
+// not return while the router was down.
+func (t *Table) RestoreTopics(names []string) {
+	for _, name := range names {
+		t.recent.add(name, time.Now())
+	}
 }
 
 func (t *Targets) hasTopicSubscribers() bool { return t.hasLocal() || !t.audience.IsEmpty() }

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
 // Config configures a table. All fields are required.
@@ -129,7 +130,7 @@ func New(cfg Config) *Table {
 	return &Table{
 		cfg: cfg, addresses: map[string]*Address{}, peerLinked: map[*Address]struct{}{}, edges: map[string]*neighbor.Link{},
 		parents: map[string][]parent{}, users: map[string]*user{}, interest: networkInterest{bound: cfg.AddressMemory},
-		recent: recentTopics{bound: cfg.AddressMemory / 2},
+		recent: recentTopics{bound: cfg.AddressMemory / 2, changed: syncutil.NewSignal()},
 	}
 }
 
@@ -229,8 +230,12 @@ func (t *Table) routeLocked(a *Address) {
 	default:
 		targets.audience = a.remote
 		// Record the last subscriber's departure before the new targets are visible, so that IsKnownTopic stays true throughout.
-		if old := a.exact.Load(); old != nil && old.hasTopicSubscribers() && !targets.hasTopicSubscribers() {
+		old := a.exact.Load()
+		switch had, has := old != nil && old.hasTopicSubscribers(), targets.hasTopicSubscribers(); {
+		case had && !has:
 			t.recent.add(a.Name, time.Now())
+		case has && !had:
+			t.recent.subscribed(a.Name)
 		}
 	}
 	if a.usesPeerLinks() {

@@ -2,8 +2,10 @@ package table_test
 
 import (
 	"runtime"
+	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 	"weak"
 
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
@@ -156,5 +158,39 @@ func TestG07MemoryOfPastSubscribersIsBounded(t *testing.T) {
 		}
 		forwardtest.Equal(t, "the oldest address is known", r.Table.Acquire(names[0]).IsKnownTopic(), false)
 		forwardtest.Equal(t, "the newest address is known", r.Table.Acquire(names[len(names)-1]).IsKnownTopic(), true)
+	})
+}
+
+func TestG16KnownTopicsCanBeSavedAndRestored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		wantChanged := func(when string, want bool) {
+			t.Helper()
+			changed := len(r.Table.TopicsChanged()) > 0
+			if changed {
+				<-r.Table.TopicsChanged()
+			}
+			forwardtest.Equal(t, "changed "+when, changed, want)
+		}
+		r.Table.Acquire("misspelled")
+		r.Subscribe("", 0)
+		wantChanged("by a publisher or a temporary address", false)
+		r.Subscribe("left", 0).Disconnect()
+		wantChanged("by a new topic", true)
+		r.Subscribe("left", 0).Disconnect()
+		wantChanged("by a subscriber that returns", false)
+		r.Table.SetRemoteInterest("b", "far.*", 1)
+		wantChanged("by a subscriber at another router", true)
+		forwardtest.Equal(t, "topics", strings.Join(r.Table.KnownTopics(), " "), "left far.*")
+
+		restarted := forwardtest.New(t).Table
+		restarted.RestoreTopics(r.Table.KnownTopics())
+		forwardtest.Equal(t, "known after a restart", restarted.Acquire("far.away").IsKnownTopic(), true)
+
+		synctest.Sleep(10 * time.Minute)
+		r.Table.Tick()
+		wantChanged("by expiry", true)
+		restarted.Tick()
+		forwardtest.Equal(t, "known ten minutes after a restart", restarted.Acquire("far.away").IsKnownTopic(), false)
 	})
 }
