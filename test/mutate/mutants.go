@@ -992,7 +992,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "link-of-a-new-login-starts-empty", guarantee: "G19",
-		edits: []edit{{"waypoint/internal/meta/handover.go", `owner == auth.Anonymous || isRemoved {`, `owner == auth.Anonymous && isRemoved {`}},
+		edits: []edit{{"waypoint/internal/meta/handover.go", `owner == auth.Anonymous || isRemoved {`, `owner == auth.Anonymous && !isRemoved && false {`}},
 		pkg:   "./test/system", test: "TestG19LinksAbandonNoBacklog",
 		assertion: `has had another login, was not refused`,
 	},
