@@ -301,7 +301,7 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.refuses("apply -f -", manifest("default-max-messages: 60", "overflow: drop-oldest"), 2, "lowers the limits of billing")
 	s.run("apply -f - --yes", manifest("default-max-messages: 60", "overflow: drop-oldest"), 0)
 	s.wantBacklog("billing", 50, 60)
-	if got := showSubscription(t, s.node, "billing"); got.Dropped != 0 || got.Limits.MaxAge() != 7*24*time.Hour {
+	if got := showSubscription(t, s.node, "billing"); got.Dropped != 0 || got.Limits.MaxAge() != 0 {
 		t.Errorf("after two changes: %+v", got)
 	}
 
@@ -327,7 +327,7 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.run("apply -f - --prune --yes", nothing, 0, "subscription billing deleted", "subscription adopted changed", "queue jobs changed")
 	s.wantBacklog("clients", 0, 77)
 	s.wantBacklog("adopted", 0, 77)
-	s.wantBacklog("jobs", 1, 100_000)
+	s.wantBacklog("jobs", 1, 0)
 	s.run("subscription undelete billing", "", 0)
 
 	// Without the operator's limits the queue would expire, and its address would then discard messages.

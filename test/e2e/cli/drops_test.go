@@ -84,7 +84,7 @@ func TestG17CLINamesTheDropsThatItErases(t *testing.T) {
 	name := overflow(t, n)
 	first := firstDrop(t, n, name)
 
-	wantFailure(t, n, 2, []string{"keep-dropped from 1d to off", "erases"}, "subscription", "set", name, "--keep-dropped", "off")
+	wantFailure(t, n, 2, []string{"keep-dropped from 4d to off", "erases"}, "subscription", "set", name, "--keep-dropped", "off")
 	wantFailure(t, n, 2, []string{"10 recoverable drops"}, "subscription", "rm", name, "--now")
 	wantContains(t, run(t, n, "subscription", "skip", name, first, "--erase", "--yes"), "permanently dropped")
 	wantContains(t, run(t, n, "subscription", "purge", name, "--keep", "--yes"), "dropped 4 messages")

@@ -47,8 +47,8 @@ func TestCLIDiffsAppliesAndExplainsAPolicy(t *testing.T) {
 	}
 	wantContains(t, out, "+ policy "+address+"\n", "+     max-messages: 2\n", "messages dropped: 1")
 	wantContains(t, run(t, c, "apply", "-f", file, "--dry-run"), "policy "+address+" created (dry run)", name,
-		"max-messages", "100000", "messages dropped: 1")
-	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
+		"max-messages", "none", "messages dropped: 1")
+	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 0 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}
 	wantFailure(t, c, 2, []string{"drops 1 message", "--yes"}, "apply", "-f", file)

@@ -111,7 +111,7 @@ func TestCLIShowsPurgesAndRemovesAQueue(t *testing.T) {
 	}
 	run("<nil>", "pub", jobs, "later", "--delay", "1h")
 	run(jobs+" 1 ", "queue", "ls")
-	run("limits max-messages 100,000", "queue", "show", jobs)
+	run("limits max-messages none", "queue", "show", jobs)
 	run("backlog 1 message", "queue", "show", jobs)
 	run("delayed", "subscription", "peek", jobs)
 	run(`"body":"later"`, "subscription", "export", jobs)

@@ -24,9 +24,12 @@ func TestOpenStackPolicyCoversTheDriversAddresses(t *testing.T) {
 	if err := p.Check(); err != nil {
 		t.Fatal(err)
 	}
-	notifications := model.Rule{Type: model.Queue, Defaults: model.Limits{Overflow: model.OverflowDropOldest, MaxAgeMS: 7 * 86_400_000}}
-	requests := model.Rule{Type: model.Queue, Defaults: model.Limits{MaxAgeMS: 7 * 86_400_000}}
-	claims := model.Rule{Type: model.Queue, Defaults: model.Limits{Overflow: model.OverflowDropOldest}}
+	sized := model.Limits{MaxMessages: 100_000, MaxBytes: 1 << 30}
+	forAWeek := sized.Or(model.Limits{MaxAgeMS: 7 * 86_400_000})
+	dropOldest := model.Limits{Overflow: model.OverflowDropOldest}
+	notifications := model.Rule{Type: model.Queue, Defaults: forAWeek.Or(dropOldest)}
+	requests := model.Rule{Type: model.Queue, Defaults: forAWeek}
+	claims := model.Rule{Type: model.Queue, Defaults: sized.Or(dropOldest)}
 	for address, want := range map[string]model.Rule{
 		"openstack.org/om/notify/anycast/nova/notifications.info":             notifications,
 		"openstack.org/om/notify/anycast/cell-1/nova/versioned_notifications": notifications,
@@ -36,7 +39,7 @@ func TestOpenStackPolicyCoversTheDriversAddresses(t *testing.T) {
 		"openstack.org/om/notify/queue/_/notifications.info":                  notifications,
 		"openstack.org/om/rpc/queue/_/nova/compute.host-1.example.com":        requests,
 		"openstack.org/om/rpc/claims/_/nova":                                  claims,
-		"openstack.org/om/rpc/fanout/_/compute":                               {Distribution: model.Multicast},
+		"openstack.org/om/rpc/fanout/_/compute":                               {Distribution: model.Multicast, Defaults: forAWeek},
 		"unicast.nova.conductor":                                              {Distribution: model.Balanced},
 		"exclusive.nova.compute.host-1.example.com":                           {Distribution: model.Closest},
 		"broadcast.nova.compute.all":                                          {Distribution: model.Multicast},

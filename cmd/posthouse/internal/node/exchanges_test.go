@@ -82,7 +82,7 @@ func TestExchangesRouteAsAtRabbitMQ(t *testing.T) {
 	m.route("unknown", "key", false)
 	m.want("GET /queues/logs", nil, "200", "message_count:1 ")
 	m.want("GET /queues/exact", nil, "200", "message_count:2 ")
-	m.want("PUT /queues/matching", plainQueue, "200", "x-overflow:drop-head")
+	m.want("PUT /queues/matching", plainQueue, "200", "arguments:map[x-queue-type:quorum]")
 
 	// A consumer stays attached while its queue is bound to a second exchange.
 	matching := m.receiver("/queues/matching")
@@ -188,6 +188,7 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) {
 	t.Parallel()
 	n := start(t)
+	n.apply(`default: {default-max-messages: 1000}`, false) // only a queue with a size limit can be full
 	n.apply(`policies: [{pattern: "exchanges/jobs/#", default-overflow: reject}, {pattern: "exchanges/mail/#", allow-reject: true},
 		{pattern: exchanges/news/urgent, allow-reject: true}, {pattern: strict, default-overflow: reject}]`, false)
 	m := newManager(connect(t, n))

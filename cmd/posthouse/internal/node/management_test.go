@@ -81,7 +81,8 @@ var plainQueue = argument("x-queue-type", "classic")
 
 func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--listeners", "address=127.0.0.1:0,role=edge", "--policies", "pattern=named,type=queue")
+	n := start(t, "--listeners", "address=127.0.0.1:0,role=edge", "--policies", "pattern=named,type=queue",
+		"--policies", "pattern=capped,max-messages=10")
 	m := newManager(connect(t, n))
 	m.want("GET /queues/jobs", nil, "404", "no queue")
 	m.want("PUT /queues/jobs", argument("x-max-length", 2), "201", "x-overflow:drop-head")
@@ -101,11 +102,11 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	m.want("DELETE /queues/jobs", nil, "200", "message_count:1")
 	m.want("DELETE /queues/jobs", nil, "200", "message_count:0")
 	m.want("PUT /queues/urgent", argument("x-max-priority", 5), "201", "x-max-priority:9")
-	m.want("PUT /queues/sized", argument("x-max-length-bytes", 1<<20), "201", "x-max-length:10000000 ")
-	m.want("PUT /queues/counted", argument("x-max-length", 5), "201", "x-max-length-bytes:1073741824 ")
+	m.want("PUT /queues/sized", argument("x-max-length-bytes", 1<<20), "201", "map[x-max-length-bytes:1048576 x-overflow:drop-head ")
+	m.want("PUT /queues/counted", argument("x-max-length", 5), "201", "map[x-max-length:5 x-overflow:drop-head ")
 	m.want("GET /queues/sized", nil, "200", "replicas:[]")
 
-	m.want("PUT /queues/q", argument("x-max-length", 1<<40), "400", "caps it")
+	m.want("PUT /queues/capped", argument("x-max-length", 1<<40), "400", "caps it")
 	m.want("PUT /queues/q", argument("x-message-ttl", 0), "400", "at least 1")
 	m.want("PUT /queues/q", argument("x-dead-letter-exchange", "e"), "400", "dead-letter-address")
 	m.want("PUT /queues/q", argument("x-queue-type", "stream"), "400", "retain-age")

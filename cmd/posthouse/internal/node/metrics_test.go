@@ -64,7 +64,7 @@ func metricRows(t *testing.T, r *prometheus.Registry) []string {
 // a backlog overflow.
 func TestKeyMetricsAreServed(t *testing.T) {
 	n := start(t, "--node", "solo")
-	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 2}}`,
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 2, "maxAge": "7d"}}`,
 		nil); code != 200 {
 		t.Fatalf("create: %d", code)
 	}

@@ -147,7 +147,7 @@ func TestAPIPreviewsAppliesAndExplainsAPolicy(t *testing.T) {
 		t.Errorf("%d %+v", code, e)
 	}
 	for _, want := range []admin.ExplainedField{{Name: "max-messages", Value: "6", Source: "rule"},
-		{Name: "max-bytes", Value: "100GiB", Source: "built in"}, {Name: "distribution", Value: "multicast",
+		{Name: "max-bytes", Value: "none", Source: "built in"}, {Name: "distribution", Value: "multicast",
 			Source: "built in"}, {Name: "type", Value: "topic", Source: "built in"}} {
 		if !strings.Contains(fmt.Sprint(e.Fields), fmt.Sprint(want)) {
 			t.Errorf("%+v is not in %+v", want, e.Fields)

@@ -205,7 +205,7 @@ func TestShowHidesTheLimitsThatHaveTheirDefaults(t *testing.T) {
 	policy.Prepare()
 	limits, _ := policy.Resolve("orders", model.Limits{MaxInFlight: 5})
 	url, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions/billing": admin.Subscription{Limits: limits.Bounds()}})
-	const want = "limits max-messages 100,000, max-bytes 1GiB, max-age 7d, overflow drop-oldest max-in-flight 5 oldest"
+	const want = "limits max-messages none, max-bytes none, max-age none, overflow none max-in-flight 5 oldest"
 	out := posthouse.Step(t, "subscription show billing --api "+url, 0)
 	if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
 		t.Errorf("want %q in\n%s", want, out)
