@@ -92,7 +92,7 @@ type backlogPlan struct {
 }
 
 // planBacklogs plans the creation and the limits of subscriptions and queues. Where the plan changes the limits of an existing
-// backlog, planBacklogs also updates the backlog's RequestedLimits in p.subs.
+// backlog, planBacklogs also updates the backlog's OperatorLimits and RequestedLimits in p.subs.
 func (p *plan) planBacklogs() {
 	b := &backlogPlan{
 		plan: p, draft: meta.NewDraft(p.policy, p.subs), keepsRules: !p.changesPolicy(),
@@ -391,6 +391,7 @@ func (b *backlogPlan) setLimits(at manifestLocation, s *pb.SubscriptionInfo, ope
 	}
 	b.claims[when] = append(b.claims[when], func() { b.checkClaim(at, cmp.Or(s.Creator, s.Owner), b.draft.SetLimits(s, operator)) })
 	b.schedule(when, []*admin.Change{c}, request(operator, true))
+	s.OperatorLimits = operator.Encode()
 	s.RequestedLimits = operator.Or(rpc.Limits(s.ClientLimits)).Encode()
 	return c
 }
