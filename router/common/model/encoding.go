@@ -21,6 +21,8 @@ const (
 	policyUser        = 4 // repeated
 	policyBrokerRule  = 5 // repeated; JSON
 
+	policyKeepsBacklogs = 350 // only in the copies that routers get; see MarkKeepsBacklogs
+
 	userName = 1 // The name's field number in an encoded UserRule. The other numbers are in userFields.
 )
 
@@ -77,8 +79,20 @@ func (p *Policy) Encode() []byte {
 		encoded, _ := json.Marshal(&p.BrokerRules[i])
 		b = appendMessage(b, policyBrokerRule, encoded)
 	}
+	if p.keepsBacklogs {
+		return MarkKeepsBacklogs(b)
+	}
 	return b
 }
+
+// MarkKeepsBacklogs returns a copy of an encoded policy for which Policy.KeepsBacklogs is true. Routers persist the mark and pass
+// it to their edges as part of the policy. Release 0.1.0 skips it.
+func MarkKeepsBacklogs(encoded []byte) []byte {
+	return appendUint(slices.Clip(encoded), policyKeepsBacklogs, 1)
+}
+
+// KeepsBacklogs reports whether p is a router's copy of the policy of a cluster at feature level 3 or higher.
+func (p *Policy) KeepsBacklogs() bool { return p.keepsBacklogs }
 
 // DecodePolicy is the inverse of Policy.Encode, and returns a prepared policy. It validates each rule (Policy.Validate), but does
 // not check the rules against each other (Policy.Check), because a policy that is already in force must always load.
@@ -108,6 +122,8 @@ func DecodePolicy(b []byte) (*Policy, error) {
 			err := user.decode(data)
 			p.Users = append(p.Users, user)
 			return err
+		case policyKeepsBacklogs:
+			p.keepsBacklogs = true
 		case policyBrokerRule:
 			var r BrokerRule
 			if err := json.Unmarshal(data, &r); err != nil {

@@ -23,7 +23,8 @@ type Policy struct {
 	// section.
 	BrokerRules []BrokerRule
 
-	builtins builtinLimits // neither encoded nor compared; see builtin.go
+	builtins      builtinLimits // neither encoded nor compared; see builtin.go
+	keepsBacklogs bool          // see MarkKeepsBacklogs
 
 	// Prepare sets the fields below.
 	tree             *PatternMap[*Rule]

@@ -25,6 +25,7 @@ func (NoStore) OnPressure(func())                         {}
 func (NoStore) Unrouted(string) Unrouted                  { return UnroutedAccept }
 func (NoStore) EndToEnd(string) bool                      { return false }
 func (NoStore) RejectsInOutage(string) bool               { return false }
+func (NoStore) KeepsBacklogs() bool                       { return false }
 func (NoStore) Distribution(string) Distribution          { return Multicast }
 func (NoStore) Brokered(string) BrokerMode                { return "" }
 func (NoStore) Deduplication(string) Deduplication        { return Deduplication{} }

@@ -64,6 +64,9 @@ type Store interface {
 	EndToEnd(address string) bool
 	// RejectsInOutage reports whether the policy makes requests for address fail during an outage, instead of waiting.
 	RejectsInOutage(address string) bool
+	// KeepsBacklogs reports whether the cluster is known to have feature level 3, from which a source's field durable is enough
+	// to ask for a subscription.
+	KeepsBacklogs() bool
 	// CapsFor returns the caps that the policy gives a user.
 	CapsFor(user string) model.UserCaps
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,

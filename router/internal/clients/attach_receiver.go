@@ -48,8 +48,6 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 				remote.Source.Address)
 		}
 		d := h.newDurable(l, remote)
-		d.onlyIfExists = queue && isOnlyDurable(remote) && req.expects != store.TopicType
-		d.request.NoCreate = d.request.NoCreate || d.onlyIfExists
 		d.attachOrdinary = func() *amqp.Error { return h.attachOrdinary(l, req) }
 		d.subscribe()
 		return nil
@@ -118,7 +116,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 
 // attachOrdinary attaches a link whose durable source has got no subscription from the store (store.CondNoSubscription).
 func (h *clientConn) attachOrdinary(l *endpoint.Sender, req attachRequest) *amqp.Error {
-	if req.expects != store.TopicType && h.server.store.Distribution(req.address) == store.Queue {
+	if h.server.store.Distribution(req.address) == store.Queue {
 		return h.attachQueue(l, h.withStart(req.Attach), nil)
 	}
 	req.Source.Durable = amqp.DurabilityNone
@@ -171,11 +169,11 @@ func isDurable(a *amqp.Attach) bool {
 	return outlivesLink && !slices.Contains(s.Capabilities, capabilityQueue)
 }
 
-// isOnlyDurable reports whether the source's field durable is a link's only sign that it wants a subscription. Clients also set
-// that field as a matter of course, so it counts only where a subscription is possible.
+// isOnlyDurable reports whether the source's field durable is a link's only sign that it wants a durable subscription. Clients
+// also set that field as a matter of course, so it counts only where such a subscription is possible.
 func isOnlyDurable(a *amqp.Attach) bool {
 	_, named := a.Properties[wire.PropSubscription]
-	return isDurable(a) && !named && !isShared(a) && a.Source.ExpiryPolicy != amqp.ExpireNever && a.Source.Timeout == 0
+	return a.Source.Durable != amqp.DurabilityNone && !named && a.Source.ExpiryPolicy != amqp.ExpireNever && a.Source.Timeout == 0
 }
 
 // directSource returns the effective source of a non-durable receiver (2.6.3), and the parsed selector, which may be nil. The

@@ -50,6 +50,9 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		}
 		source := *a.Source
 		a.Source = &source
+		if isOnlyDurable(&a) && !h.server.store.KeepsBacklogs() {
+			source.Durable = amqp.DurabilityNone // routers of release 0.1.0 ignore the field, and all routers must agree
+		}
 		address = &source.Address
 		capabilities = &source.Capabilities
 		dynamic = source.Dynamic
@@ -104,11 +107,17 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	}
 	if _, receives := l.(*endpoint.Sender); receives {
 		*capabilities = append(*capabilities, sharingCapabilities(requested)...)
-		if isOnlyDurable(&a) && (req.address == "" || !h.server.fwd.Publishers.HasType(req.address)) {
-			a.Source.Durable = amqp.DurabilityNone // the address is neither a topic nor a queue, and so stores nothing
+		if isOnlyDurable(&a) && !isShared(&a) && !h.suitsSubscription(req.address) {
+			a.Source.Durable = amqp.DurabilityNone
 		}
 	}
 	return req, nil
+}
+
+// suitsSubscription reports whether address is a topic or a queue, and not a waypoint address, where a subscription would bypass
+// the broker.
+func (h *clientConn) suitsSubscription(address string) bool {
+	return address != "" && h.server.fwd.Publishers.HasType(address) && h.server.store.Brokered(address) != model.BrokerWaypoint
 }
 
 // checkPattern refuses a link to a pattern unless the link is a topic subscriber.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/clients"
@@ -122,6 +123,58 @@ func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
 			}
 		}
 	})
+}
+
+// levelStore is a store below or at feature level 3, in which "through" is a waypoint address.
+type levelStore struct {
+	*FakeStore
+	keepsBacklogs bool
+}
+
+func (s levelStore) KeepsBacklogs() bool { return s.keepsBacklogs }
+
+func (s levelStore) Brokered(address string) store.BrokerMode {
+	if address == "through" {
+		return model.BrokerWaypoint
+	}
+	return ""
+}
+
+func TestG19DurableAloneNeedsLevelThreeAndNoBroker(t *testing.T) {
+	shared := []amqp.Symbol{"shared"}
+	for name, test := range map[string]struct {
+		keepsBacklogs bool
+		source        amqp.Source
+		want          string
+	}{
+		"topic at level 2":    {false, amqp.Source{Address: "news"}, "none"},
+		"shared at level 2":   {false, amqp.Source{Address: "news", Capabilities: shared}, "volatile"},
+		"timeout at level 2":  {false, amqp.Source{Address: "news", Timeout: 60}, "durable"},
+		"topic at level 3":    {true, amqp.Source{Address: "news"}, "durable"},
+		"shared at level 3":   {true, amqp.Source{Address: "news", Capabilities: shared}, "durable"},
+		"waypoint at level 3": {true, amqp.Source{Address: "through"}, "none"},
+	} {
+		SimulateSubtest(t, name, func(t *testing.T) {
+			st, _ := DurableStore()
+			requests, subscribe := make(chan store.SubscribeRequest, 1), st.OnSubscribe
+			st.OnSubscribe = func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+				requests <- r
+				return subscribe(r, c)
+			}
+			r := Start(t, func(c *router.Config) { c.Store = levelStore{st, test.keepsBacklogs} })[0]
+			test.source.Durable = amqp.DurabilityUnsettledState
+			attachResponse(t, r, amqp.Attach{Name: "l", Source: &test.source})
+			got := "durable"
+			if len(requests) == 0 {
+				got = "none"
+			} else if (<-requests).Volatile {
+				got = "volatile"
+			}
+			if got != test.want {
+				t.Errorf("subscription: got %s, want %s", got, test.want)
+			}
+		})
+	}
 }
 
 func TestG11MisusedPatternsAreRefused(t *testing.T) {

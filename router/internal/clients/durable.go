@@ -52,9 +52,6 @@ type durableLink struct {
 
 	// attachOrdinary, if not nil, attaches the link as an ordinary receiver, in case the store gives it no subscription.
 	attachOrdinary func() *amqp.Error
-	// onlyIfExists is set for a queue's consumer that must not get a new subscription even from the previous release of the store,
-	// which does not know store.CondNoSubscription. The request has NoCreate, and a refusal for that reason has the same meaning.
-	onlyIfExists bool
 
 	permissions func() *auth.Permissions // returns the link's current permissions
 
@@ -203,14 +200,12 @@ func (d *durableLink) Refused(err *amqp.Error) {
 	if d.retryInOutage(err) {
 		return
 	}
-	isDenied := err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess
-	hasNoSubscription := (err != nil && err.Condition == store.CondNoSubscription) || (isDenied && d.onlyIfExists)
-	if hasNoSubscription && d.attachOrdinary != nil {
+	if err != nil && err.Condition == store.CondNoSubscription && d.attachOrdinary != nil {
 		d.end()
 		d.link.Post(d.becomeOrdinary)
 		return
 	}
-	if isDenied {
+	if err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess {
 		d.recordDenial(errors.New(err.Description))
 	}
 	d.Ended(err)

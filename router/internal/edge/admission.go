@@ -377,6 +377,12 @@ func (u *Uplink) RejectsInOutage(address string) bool {
 	return p != nil && (*p).RejectsInOutage(address)
 }
 
+// KeepsBacklogs implements store.Store from the policies.
+func (u *Uplink) KeepsBacklogs() bool {
+	p := u.policies.Load()
+	return p != nil && (*p).KeepsBacklogs()
+}
+
 // Distribution implements store.Store. It reports balanced and closest addresses as queues, because each local consumer competes
 // with the rest of the network, through a separate link to the interior router.
 func (u *Uplink) Distribution(address string) store.Distribution {

@@ -163,7 +163,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		info := store.SubscriptionInfo{Name: name, Properties: properties}
 		if response.Source != nil {
 			info.Source = *response.Source
-			if !sub.request.Queue {
+			if !sub.request.Queue && name != "" { // without a name, the link has become an ordinary receiver
 				// The address has a durable subscription now. Persist that, because the edge needs to know while disconnected.
 				for address := range model.Elements(info.Source.Address) {
 					sub.uplink.state.SetDurable(address, true)

@@ -50,6 +50,7 @@ type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
 	RejectsInOutage(address string) bool
+	KeepsBacklogs() bool
 	CapsFor(user string) model.UserCaps
 	Distribution(address string) store.Distribution
 	Brokered(address string) store.BrokerMode

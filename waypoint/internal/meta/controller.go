@@ -79,6 +79,9 @@ func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs
 	})
 }
 
+// featureLevel returns the cluster's feature level. A new leader may have applied commands of a level that it has not heard of yet.
+func (e *env) featureLevel() uint32 { return max(e.cfg.FeatureLevel(), e.machine.level()) }
+
 // allowDeletion reports whether the rate limit of the owner of s allows another audit record now, and if so counts that record
 // against the limit.
 func (e *env) allowDeletion(s *Subscription) bool {
@@ -94,7 +97,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.requests = &requestTable{env: e, open: map[*request]struct{}{}}
 	c.shardOps = &shardCaller{env: e, queues: map[uint32]*shardQueue{}}
 	events := &eventReporter{env: e, reported: map[uint64]bool{}}
-	e.proposer = &proposer{loop: l, log: e.log, level: cfg.FeatureLevel, onEpoch: c.leases.announceEpoch, onOp: events.opApplied}
+	e.proposer = &proposer{loop: l, log: e.log, level: e.featureLevel, onEpoch: c.leases.announceEpoch, onOp: events.opApplied}
 	e.leadership = &leadershipVerifier{loop: l, group: cfg.Group}
 	c.lifecycle = newLifecycle(e, c.leases, c.shardOps, c.quotas)
 	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}

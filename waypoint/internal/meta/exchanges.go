@@ -45,7 +45,7 @@ func (m *Machine) exchange(name string) *pb.MetaExchangeRecord {
 
 // exchange finds, creates or deletes an exchange.
 func (qs *queueService) exchange(q *request, in *pb.ExchangeRequest) {
-	if qs.cfg.FeatureLevel() < storage.ExchangesLevel {
+	if qs.featureLevel() < storage.ExchangesLevel {
 		q.fail(rpc.Errorf(amqp.ErrCondNotAllowed, "exchanges and exclusive queues need feature level %d; "+
 			"upgrade all members, and run `posthouse cluster finish-upgrade`", storage.ExchangesLevel))
 		return

@@ -23,7 +23,7 @@ import (
 const requestedEndExpiry = 7 * 24 * time.Hour
 
 // keepsBacklogs reports whether the cluster has the feature level from which no attach or close abandons a backlog.
-func (e *env) keepsBacklogs() bool { return e.cfg.FeatureLevel() >= storage.SafeDefaultsLevel }
+func (e *env) keepsBacklogs() bool { return e.featureLevel() >= storage.SafeDefaultsLevel }
 
 // isLifetimeUnspecified reports whether a link's source has the AMQP default lifetime, as when the client sets only
 // posthouse:subscription. By default the subscription would end with the session (section 3.5.3). Meta ignores that default,
@@ -59,13 +59,10 @@ func (ls *linkService) checkNeedsSubscription(in *pb.OpenRequest, s *Subscriptio
 	asksForSubscription := in.Identity.Name != "" || in.Identity.Shared || isByName(in)
 	hasSubscriptionThere := s != nil && (s.hasAddresses(in.Address) || s.serves(in))
 	asksForTopic := slices.Contains(in.Terminus.GetCapabilities(), "topic")
-	switch {
-	case asksForSubscription || hasSubscriptionThere:
+	if asksForSubscription || hasSubscriptionThere {
 		return nil
-	case !ls.keepsBacklogs() && isOnlyDurable(in.Terminus):
-		return rpc.Errorf(rpc.CondNoSubscription, "a durable source without the expiry policy never needs feature level %d",
-			storage.SafeDefaultsLevel)
-	case ls.keepsBacklogs() && !asksForTopic && ls.machine.isQueue(in.Address):
+	}
+	if ls.keepsBacklogs() && !asksForTopic && ls.machine.isQueue(in.Address) {
 		// With a subscription of its own, each worker would get a copy of the new jobs, and none would empty the queue. Only a
 		// router of an earlier release shows this text to its client.
 		return rpc.Errorf(rpc.CondNoSubscription, "%q is a queue; attach with the capability queue, or upgrade this router", in.Address)

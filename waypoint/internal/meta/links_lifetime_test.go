@@ -82,8 +82,6 @@ func TestG19DurableAloneGetsASubscriptionThatExpires(t *testing.T) {
 			in.Terminus, in.Limits = &pb.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, limits.Encode()
 			return in
 		}
-		wantRefused(t, c.tryOpen(request("billing", model.Limits{})), rpc.CondNoSubscription, "feature level 3")
-
 		finishUpgrade()
 		c.awaitExpiresAfter(c.open(request("billing", model.Limits{})), requestedEndExpiry)
 		c.awaitExpiresAfter(c.open(request("forever", model.Limits{ExpiresAfterMS: model.Unlimited})), 0)
@@ -96,6 +94,35 @@ func TestG19DurableAloneGetsASubscriptionThatExpires(t *testing.T) {
 		if got := c.open(request("audit", model.Limits{})).Terminus; got.EndRequested || got.ExpiryPolicy != "never" {
 			t.Errorf("the link has changed an operator's subscription to %v", got)
 		}
+	})
+}
+
+func TestG19RoutersLearnOfTheFinishedUpgrade(t *testing.T) {
+	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
+		r := c.routers[0]
+		received := func() string { return inspect(r, func() string { return r.policy }) }
+		_, stored := c.machine().Policy()
+		c.until("the router has the stored policy", func() bool { return received() == string(stored) })
+
+		finishUpgrade()
+		c.until("the router of the idle cluster has a new policy", func() bool { return received() != string(stored) })
+		policy, err := model.DecodePolicy([]byte(received()))
+		if err != nil || !policy.KeepsBacklogs() {
+			t.Fatalf("the policy is not marked: %v", err)
+		}
+		if string(policy.Encode()) != received() {
+			t.Error("the router would neither persist the mark nor pass it to its edges")
+		}
+	})
+}
+
+func TestG19LeaderThatHasNotHeardOfTheLevelKeepsBacklogs(t *testing.T) {
+	var heard atomic.Uint32
+	heard.Store(storage.SafeDefaultsLevel)
+	inCluster(t, 1, func(c *Config) { c.FeatureLevel = heard.Load }, func(t *testing.T, c *cluster) {
+		link := c.open(attachRequest("billing", "orders", c.routers[0]))
+		heard.Store(storage.ExchangesLevel)
+		wantRefused(t, c.closeLink(link), rpc.CondKept, "is kept")
 	})
 }
 

@@ -44,7 +44,7 @@ type Machine struct {
 	mu            sync.RWMutex
 	header        *pb.MetaHeaderRecord
 	policy        *model.Policy
-	encodedPolicy []byte // as stored and as sent to routers
+	encodedPolicy []byte // as stored
 	auth          *auth.State
 	encodedAuth   []byte
 	// edits holds the IDs of the latest edits of the policy and the users, so that a retried edit is recognized.
@@ -171,6 +171,11 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 		m.header.MinVersion = level
 		a.headerChanged = true
 		m.usePolicy(m.policy)
+		if level >= storage.SafeDefaultsLevel && m.header.Seeded {
+			// Send the policy to the routers again; see policyForRouters.
+			m.policyEpoch = index
+			a.startEpoch()
+		}
 	}
 	for _, o := range ops {
 		r.outcomes = append(r.outcomes, a.applyOp(o))

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -116,6 +117,13 @@ func (m *Machine) Epoch() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.header.Epoch
+}
+
+// level returns the highest feature level of the commands that have been applied.
+func (m *Machine) level() uint32 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.header.MinVersion
 }
 
 // isSeeded reports whether the cluster has been initialized.
@@ -237,7 +245,7 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	d := interestDelta{epoch: m.header.Epoch}
 	if epoch == 0 || epoch < m.trimmedEpoch {
 		d.full = true
-		d.policy = m.encodedPolicy
+		d.policy = m.policyForRouters()
 		addresses := slices.AppendSeq(slices.Collect(maps.Keys(m.interests)), maps.Keys(m.tombstones))
 		for id := range m.shared {
 			if s := m.subs[id]; s.Identity.Bound {
@@ -251,7 +259,7 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 		return d
 	}
 	if epoch < m.policyEpoch {
-		d.policy = m.encodedPolicy
+		d.policy = m.policyForRouters()
 	}
 	first, _ := slices.BinarySearchFunc(m.interestLog, epoch+1, func(c interestChange, e uint64) int { return cmp.Compare(c.epoch, e) })
 	// The delta carries the current state of each address, so an address that changed several times is included only once.
@@ -263,6 +271,14 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 		seen[c.address] = true
 	}
 	return d
+}
+
+// policyForRouters returns the encoded policy, which also tells routers of feature level 3. The caller holds m.mu.
+func (m *Machine) policyForRouters() []byte {
+	if m.header.MinVersion < storage.SafeDefaultsLevel {
+		return m.encodedPolicy
+	}
+	return model.MarkKeepsBacklogs(m.encodedPolicy)
 }
 
 func (m *Machine) listUnfinished() []uint64 {

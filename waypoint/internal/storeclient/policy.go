@@ -33,6 +33,9 @@ func (c *Client) EndToEnd(address string) bool { return c.policyView().EndToEnd(
 // RejectsInOutage implements store.Store.
 func (c *Client) RejectsInOutage(address string) bool { return c.policyView().RejectsInOutage(address) }
 
+// KeepsBacklogs implements store.Store.
+func (c *Client) KeepsBacklogs() bool { return c.policyView().KeepsBacklogs() }
+
 // CapsFor implements store.Store.
 func (c *Client) CapsFor(user string) model.UserCaps { return c.policyView().CapsFor(user) }
 
