@@ -3,6 +3,8 @@ package meta
 import (
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -189,6 +191,9 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		s.FirstDetachedAt = 0
 		if o.Terminus != nil { // nil if the link specifies no lifetime
 			s.Terminus = o.Terminus
+		} else if s.Terminus.GetEndRequested() { // the subscription is evidently still wanted
+			s.Terminus = proto.CloneOf(s.Terminus)
+			s.Terminus.EndRequested = false
 		}
 		if s.Identity.Shared {
 			return // only the shard knows the links of a shared subscription; see linkChecker

@@ -126,6 +126,34 @@ func TestG19LeaderThatHasNotHeardOfTheLevelKeepsBacklogs(t *testing.T) {
 	})
 }
 
+func TestG19AttachWithoutALifetimeCancelsTheRequestedEnd(t *testing.T) {
+	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
+		finishUpgrade()
+		for name, change := range map[string]func(*pb.OpenRequest){
+			"no source":        func(in *pb.OpenRequest) { in.Address, in.KeepSelector = "", true },
+			"default lifetime": func(in *pb.OpenRequest) { in.Terminus = &pb.Terminus{ExpiryPolicy: "session-end"} },
+		} {
+			in := attachRequest(name, "orders", c.routers[0])
+			link := c.open(in)
+			wantRefused(t, c.closeLink(link), rpc.CondKept, "is kept")
+			c.awaitExpiresAfter(link, requestedEndExpiry)
+
+			// JMS's unsubscribe only looks the subscription up, which is no sign that the subscription is wanted.
+			found, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: in.Identity})
+			if err != nil || !found.Terminus.EndRequested {
+				t.Errorf("%s: the lookup found %v, %v", name, found, err)
+			}
+
+			in.MayDisplace = link.Link
+			change(in)
+			if got := c.open(in).Terminus; got.EndRequested || got.ExpiryPolicy != "never" {
+				t.Fatalf("%s: got the terminus %v", name, got)
+			}
+			c.awaitExpiresAfter(link, 0)
+		}
+	})
+}
+
 func TestG19WorkerGetsNoSubscriptionOnAQueue(t *testing.T) {
 	beforeAndAfterUpgrade(t, func(t *testing.T, c *cluster, finishUpgrade func()) {
 		if _, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "jobs", AutoCreate: true}); err != nil {
