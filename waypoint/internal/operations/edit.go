@@ -36,6 +36,10 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	if err != nil {
 		return result, err
 	}
+	if e.to.Owner != "" && policy.HasBuiltinSizes() {
+		// The cluster is below feature level 3. A leader of release 0.1.0 would ignore the owner, but apply a changed selector.
+		return result, admin.Errorf(admin.ErrConflict, "owner: upgrade all members first, and run `posthouse cluster finish-upgrade`")
+	}
 	// Read the permissions from meta's leader, because this node's cached copy may be stale if the node has just been
 	// partitioned.
 	access, err := readAuth(ctx, a.cfg.Leaders)
@@ -54,11 +58,7 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 			return result, err
 		}
 	}
-	edited, err := callMeta[*pb.SubscriptionInfo](ctx, a, e.to)
-	if err == nil && e.to.Owner != "" && edited.Owner != e.to.Owner {
-		// A leader of the previous release ignores the field.
-		return result, admin.Errorf(admin.ErrConflict, "owner: upgrade all members first, and run `posthouse cluster finish-upgrade`")
-	}
+	_, err = callMeta[*pb.SubscriptionInfo](ctx, a, e.to)
 	return result, err
 }
 
