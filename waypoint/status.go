@@ -81,7 +81,7 @@ func (w *Waypoint) Status() (s Status) {
 // Conditions returns the conditions (problems to show to operators) that concern the groups which this node leads, and the
 // node's disk forecast. It may scan all subscriptions of the shards among them.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
-	var dropping, suspended, rejecting []leader.NamedSubscription
+	var dropping, suspended, rejecting, stopped []leader.NamedSubscription
 	var outOfMemory []uint32
 	omitted := 0
 	for _, s := range w.shards {
@@ -91,7 +91,8 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 		droppingHere, suspendedHere := s.leader.Dropping()
 		dropping = append(dropping, droppingHere...)
 		suspended = append(suspended, suspendedHere...)
-		rejecting = append(rejecting, s.leader.Rejecting()...)
+		atLimit, byDisk := s.leader.Rejecting()
+		rejecting, stopped = append(rejecting, atLimit...), append(stopped, byDisk...)
 		omitted += s.leader.OmittedBacklogs()
 		if s.memory.Level() == rpc.LevelFull {
 			outOfMemory = append(outOfMemory, s.group.ID())
@@ -116,6 +117,15 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	}
 	if len(rejecting) > 0 {
 		conditions = append(conditions, subscriptionsCondition(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
+	}
+	if len(stopped) > 0 {
+		c := subscriptionsCondition(admin.Rejecting, stopped, "been stopped by low disk space, and publishes are rejected")
+		set := "posthouse subscription set NAME"
+		if len(stopped) == 1 {
+			set = model.HintCommand("set", stopped[0].Name, stopped[0].Owner)
+		}
+		conditions = append(conditions, c.WithRemedy("consume or remove the backlog, limit it with `%s --max-bytes SIZE`, "+
+			"or enlarge the volumes", set))
 	}
 	if warning := w.disk.forecaster.warning.Load(); warning != nil {
 		conditions = append(conditions, *warning)

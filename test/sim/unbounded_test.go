@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -57,6 +58,14 @@ func TestG19ForgottenSubscriptionStopsOnlyItsOwnAddress(t *testing.T) {
 		if s := c.show("forgotten"); s.Messages != accepted || s.Dropped > 0 || s.Summary().Blocked != "rejecting" {
 			t.Errorf("%d messages were accepted, but the stopped subscription is %+v", accepted, s)
 		}
+		c.Await("the status names the backlog and the remedy", func() bool {
+			var conditions []admin.Condition
+			for _, name := range c.Names() {
+				conditions = append(conditions, c.Node(name).Waypoint().Conditions()...)
+			}
+			text := fmt.Sprintf("%+v", conditions)
+			return strings.Contains(text, "stopped by low disk space") && strings.Contains(text, "set forgotten")
+		})
 		if got := lossy.show().Recoverable.Messages; got != recoverable || got == 0 {
 			t.Errorf("%d dropped messages of another subscription are recoverable, want %d", got, recoverable)
 		}

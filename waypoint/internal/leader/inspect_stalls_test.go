@@ -246,7 +246,7 @@ func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
 		want := func(names string) {
 			t.Helper()
 			ts.sleep(2 * stallInterval)
-			if got := strings.Join(namesOf(ts.leader.Rejecting()), " "); got != names {
+			if got := strings.Join(namesOf(slices.Concat(ts.leader.Rejecting())), " "); got != names {
 				t.Fatalf("got the rejecting subscriptions %q, want %q", got, names)
 			}
 		}

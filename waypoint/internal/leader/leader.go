@@ -104,19 +104,25 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	return recent, suspended
 }
 
-// Rejecting returns the subscriptions that reject publishes because of a limit. It visits all subscriptions.
-func (l *Leader) Rejecting() (subs []NamedSubscription) {
+// Rejecting returns the subscriptions that reject publishes, because of a limit of their own or because low disk space has stopped
+// them. It visits all subscriptions.
+func (l *Leader) Rejecting() (atLimit, stopped []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
 	// To save building a Cursor for every subscription, skip the subscriptions that are caught up. Their backlogs are empty, and
 	// so reject only a publish that exceeds the limits by itself, such as a large transaction. A subscription that is refusing
 	// such a publish is listed in Leader.refusing, and is not skipped.
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
-		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
-			subs = append(subs, NameOf(&cur))
+		if !inspect.IsRejecting(&cur, refusing[cur.Sub]) {
+			continue
+		}
+		if limit, _, _ := cur.NearestSizeLimit(cur.Backlog); limit == model.CauseDisk {
+			stopped = append(stopped, NameOf(&cur))
+		} else {
+			atLimit = append(atLimit, NameOf(&cur))
 		}
 	}
-	return subs
+	return atLimit, stopped
 }
 
 // DiskForecast is the argument of SetDiskForecast.

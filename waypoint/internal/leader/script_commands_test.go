@@ -377,7 +377,7 @@ func (s *script) stats(c *command) {
 		"messages": stats.Messages, "bytes": stats.Bytes, "stored": stats.Enqueued, "acked": stats.Acknowledged, "dropped": stats.Dropped,
 		"unreported": stats.Unreported, "in-flight": stats.InFlight, "parked": stats.Parked, "floor": stats.Floor,
 		"links": stats.Consumers, "router": stats.Router, "active": stats.ActiveNodes, "standby": stats.Standby,
-		"stall": stalledBy(stats), "stalls": showScriptStalls(stats.Stalls), "rejecting": namesOf(s.ts.leader.Rejecting()),
+		"stall": stalledBy(stats), "stalls": showScriptStalls(stats.Stalls), "rejecting": namesOf(slices.Concat(s.ts.leader.Rejecting())),
 		"next-limit": stats.Forecast.GetLimit(), "causes": stats.Causes, "superseded": stats.Superseded,
 		"ranges": cur.Ranges, "gen": cur.Gen, "holders": holders, "suspended": cur.SuspendCause != 0, "gap-version": cur.Gap.Version,
 	}

@@ -1,6 +1,9 @@
 package meta
 
-import "cmp"
+import (
+	"cmp"
+	"strings"
+)
 
 // A subscription without an explicit name is identified by its container-id and link name. Some libraries generate a container-id
 // at each start. Such an application gets a new subscription each time, and the earlier ones store messages forever. Meta cannot
@@ -20,7 +23,12 @@ type namesakeIndex struct {
 }
 
 func (s *Subscription) namesakes() Namesakes {
-	return Namesakes{s.Identity.Owner, s.Address, s.Identity.LinkName}
+	linkName := s.Identity.LinkName
+	// Proton's default link name is the container-id, a hyphen and the address.
+	if rest, found := strings.CutPrefix(linkName, s.Identity.ContainerId+"-"); found {
+		linkName = "CONTAINER-ID-" + rest
+	}
+	return Namesakes{s.Identity.Owner, s.Address, linkName}
 }
 
 // isIdleNamesake reports whether s is named after its link, has no link, and has no expiry that someone has chosen.

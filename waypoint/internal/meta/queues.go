@@ -227,7 +227,8 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	return errNotQueue(in.Address, reason)
 }
 
-const reasonHasSubscribers = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
+const reasonHasSubscribers = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy, " +
+	"or remove the subscriptions that `posthouse subscription ls` lists for it"
 
 func errNotQueue(address, reason string) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondNotAllowed, "%q is not a queue: %s", address, reason)

@@ -145,7 +145,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 		text := fmt.Sprintf("disk space is low and this backlog is among the largest, so %s applies at %d bytes: "+
 			"consume or purge it, or add disk space", limits.Enforced().Overflow, limit)
 		if !limits.IsBounded() {
-			text += "; it has no size limit, and is stopped earlier than a backlog with max-bytes"
+			text += fmt.Sprintf("; it has no size limit, so `%s --max-bytes SIZE` also ends this", model.HintCommand("set", i.Name, i.Owner))
 		}
 		list = append(list, admin.BlockedReason{Reason: rpc.StallDisk, Text: text})
 	}

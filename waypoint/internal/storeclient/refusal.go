@@ -73,7 +73,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 			"(%d bytes); send fewer of them at a time, or add disk space", r.Used, r.Limit)
 	case reason == model.ReasonDisk && r.Subscription != "":
 		e.Description = fmt.Sprintf("not stored: disk space is low, so the backlog of %s may not grow beyond %d bytes; "+
-			"consume, purge or remove it, lower its max-bytes, or add disk space", r.Subscription, r.Limit)
+			"consume, purge or remove it, give it a max-bytes, or add disk space", r.Subscription, r.Limit)
 	case reason == model.ReasonDisk && r.Nodes != "":
 		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"
 	case reason == model.ReasonRemoved:
@@ -139,8 +139,7 @@ var (
 	// errQueueRemoved rejects a publish to an address whose queue was removed recently; see tombstoneInterest.
 	errQueueRemoved = &amqp.Error{
 		Condition: amqp.ErrCondResourceDeleted,
-		Description: "not stored: the queue at this address was removed; create it again, set type: topic in the policy, " +
-			"or wait for limits.undelete to pass",
+		Description: "not stored: the queue at this address was removed; create it again, or set type: topic in the policy",
 		Info: map[amqp.Symbol]any{infoReason: model.ReasonRemoved.String()},
 	}
 	errQueueBound = amqp.Errorf(amqp.ErrCondNotAllowed,

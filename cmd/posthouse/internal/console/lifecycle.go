@@ -115,7 +115,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 	c.Effects = append(c.Effects, "This cannot be undone.")
 	if isQueue {
 		c.Effects = append(c.Effects, "Unless the policy or a client creates the queue again, its address rejects publishes for a while, "+
-			"and is then a topic.")
+			"and after that rejects durable messages unless it has a subscriber.")
 	}
 	// Force the deletion ("now") only if the preview has warned of a backlog. If the queue was empty and messages arrive before
 	// the user confirms, the API then refuses the deletion instead of losing those messages.

@@ -52,6 +52,12 @@ func (s *Service) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequ
 		change.Warnings = append(change.Warnings, fmt.Sprintf("the list of backlogs that become unbounded is incomplete: %v; "+
 			"`posthouse subscription ls --output json` shows the limits of each", listErr))
 	}
+	if disk := s.cfg.Disk; disk != nil && len(unbounded) > 0 {
+		if _, warn := disk.WarnRange(); disk.Space().Total > 0 && disk.Space().Free < 2*warn {
+			change.Warnings = append(change.Warnings, fmt.Sprintf("node %s has less than twice disk.warn free, so large backlogs without "+
+				"a size limit may reject publishes at once; first set default-max-bytes in the policy, or enlarge the volumes", s.name))
+		}
+	}
 	return change, err
 }
 

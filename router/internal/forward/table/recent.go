@@ -35,6 +35,11 @@ type recentTopic struct {
 func recentTopicBytes(name string) int64 { return int64(patternOverhead + 2*len(name)) }
 
 func (r *recentTopics) add(name string, now time.Time) {
+	if model.BeginsWithWildcard(name) {
+		// Such a subscriber, typically someone who looks at all traffic with "#", says nothing about any one address. Remembering it
+		// would make the router discard the messages for every misspelled queue.
+		return
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if earlier, ok := r.byName.Get(name); ok {
@@ -79,7 +84,8 @@ func (r *recentTopics) matches(address string) bool {
 }
 
 // IsKnownTopic reports whether a has a non-durable subscriber at any router, or has had one within recentTopicTime. Subscribers
-// of a matching pattern count, and so do subscribers that are unreachable or have a selector.
+// that are unreachable or have a selector count. So do those of a matching pattern, but only while they are attached if the pattern
+// begins with a wildcard.
 func (a *Address) IsKnownTopic() bool {
 	return a.Targets().hasTopicSubscribers() || a.table.recent.matches(a.Name)
 }

@@ -194,3 +194,9 @@ func TestG16KnownTopicsCanBeSavedAndRestored(t *testing.T) {
 		forwardtest.Equal(t, "known ten minutes after a restart", restarted.Acquire("far.away").IsKnownTopic(), false)
 	})
 }
+
+func TestG19SubscriberOfAllAddressesLeavesNoKnownTopics(t *testing.T) {
+	r := forwardtest.New(t)
+	r.Subscribe("#", 0).Disconnect()
+	forwardtest.Equal(t, "known after the subscriber has left", r.Table.Acquire("misspelled").IsKnownTopic(), false)
+}

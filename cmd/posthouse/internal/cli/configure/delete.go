@@ -29,8 +29,8 @@ it again. KIND is one of:
   broker        A broker, with its credentials. You can delete a broker only if no rule uses it.
   broker-rule   A broker rule. Messages stay at the broker, or in the backlog that fed the rule, which keeps filling.
                 When you delete an address's last waypoint rule, or its last out rule that stores no messages, the policy
-                decides the address's type again. The default type is a topic, which discards messages that have no
-                subscriber. So stop the publishers first, or declare the address a queue.
+                decides the address's type again. By default, messages that have no subscriber are then rejected if they are
+                durable, and otherwise discarded. So stop the publishers first, or declare the address a queue.
   router        A router grant. Routers that no other grant admits are disconnected.`,
 		Example: "  posthouse delete broker-rule jobs\n  posthouse delete router 'shop-*'",
 		Args:    cobra.ExactArgs(2),

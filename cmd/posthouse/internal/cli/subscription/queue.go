@@ -129,8 +129,8 @@ func newQueueRemove(env *command.Env) *cobra.Command {
 for a queue at that address, the queue is created again on its next use.
 
 Otherwise, messages to the address are rejected for the time that limits.undelete sets (10 minutes by default). After that
-time, the address becomes a topic. It becomes a topic immediately if you set "type: topic" in the policy, or if the pattern
-of an existing durable subscription matches the address.`,
+time, the address is like any other, and rejects only the durable messages that can reach no one. It becomes a topic immediately
+if you set "type: topic" in the policy, or if the pattern of an existing durable subscription matches the address.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
 	}
@@ -167,7 +167,7 @@ of an existing durable subscription matches the address.`,
 		}
 		return env.Out.Printf(s, "removed %s\n"+
 			"unless a client creates the queue again, its address rejects publishes for 10 minutes by default\n"+
-			"(the setting limits.undelete), and is then a topic\n", describe(&s))
+			"(the setting limits.undelete), and after that rejects durable messages unless it has a subscriber\n", describe(&s))
 	}
 	return cmd
 }
