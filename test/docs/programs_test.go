@@ -5,7 +5,9 @@ package docs
 // The rules for pages that have programs:
 //
 //   - A go or python block is a program if the sentence before it ends with its file name: "Save this as `publish/main.go`:".
-//     A command of the page must run it.
+//     So is a file in deploy/docs/examples that the page links to, with the file name in backquotes as the link's text.
+//     A command of the page must run each program in Go or Python.
+//   - A block after the comment "<!-- excerpt -->" must be part of one of the page's programs, apart from indentation.
 //   - A command gives the Go program first, and the Python program in a comment: "go run ./publish  # or: python3 publish.py".
 //     The pages in onlyPython have just "python3 publish.py".
 //   - A program's standard output must be exactly what the page shows. A line "..." stands for any number of lines.
@@ -21,6 +23,7 @@ import (
 	"errors"
 	"fmt"
 	"go/format"
+	"maps"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -44,12 +47,12 @@ const (
 )
 
 var (
-	programBlock  = regexp.MustCompile("(?ms)`([\\w/]+\\.(?:go|py))`:\n\n```(?:go|python)\n(.*?)^```$")
 	goCommand     = regexp.MustCompile(`^go run \./(\S+)(.*?)(?: +# or: python3 (\S+)(.*))?$`)
 	pythonCommand = regexp.MustCompile(`^python3 (\w+\.py.*)$`)
 	onlyPython    = regexp.MustCompile(`^deploy/docs/clients/(python|uamqp)\.md$`)
 	hasFragments  = regexp.MustCompile(`^deploy/docs/(clients/go|tutorials/)`)
 	number        = regexp.MustCompile(`\d+`)
+	indentation   = regexp.MustCompile(`(?m)^[ \t]+`)
 )
 
 // language chooses between the Go and the Python version of each program.
@@ -61,12 +64,10 @@ type language struct {
 var inGo = language{usesPython: func(string) bool { return false }}
 
 func TestADurableSubscriberHasAtMost25Lines(t *testing.T) {
-	programs := programBlock.FindAllStringSubmatch(read(t, "deploy/docs/clients/go.md"), -1)
-	i := slices.IndexFunc(programs, func(m []string) bool { return m[1] == "billing/main.go" })
-	if i < 0 {
+	source, found := testenv.Programs(t, "deploy/docs/clients/go.md")["billing/main.go"] // addPrograms checks that it is formatted
+	if !found {
 		t.Fatal("the Go client's page has no subscriber")
 	}
-	source := programs[i][2] // addPrograms checks that it is formatted
 	if lines := strings.Count(source, "\n"); lines > 25 {
 		t.Errorf("the subscriber has %d lines, want at most 25", lines)
 	}
@@ -77,10 +78,36 @@ func TestADurableSubscriberHasAtMost25Lines(t *testing.T) {
 	}
 }
 
+func TestExcerptsArePartOfTheirPrograms(t *testing.T) {
+	for page, text := range pages(t) {
+		var sources string
+		for _, source := range testenv.Programs(t, page) {
+			sources += "\n" + indentation.ReplaceAllString(source, "")
+		}
+		for _, m := range codeBlock.FindAllStringSubmatch(text, -1) {
+			if commentText(m[1]) == "excerpt" && !strings.Contains(sources, "\n"+indentation.ReplaceAllString(m[3], "")) {
+				t.Errorf("%s: none of the page's programs has these lines:\n%s", page, m[3])
+			}
+		}
+	}
+}
+
+// A file that no page links to would not be run by any test.
+func TestEveryExampleFileBelongsToAPage(t *testing.T) {
+	manual := strings.Join(slices.Collect(maps.Values(pages(t))), "")
+	for file := range readAll(t, "deploy/docs/examples", func(string) bool { return true }) {
+		if !strings.Contains(manual, "`](../"+strings.TrimPrefix(file, "deploy/docs/")+")") {
+			t.Errorf("no page links to %s as a program", file)
+		}
+	}
+}
+
 // addPrograms adds the page's programs in the example's language, and its fragments of Go.
 func (e *example) addPrograms(page, text string) {
-	for _, m := range programBlock.FindAllStringSubmatch(text, -1) {
-		file, source := m[1], m[2]
+	for file, source := range testenv.Programs(e.t, page) {
+		if extension := path.Ext(file); extension != ".go" && extension != ".py" {
+			continue // Debian does not package the client libraries of the other languages
+		}
 		program, isPython := strings.CutSuffix(file, ".py")
 		command := "python3 " + file
 		if !isPython {
@@ -105,8 +132,8 @@ func (e *example) addPrograms(page, text string) {
 	if !hasFragments.MatchString(page) || e.language.suffix != "" {
 		return
 	}
-	for i, m := range codeBlock.FindAllStringSubmatch(programBlock.ReplaceAllString(text, ""), -1) {
-		if m[2] == "go" {
+	for i, m := range codeBlock.FindAllStringSubmatch(testenv.ProgramBlock.ReplaceAllString(text, ""), -1) {
+		if m[2] == "go" && commentText(m[1]) != "excerpt" {
 			e.goCode[e.binary(fmt.Sprint("fragment", i))] = wrapFragment(m[3])
 		}
 	}

@@ -181,6 +181,9 @@ var allowedImports = map[string][]string{
 		"router/amqp/selector", // only parses text
 	},
 
+	// Readers copy the examples into modules of their own.
+	"deploy/docs/examples": {"waypoint/client"},
+
 	"test/harness/ledger": {},
 	"test":                {"cmd", "router", "waypoint", "raft", "storage"},
 }
@@ -223,7 +226,7 @@ var libraryUsers = map[string][]string{
 	"github.com/go-jose/go-jose":     {"router/common/auth", "test"},
 	"github.com/coder/websocket":     {"router/websocket"},
 	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
-	"github.com/Azure/go-amqp":       {"cmd", "test", "waypoint/client"},
+	"github.com/Azure/go-amqp":       {"cmd", "deploy/docs/examples", "test", "waypoint/client"},
 	"github.com/danielgtaylor/huma":  {"cmd/posthouse/internal/httpapi"},
 	"github.com/pires/go-proxyproto": {"cmd/posthouse/internal/node"},
 	"github.com/spf13/cobra":         {"cmd"},

@@ -198,31 +198,25 @@ func TestPythonReconnects(t *testing.T) {
 
 func TestPythonExampleSubscribesDurablyAndResumes(t *testing.T) {
 	needPython(t)
-	runDocumentedSubscriber(t, "python.md", "python", "subscribe.py", func(_ *testing.T, path string) []string { return []string{python, "-u", path} })
+	runDocumentedSubscriber(t, "python.md", "subscribe.py", func(_ *testing.T, path string) []string { return []string{python, "-u", path} })
 }
 
 func TestGoExampleSubscribesDurablyAndResumes(t *testing.T) {
-	runDocumentedSubscriber(t, "go-amqp.md", "go", "main.go", buildSnippet)
+	runDocumentedSubscriber(t, "go-amqp.md", "subscribe/main.go", buildSnippet)
 }
 
 // runDocumentedSubscriber runs the subscriber on a client's page with a unique name and address.
-func runDocumentedSubscriber(t *testing.T, page, language, file string, command func(t *testing.T, path string) []string) {
+func runDocumentedSubscriber(t *testing.T, page, file string, command func(t *testing.T, path string) []string) {
 	t.Helper()
 	a, b, c := sharedNodes(t)
-	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/clients", page))
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, section, _ := strings.Cut(string(text), "\n## Subscribe")
-	_, source, found := strings.Cut(section, "```"+language+"\n")
-	source, _, ended := strings.Cut(source, "```")
-	if !found || !ended {
-		t.Fatalf("%s has no subscriber in %s", page, language)
+	source, found := testenv.Programs(t, "deploy/docs/clients/"+page)[file]
+	if !found {
+		t.Fatalf("%s has no program %s", page, file)
 	}
 	name, address := unique("billing"), unique("orders")
 	source = strings.NewReplacer("127.0.0.1:5672", a.AMQP, "127.0.0.1:5673", b.AMQP, "127.0.0.1:5674", c.AMQP,
 		`"orders"`, strconv.Quote(address), `"billing"`, strconv.Quote(name)).Replace(source)
-	path := filepath.Join(t.TempDir(), file)
+	path := filepath.Join(t.TempDir(), filepath.Base(file))
 	if err := os.WriteFile(path, []byte(source), 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -161,7 +161,7 @@ var (
 	urlLiteral   = regexp.MustCompile(`"[^"\n]*127\.0\.0\.1:[^"\n]*"`)
 )
 
-// program is a file that a page tells the reader to save.
+// program is a file that a page shows or links to.
 type program struct{ page, file string }
 
 func (p program) isPython() bool { return path.Ext(p.file) == ".py" }
@@ -172,18 +172,17 @@ func (p program) name() string {
 }
 
 func (p program) source(t *testing.T, s *site) string {
-	language := "go"
-	if p.isPython() {
-		language = "python"
-	}
 	if p.page == printed {
+		language := "go"
+		if p.isPython() {
+			language = "python"
+		}
 		return s.run(t, "sub", "orders", "--durable", "billing", "--url", "amqp://127.0.0.1:5672", "--print", language)
 	}
-	_, rest, found := strings.Cut(read(t, filepath.Join(testenv.Root(), p.page)), "`"+p.file+"`:\n\n```"+language+"\n")
+	source, found := testenv.Programs(t, p.page)[p.file]
 	if !found {
 		t.Fatalf("%s has no program %s", p.page, p.file)
 	}
-	source, _, _ := strings.Cut(rest, "```")
 	return source
 }
 
