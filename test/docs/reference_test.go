@@ -17,7 +17,7 @@ import (
 )
 
 func TestPolicyFieldsAreDocumented(t *testing.T) {
-	policy, limits := read(t, "deploy/docs/reference/policy.md"), read(t, "deploy/docs/concepts/limits.md")
+	policy, limits := read(t, "deploy/docs/guides/policy.md"), read(t, "deploy/docs/guides/limits.md")
 	for _, f := range model.Fields() {
 		limit := strings.TrimPrefix(f.Name, "default-")
 		if !strings.Contains(policy, "\n| `"+f.Name+"` |") && !strings.Contains(limits, "\n| `"+limit+"` |") {

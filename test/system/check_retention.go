@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// The rules of deploy/docs/concepts/limits.md for the backlogs of the random workload (G6): each drop was necessary, removed
+// The rules of deploy/docs/guides/limits.md for the backlogs of the random workload (G6): each drop was necessary, removed
 // the right messages, and was not late.
 //
 // Several clients use such a backlog at once, so the checker does not know its exact contents. The rules compare two

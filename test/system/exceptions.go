@@ -65,7 +65,7 @@ const (
 	unknownGap exception = "the gap of a router that has not reported has no size"
 )
 
-// concepts/addresses.md, concepts/delivery.md, concepts/limits.md and concepts/subscriptions.md
+// concepts/addresses.md, concepts/delivery.md, guides/limits.md and guides/subscribe.md
 const (
 	// Could hide a stored message that is released. It does not cover a message that a backlog must take.
 	subscriberIsAway exception = "a direct message is released if its subscribers have become unreachable"

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// backlogModel is what deploy/docs/concepts/limits.md and guides/drops.md say about one backlog with at most one consumer.
+// backlogModel is what deploy/docs/guides/limits.md and guides/drops.md say about one backlog with at most one consumer.
 // It shares no code with the product, and stores one message at a time.
 type backlogModel struct {
 	limits model.Limits
@@ -450,7 +450,7 @@ func (b *backlogModel) redeliver(stored period) {
 	}
 }
 
-// gapModel says which drops each delivery reports; see "Gaps" in deploy/docs/concepts/limits.md.
+// gapModel says which drops each delivery reports; see "Gaps" in deploy/docs/guides/limits.md.
 type gapModel struct {
 	unacknowledged []*gapEntry // in the order dropped
 	acknowledged   uint64

@@ -20,7 +20,7 @@ import (
 const (
 	// drainTime is how long each step after the faults may take.
 	drainTime = 2 * time.Minute
-	// lateExpiry is how long an expired message may stay after an outage; see "Time" in concepts/limits.md.
+	// lateExpiry is how long an expired message may stay after an outage; see "Message TTL and expiration" in guides/limits.md.
 	lateExpiry = 5 * time.Minute
 	// deadLetterRetry is how long a shard's leader waits after a full dead-letter queue has accepted only some of the dead letters.
 	// It is the leader's minMoveBackoff, rounded up to a multiple of loop.TickInterval.

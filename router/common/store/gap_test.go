@@ -29,7 +29,7 @@ func TestGapAnnotationNamesEveryCause(t *testing.T) {
 }
 
 func TestGapAnnotationMarksUpperBounds(t *testing.T) {
-	// These are the causes that concepts/limits.md names.
+	// These are the causes that reference/amqp.md names.
 	marked := []string{"limit-in-flight", "operator", "seek", "partitioned", "upstream", "far-upstream", "replaced"}
 	for cause := model.Cause(1); cause < model.NumCauses; cause++ {
 		var g GapReport
