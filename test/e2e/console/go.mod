@@ -6,7 +6,7 @@ go 1.27.0
 replace github.com/posthouse/posthouse => ../../..
 
 require (
-	github.com/Azure/go-amqp v1.7.0
+	github.com/Azure/go-amqp v1.8.0
 	github.com/go-jose/go-jose/v4 v4.1.9
 	github.com/go-rod/rod v0.116.2
 	github.com/posthouse/posthouse v0.0.0

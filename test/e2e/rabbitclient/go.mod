@@ -6,7 +6,7 @@ go 1.27.0
 replace github.com/posthouse/posthouse => ../../..
 
 require (
-	github.com/Azure/go-amqp v1.7.0
+	github.com/Azure/go-amqp v1.8.0
 	github.com/posthouse/posthouse v0.0.0
 	github.com/rabbitmq/amqp091-go v1.17.0
 	github.com/rabbitmq/rabbitmq-amqp-go-client v1.0.0
