@@ -4913,7 +4913,7 @@ info:
 
     - `GET /console/` serves the web console. The console has its own login page, and other sites may link to it.
     - `GET /v1/openapi.json` returns this document.
-    - `GET /metrics` returns Prometheus metrics, and requires the role `monitor`. The separate listener `metrics.listen` serves the metrics and
+    - `GET /metrics` returns Prometheus metrics, and requires the role `monitor`. The separate listener `metrics.listen` serves the totals and
       the health checks without a login.
     - `GET /debug/pprof/` returns Go profiles, and requires the role `administrator`.
     - `GET /debug/settings` and `GET /debug/log` return the node's settings and its recent log, and require the role `administrator`. The
