@@ -443,7 +443,7 @@ func TestHiddenLoopStops(t *testing.T) {
 func TestInvalidRulesAreRefusedWithAReason(t *testing.T) {
 	l := begin(t)
 	l.addFake("b%")
-	l.run("subscription create beside% lossy.% --overflow drop-newest", "subscription create s% stored%.#",
+	l.run("subscription create beside% lossy.% --max-messages 1000 --overflow drop-newest", "subscription create s% stored%.#",
 		withRule("name: r%, broker: b%, mode: out, address: a%"),
 		withRule("name: s%, broker: b%, mode: out, subscription: s%, broker-address: q"))
 	for line, want := range map[string]string{

@@ -89,7 +89,7 @@ func TestG06ReinstalledSiteGetsItsCommandsAndReportsItsLoss(t *testing.T) {
 }
 
 func TestForwardingBacklogIsNotReplacedSilently(t *testing.T) {
-	expiring := cluster.Options{Nodes: 1, Config: "policies: [{pattern: '#', default-expires-after: 1h}]"}
+	expiring := cluster.Options{Nodes: 1, Config: "policies: [{pattern: '#', default-expires-after: 1h, max-messages: 10000000}]"}
 	p := startPair(t, "in", expiring, expiring)
 	p.site.run("subscription create all tele.#")
 	p.forward("max-messages: 18000000")
@@ -154,7 +154,7 @@ func TestHarmfulChangesToForwardingAreRefused(t *testing.T) {
 	site.refused(withRule("name: x, forward: true, address: x, broker: hub, mode: out, prefix: _temp/"), "temporary")
 
 	// Only backlogs with an address in common can make each other drop messages.
-	site.run("subscription create a cmd.a.#", "subscription create b cmd.b.#")
+	site.run("subscription create a cmd.a.# --max-messages 1000", "subscription create b cmd.b.# --max-messages 1000")
 	site.refused("subscription create valve cmd.a.valve", "drop")
 	site.run("subscription create valve cmd.a.valve --yes", "subscription create c cmd.c.#")
 }

@@ -435,7 +435,7 @@ func TestApplyCopesWithSubscriptionsThatOthersHaveDeletedOrTaken(t *testing.T) {
 func TestApplyAndSetEditASubscriptionInPlace(t *testing.T) {
 	t.Parallel()
 	s, _ := newSite(t, cluster.Options{})
-	s.run("subscription create billing orders.paid", "", 0)
+	s.run("subscription create billing orders.paid --max-messages 100000", "", 0)
 	s.run("pub orders.paid first", "", 0)
 	const manifest = `subscriptions: [{name: billing, address: "orders.refunded, orders.paid",
   shared: true, priority-delivery: "on", max-messages: 200000}]`
