@@ -153,7 +153,7 @@ func (r *frameReader) checkOutcomeOrder(frame amqp.Frame) error {
 	return nil
 }
 
-// wrapAsData rewrites a transfer frame so that its payload is one data section.
+// wrapAsData rewrites a transfer frame so that its payload is a data section.
 func (r *frameReader) wrapAsData(frame amqp.Frame) error {
 	var transfer amqp.Transfer
 	payload, err := transfer.Decode(frame.Body)
@@ -164,19 +164,35 @@ func (r *frameReader) wrapAsData(frame amqp.Frame) error {
 		r.tag = appendDeliveryTag(r.tag[:0], r.channels[frame.Channel], transfer.DeliveryID.Value)
 		transfer.DeliveryTag = r.tag
 	}
+	r.output = r.output[:0]
 	if transfer.Aborted {
 		transfer.Aborted = false
 		transfer.More = false
 		transfer.Settled = amqp.Some(true)
-		r.output = amqp.AppendTransferFrame(r.output[:0], frame.Channel, &transfer, 0)
-		r.output = amqp.AppendValue(r.output, amqp.Described{Descriptor: amqp.CodeValue, Value: abortedMarker})
-	} else {
-		r.output = amqp.AppendTransferFrame(r.output[:0], frame.Channel, &transfer, 0)
-		r.output = amqp.AppendValue(r.output, amqp.Described{Descriptor: amqp.CodeData, Value: payload})
+		r.appendTransfer(frame.Channel, &transfer, amqp.Described{Descriptor: amqp.CodeValue, Value: abortedMarker})
+		return nil
 	}
-	binary.BigEndian.PutUint32(r.output, uint32(len(r.output)))
-	r.unread = r.output
+	if len(r.frame) > maxFrameSize-maxWrappingBytes {
+		// go-amqp closes the connection if the rewritten frame exceeds maxFrameSize, so split the frame in two.
+		first, half := transfer, len(payload)/2
+		first.More = true
+		r.appendTransfer(frame.Channel, &first, amqp.Described{Descriptor: amqp.CodeData, Value: payload[:half]})
+		payload = payload[half:]
+	}
+	r.appendTransfer(frame.Channel, &transfer, amqp.Described{Descriptor: amqp.CodeData, Value: payload})
 	return nil
+}
+
+// maxWrappingBytes bounds what wrapAsData adds to a frame: the header of the data section, and the new delivery tag.
+const maxWrappingBytes = 64
+
+// appendTransfer adds a transfer frame with one section to the frames that Read returns next.
+func (r *frameReader) appendTransfer(channel uint16, transfer *amqp.Transfer, section amqp.Described) {
+	start := len(r.output)
+	r.output = amqp.AppendTransferFrame(r.output, channel, transfer, 0)
+	r.output = amqp.AppendValue(r.output, section)
+	binary.BigEndian.PutUint32(r.output[start:], uint32(len(r.output)-start))
+	r.unread = r.output
 }
 
 // abortedMarker is the value section that frameReader adds to an aborted delivery.
