@@ -324,7 +324,14 @@ func (m *MetaLoad) run() {
 		}
 		gone := make(chan *amqp.Error, 1)
 		sub.Detach(store.DetachInfo{Closed: remove, Event: store.ConnectionClose}, func(err *amqp.Error) { gone <- err })
-		if err, alive := awaitResponse(gone, node, w); made && remove && alive && err == nil {
+		if _, alive := awaitResponse(gone, node, w); !made || !remove || !alive {
+			continue
+		}
+		// Closing the link has kept the subscription (G19), so an operator deletes it.
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		_, err := waypoint.NewAdmin(w, noRouters{}).DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{Name: "c/" + name, Owner: "o"})
+		cancel()
+		if err == nil && node.Waypoint() == w {
 			m.set(name, false)
 		}
 	}
