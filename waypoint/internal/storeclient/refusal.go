@@ -138,9 +138,9 @@ var (
 	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
 	// errQueueRemoved rejects a publish to an address whose queue was removed recently; see tombstoneInterest.
 	errQueueRemoved = &amqp.Error{
-		Condition: amqp.ErrCondResourceDeleted,
+		Condition:   amqp.ErrCondResourceDeleted,
 		Description: "not stored: the queue at this address was removed; create it again, or set type: topic in the policy",
-		Info: map[amqp.Symbol]any{infoReason: model.ReasonRemoved.String()},
+		Info:        map[amqp.Symbol]any{infoReason: model.ReasonRemoved.String()},
 	}
 	errQueueBound = amqp.Errorf(amqp.ErrCondNotAllowed,
 		"not stored: this queue was bound to an exchange, and takes none by its name; publish to /exchanges/NAME/KEY")
