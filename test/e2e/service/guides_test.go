@@ -30,7 +30,7 @@ func TestTraceFollowsAMessageThroughARetryAndADeadLetter(t *testing.T) {
 	exporter := tracetest.NewInMemoryExporter()
 	provider := setUpTracing(exporter)
 	defer provider.Shutdown(t.Context())
-	node := posthousetest.Start(t, &posthousetest.Options{Policy: policy})
+	node := posthousetest.Start(t, &posthousetest.Options{Policy: policy + "  - {pattern: emails, type: queue}\n"})
 
 	if err := publish(t.Context(), node.Client, "orders", client.Message{Body: []byte("order 4711")}); err != nil {
 		t.Fatal(err)
