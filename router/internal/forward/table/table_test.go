@@ -196,7 +196,11 @@ func TestG16KnownTopicsCanBeSavedAndRestored(t *testing.T) {
 }
 
 func TestG19SubscriberOfAllAddressesLeavesNoKnownTopics(t *testing.T) {
-	r := forwardtest.New(t)
-	r.Subscribe("#", 0).Disconnect()
-	forwardtest.Equal(t, "known after the subscriber has left", r.Table.Acquire("misspelled").IsKnownTopic(), false)
+	synctest.Test(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		subscriber := r.Subscribe("#", 0)
+		forwardtest.Equal(t, "known while it is attached", r.Table.Acquire("misspelled").IsKnownTopic(), true)
+		subscriber.Disconnect()
+		forwardtest.Equal(t, "known after it has left", r.Table.Acquire("misspelled").IsKnownTopic(), false)
+	})
 }
