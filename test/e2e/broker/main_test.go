@@ -31,7 +31,7 @@ const timeout = 60 * time.Second
 const policy = `
 policies:
   - {pattern: queue.#, type: queue, default-overflow: reject}
-  - {pattern: lossy.#, type: queue, default-overflow: drop-oldest}
+  - {pattern: lossy.#, type: queue, default-max-messages: 100000, default-overflow: drop-oldest}
   - {pattern: full.#, type: queue, default-max-messages: 5, default-overflow: reject}
   - {pattern: poison.#, type: queue, default-max-deliveries: 3, dead-letter-address: queue.dead}
   - {pattern: kept.#, retain-age: 1h}
