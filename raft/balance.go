@@ -186,7 +186,7 @@ func (b *balancer) check() {
 	b.tried = time.Now()
 	if serves {
 		const message = "moving leaders to their preferred nodes"
-		if _, ok := g.node.logLimiter.allow(message, b.tried); ok {
+		if g.node.logLimiter.Allow(message, logRepeatInterval) {
 			g.node.logger.Info(message)
 		}
 		g.logger.Debug("transferring leadership", "to", to)

@@ -339,7 +339,7 @@ func (g *Group) awaitClocks(ctx context.Context) {
 func (g *Group) logJump(level slog.Level, msg string, jump int64, args ...any) {
 	if jump > 0 && millis(jump) < 10*time.Second {
 		level = slog.LevelDebug
-	} else if _, ok := g.node.logLimiter.allow(fmt.Sprint(msg, jump > 0), time.Now()); !ok {
+	} else if !g.node.logLimiter.Allow(fmt.Sprint(msg, jump > 0), logRepeatInterval) {
 		level = slog.LevelDebug
 	}
 	g.logger.Log(context.Background(), level, msg, append([]any{"jump", millis(jump)}, args...)...)

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/transport"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/logrepeat"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -31,7 +32,7 @@ type instance struct {
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
-	logLimiter logLimiter
+	logLimiter logrepeat.Limiter
 
 	configMu sync.Mutex // serializes instance.reconfigure
 

@@ -12,7 +12,11 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/logrepeat"
 )
+
+// logRepeatInterval is the minimum time between two identical messages. The Raft library logs every failed RPC to a dead peer.
+const logRepeatInterval = 10 * time.Second
 
 // libraryFaults maps messages of the Raft library to the warnings that replace them. Only faults that nothing else reports are
 // listed. Failures to write or read the log are omitted, because those end the process with a separate message.
@@ -34,12 +38,12 @@ type libLogger struct {
 	hclog.Logger // discards Trace and Debug, and supplies the methods that the library does not use
 	out          *slog.Logger
 	args         []any
-	limiter      *logLimiter
+	limiter      *logrepeat.Limiter
 }
 
 // newLibLogger returns the logger for one instance of the Raft library.
 func newLibLogger(out *slog.Logger) hclog.Logger {
-	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logLimiter{}}
+	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logrepeat.Limiter{}}
 }
 
 // isInterruption reports whether a log argument is an error that a shutdown or a change of leader causes.
@@ -55,11 +59,7 @@ func (l *libLogger) emit(msg string, args []any) {
 		level, msg = slog.LevelWarn, own
 	}
 	ctx := context.Background()
-	if !l.out.Enabled(ctx, level) {
-		return
-	}
-	suppressed, ok := l.limiter.allow(msg, time.Now())
-	if !ok {
+	if !l.out.Enabled(ctx, level) || !l.limiter.Allow(msg, logRepeatInterval) {
 		return
 	}
 	all := slices.Concat(l.args, args)
@@ -69,9 +69,6 @@ func (l *libLogger) emit(msg string, args []any) {
 				all[i] = fmt.Sprintf(format, f[1:]...)
 			}
 		}
-	}
-	if suppressed > 0 {
-		all = append(all, "suppressed", suppressed)
 	}
 	if level == slog.LevelDebug {
 		all = append(all, "library", "hashicorp/raft")

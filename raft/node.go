@@ -20,6 +20,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/logrepeat"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -30,7 +31,7 @@ type Node struct {
 	incarnation     membership.Incarnation
 	names           []string // the names of all configured nodes, including this node, sorted
 	logger          *slog.Logger
-	logLimiter      logLimiter // for messages that all groups would log at once
+	logLimiter      logrepeat.Limiter // for messages that all groups would log at once
 	metrics         *metrics
 	ctx             context.Context
 	cancel          context.CancelFunc

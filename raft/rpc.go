@@ -4,7 +4,6 @@ import (
 	"context"
 	"net"
 	"slices"
-	"time"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -89,7 +88,7 @@ func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest
 		return err
 	}
 	const msg = "cannot transfer a snapshot; the leader will retry"
-	if _, ok := inst.logLimiter.allow(msg, time.Now()); ok {
+	if inst.logLimiter.Allow(msg, logRepeatInterval) {
 		inst.group.logger.Warn(msg, "replica", to, "error", err)
 	}
 	return err

@@ -76,6 +76,7 @@ var allowedImports = map[string][]string{
 	},
 
 	"storage/protocol":                 {},
+	"storage/logrepeat":                {},
 	"storage/tick":                     {},
 	"router/common/account":            {},
 	"router/common/account/boundgauge": {},
@@ -215,7 +216,7 @@ func leaderImports(siblings ...string) []string {
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/protocol", "storage/tick", "router/common/account", "router/common/account/boundgauge", "router/common/loglimit", "router/common/queue"}
+var commonImports = []string{"storage/logrepeat", "storage/protocol", "storage/tick", "router/common/account", "router/common/account/boundgauge", "router/common/loglimit", "router/common/queue"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{

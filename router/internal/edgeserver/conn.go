@@ -106,7 +106,7 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		err = ec.server.checkSuperseded(name, incarnation)
 	}
 	if err != nil {
-		if ec.server.refusalLog.Allow(err.Error(), time.Now()) {
+		if ec.server.refusalLog.Allow(err.Error(), time.Minute) {
 			ec.server.local.Logger.Warn("refused an edge", "remote", c.NetConn().RemoteAddr().String(), "error", err)
 		}
 		c.Close(err)

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/logrepeat"
 )
 
 // The network knows an edge only through the edge's interior router. The receivers, publishes and subscriptions of the edge's
@@ -52,7 +53,7 @@ type Server struct {
 	fwd         *forward.Forwarder
 	peers       Peers
 	store       store.Store
-	refusalLog  wire.LogLimiter
+	refusalLog  logrepeat.Limiter
 	authChanged syncutil.Signal
 
 	// registerMu is held while an edge is registered or unregistered, so that the cleanup of an old connection cannot undo the

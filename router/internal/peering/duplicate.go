@@ -34,7 +34,7 @@ func errDuplicateName(node string) *amqp.Error {
 func (in *inbound) refuseDuplicate() {
 	name := in.from.name
 	err := errDuplicateName(name)
-	if in.peers.refusalLog.Allow(err.Error(), time.Now()) {
+	if in.peers.refusalLog.Allow(err.Error(), time.Minute) {
 		in.peers.local.Logger.Error("two nodes have the same name: "+wire.DuplicateNameHint,
 			"node", name, "later", in.conn.NetConn().RemoteAddr().String())
 	}

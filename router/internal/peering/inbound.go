@@ -50,7 +50,7 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 	if err != nil {
 		// Rate-limit the log, because a node that waits to be added to the cluster keeps dialing.
-		if in.peers.refusalLog.Allow(err.Error(), time.Now()) {
+		if in.peers.refusalLog.Allow(err.Error(), time.Minute) {
 			in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
 		}
 		c.Close(err)

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/tunnel"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/logrepeat"
 )
 
 // control is a message on a control link, on which a router sends its state to another router. The first message on each link
@@ -101,7 +102,7 @@ type Peers struct {
 
 	membersMu        sync.Mutex // keeps a peer from being forgotten while it becomes a member; taken before routeMu and mu
 	routeMu          sync.Mutex // serializes peer.updateRoute and peer.tryRemove
-	refusalLog       wire.LogLimiter
+	refusalLog       logrepeat.Limiter
 	tunnels          *tunnel.Manager
 	routing          *routing
 	known            atomic.Pointer[map[string]*peer] // copy-on-write, under mu

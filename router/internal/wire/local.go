@@ -7,7 +7,6 @@ import (
 	"net"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -168,27 +167,3 @@ const DuplicateNameHint = "names must be unique in a network: rename one of them
 // DuplicateNameTimeout is how long a name may appear to belong to two routers before the conflict is reported. A restart or a
 // failover looks like a conflict for a few seconds, until the old connection times out.
 const DuplicateNameTimeout = 15 * time.Second
-
-// LogLimiter suppresses a repeated log message, such as the refusal of a router that keeps reconnecting.
-type LogLimiter struct {
-	mu   sync.Mutex
-	last map[string]time.Time // when each recent message was logged
-}
-
-// maxRecentMessages bounds the messages that a LogLimiter remembers.
-const maxRecentMessages = 16
-
-// Allow reports whether text should be logged, which is the case unless the same text was logged within the last minute.
-func (l *LogLimiter) Allow(text string, now time.Time) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if at, ok := l.last[text]; ok && now.Sub(at) < time.Minute {
-		return false
-	}
-	if l.last == nil || len(l.last) == maxRecentMessages {
-		// Clearing the map bounds its size. At worst, a message is logged again too early.
-		l.last = map[string]time.Time{}
-	}
-	l.last[text] = now
-	return true
-}

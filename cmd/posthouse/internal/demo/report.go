@@ -3,8 +3,9 @@ package demo
 import (
 	"context"
 	"fmt"
-	"text/tabwriter"
 	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
 // report prints the totals, and returns an error if a guarantee was broken.
@@ -12,27 +13,24 @@ func (d *demo) report(context.Context) error {
 	t := d.ledger.Totals()
 	stored := t.Accepted + t.UnknownDelivered
 	d.printf("")
-	w := tabwriter.NewWriter(d.out, 0, 0, 2, ' ', 0)
-	row := func(name string, value any, note string) { fmt.Fprintf(w, "%s\t%v\t%s\n", name, value, note) }
-	row("published", t.Sent, fmt.Sprintf("by three publishers; %d moved to another node and resent", d.movedPublishers.Load()))
-	row("accepted", t.Accepted, "stored on a quorum")
-	row("rejected", t.Rejected, "")
-	row("unknown", t.Unknown, fmt.Sprintf("without an outcome even after resending; %d of them were stored", t.UnknownDelivered))
-	row("delivered", t.Delivered, "to "+subscription+", in the order sent")
-	row("lost", t.Lost, "accepted but not delivered")
-	row("duplicated", t.Duplicated, "")
-	row(limited+" received", d.limitedResult.received, fmt.Sprintf("its limit is %d", limitedMaxMessages))
-	row(limited+" dropped", d.limitedResult.dropped,
+	table := output.NewTable(d.out, "published", t.Sent,
+		fmt.Sprintf("by three publishers; %d moved to another node and resent", d.movedPublishers.Load()))
+	table.Row("accepted", t.Accepted, "stored on a quorum")
+	table.Row("rejected", t.Rejected)
+	table.Row("unknown", t.Unknown, fmt.Sprintf("without an outcome even after resending; %d of them were stored", t.UnknownDelivered))
+	table.Row("delivered", t.Delivered, "to "+subscription+", in the order sent")
+	table.Row("lost", t.Lost, "accepted but not delivered")
+	table.Row("duplicated", t.Duplicated)
+	table.Row(limited+" received", d.limitedResult.received, fmt.Sprintf("its limit is %d", limitedMaxMessages))
+	table.Row(limited+" dropped", d.limitedResult.dropped,
 		fmt.Sprintf("as reported to it: %d + %d = %d stored", d.limitedResult.received, d.limitedResult.dropped, stored))
 	recoveryNote := "all that were dropped"
 	if d.limitedResult.redelivered < d.limitedResult.dropped {
 		recoveryNote = "the others exceeded keep-dropped-bytes, or the disk space for dropped messages"
 	}
-	row(limited+" recovered", d.limitedResult.recovered, recoveryNote)
-	row("time", time.Since(d.started).Round(100*time.Millisecond), "")
-	if err := w.Flush(); err != nil {
-		return err
-	}
+	table.Row(limited+" recovered", d.limitedResult.recovered, recoveryNote)
+	table.Row("time", time.Since(d.started).Round(100*time.Millisecond))
+	table.Flush()
 	if !t.OK() {
 		return fmt.Errorf("a guarantee was broken: %d messages lost, %d duplicated, %d out of order, %d unexpected",
 			t.Lost, t.Duplicated, t.Reordered, t.Unexpected)

@@ -52,6 +52,21 @@ NAME        BACKLOG
 通知…大阪         4`)
 }
 
+func TestTableAlignsDoubleWidthCharactersAndEscapesEveryCell(t *testing.T) {
+	var out strings.Builder
+	table := NewTable(&out, "a\tb", "")
+	table.Row("注文注文", 1)
+	table.Row("c\td", "")
+	table.Row("short")
+	table.Flush()
+	wantLines(t, []string{out.String()}, `
+a\tb      -
+注文注文  1
+c\td      -
+short
+`)
+}
+
 // wantLines compares lines with want, which starts with a line break.
 func wantLines(t *testing.T, lines []string, want string) {
 	t.Helper()

@@ -4,30 +4,42 @@ import (
 	"cmp"
 	"fmt"
 	"io"
-	"strings"
-	"text/tabwriter"
+	"math"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-// Table writes aligned columns under a heading.
-type Table struct{ w *tabwriter.Writer }
+// Table collects the rows of a FittedTable that has no width limit.
+type Table struct {
+	out     io.Writer
+	columns FittedTable
+	rows    [][]string
+}
 
 // NewTable starts a table whose first row is heading. Call Flush after the last row.
 func NewTable(out io.Writer, heading ...any) *Table {
-	t := &Table{tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)}
-	t.Row(heading...)
+	t := &Table{out: out}
+	for _, cell := range heading {
+		t.columns = append(t.columns, Column{Name: human.Escape(cellText(cell))})
+	}
 	return t
 }
 
-// Row adds a row. Each cell is formatted with fmt.Sprint and escaped, and an empty cell is printed as "-".
+func cellText(cell any) string { return cmp.Or(fmt.Sprint(cell), "-") }
+
+// Row adds a row, which may leave out the last columns. Each cell is formatted with fmt.Sprint and escaped, and an empty cell is
+// printed as "-".
 func (t *Table) Row(cells ...any) {
-	texts := make([]string, len(cells))
+	texts := make([]string, len(t.columns))
 	for i, c := range cells {
-		texts[i] = cmp.Or(human.Escape(fmt.Sprint(c)), "-")
+		texts[i] = cellText(c)
 	}
-	fmt.Fprintln(t.w, strings.Join(texts, "\t"))
+	t.rows = append(t.rows, texts)
 }
 
 // Flush aligns the rows and writes them.
-func (t *Table) Flush() { t.w.Flush() }
+func (t *Table) Flush() {
+	for _, line := range t.columns.Lines(math.MaxInt, t.rows) {
+		fmt.Fprintln(t.out, line)
+	}
+}
