@@ -54,7 +54,7 @@ func consumeLarge(s *actor.Scenario, wg *sync.WaitGroup, n *cluster.Node, name s
 // receiver, and one aborted. Their disk space is reclaimed afterwards.
 func TestG07LargeMessagesAreStored(t *testing.T) {
 	testenv.SoakOnly(t)
-	s := begin(t)
+	s := beginWithLittleGarbage(t)
 	size := storedSize()
 	rate := size / 5
 	if *largeMiB >= 200 {
@@ -75,7 +75,7 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 	checkGrowth(s, before, peaks(), maxMemoryGrowth+oneWindow)
 	peaks = watchMemory(nodes)
 	storeLarge(s, map[string]largeMessage{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
-	checkGrowth(s, before, peaks(), limit+allWindows*3/2) // GOGC allows half as much garbage again
+	checkGrowth(s, before, peaks(), limit+allWindows*115/100) // GOGC allows 15% of garbage
 	s.End()
 }
 

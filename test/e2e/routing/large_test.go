@@ -29,15 +29,19 @@ const (
 	oneWindow  = allWindows / 2
 )
 
-// Four large messages stream at once: to all nodes, to a slow receiver, aborted partway, and to no receiver. Delivery
-// starts before the publish ends, and memory does not grow with the size.
-func TestG07LargeMessagesStream(t *testing.T) {
-	// With the usual GOGC of 50, the garbage that is allowed beside the read-ahead would alone use up the allowance for
-	// overhead below. The result would then depend on when the collector runs.
+// beginWithLittleGarbage starts a cluster for a test that measures memory. With the usual GOGC of 50, garbage alone could use up
+// the allowance for overhead, and the result would depend on when the collector runs.
+func beginWithLittleGarbage(t *testing.T) *actor.Scenario {
 	littleGarbage := options
 	littleGarbage.Env = maps.Clone(options.Env)
 	littleGarbage.Env["GOGC"] = "15"
-	s := actor.Begin(t, cluster.Start(t, littleGarbage))
+	return actor.Begin(t, cluster.Start(t, littleGarbage))
+}
+
+// Four large messages stream at once: to all nodes, to a slow receiver, aborted partway, and to no receiver. Delivery
+// starts before the publish ends, and memory does not grow with the size.
+func TestG07LargeMessagesStream(t *testing.T) {
+	s := beginWithLittleGarbage(t)
 	nodes := s.Cluster.Nodes
 	size := *largeMiB << 20
 	rate := int64(8 << 20)
