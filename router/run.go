@@ -29,6 +29,7 @@ func (r *Router) Run(ctx context.Context) error {
 	r.store.OnPressure(r.fwd.Publishers.PressureChanged)
 	r.store.OnPolicy(r.policyChanged)
 	r.store.OnQueue(r.clients.QueueCreated)
+	r.store.OnTopicLeft(r.fwd.Table.RememberTopic)
 	failed := make(chan error, 4+len(r.cfg.MoreClients)+len(r.cfg.MoreNodes)+len(r.cfg.Edges))
 	serve := func(ctx context.Context, l net.Listener, conn func(context.Context, net.Conn)) {
 		if err := accept(ctx, l, conn); err != nil {

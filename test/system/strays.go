@@ -55,7 +55,9 @@ func (a actor) subscribeBriefly(ctx context.Context, address string) error {
 	if err != nil {
 		return err
 	}
-	_, err = c.Receiver(ctx, amqp.Attach{Source: &amqp.Source{Address: address}}, 1)
+	// The store holds a shared subscription, even if it is not durable, so routers learn of its end in another way.
+	capabilities := oneOf(a.random, nil, []amqp.Symbol{"shared", "global"})
+	_, err = c.Receiver(ctx, amqp.Attach{Name: address, Source: &amqp.Source{Address: address, Capabilities: capabilities}}, 1)
 	sleep(ctx, time.Second)
 	c.Abort()
 	sleep(ctx, time.Second)

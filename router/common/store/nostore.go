@@ -23,6 +23,7 @@ func (NoStore) OnQueue(func(string))                      {}
 func (NoStore) Pressure(string) Pressure                  { return Pressure{} }
 func (NoStore) OnPressure(func())                         {}
 func (NoStore) Unrouted(string) Unrouted                  { return UnroutedAccept }
+func (NoStore) OnTopicLeft(func(string))                  {}
 func (NoStore) EndToEnd(string) bool                      { return false }
 func (NoStore) RejectsInOutage(string) bool               { return false }
 func (NoStore) KeepsBacklogs() bool                       { return false }

@@ -60,6 +60,9 @@ type Store interface {
 
 	// Unrouted returns the outcome of a publish that has no subscriber. The router calls Unrouted for each such message.
 	Unrouted(address string) Unrouted
+	// OnTopicLeft sets the callback for when an address or pattern is no longer stored because its last subscription, which was
+	// non-durable, has ended. The callback must not call the store.
+	OnTopicLeft(func(address string))
 	// EndToEnd reports whether publishers to address wait for the outcomes of its non-durable subscribers.
 	EndToEnd(address string) bool
 	// RejectsInOutage reports whether the policy makes requests for address fail during an outage, instead of waiting.

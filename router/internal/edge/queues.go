@@ -53,6 +53,9 @@ func (u *Uplink) ResolveQueue(r store.QueueRequest, done func(bool, *amqp.Error)
 // OnQueue sets the function that is called when the interior router reports a queue.
 func (u *Uplink) OnQueue(f func(string)) { u.onQueue = f }
 
+// OnTopicLeft does nothing, because the interior router decides whether an address is known as a topic.
+func (*Uplink) OnTopicLeft(func(string)) {}
+
 func (q *queueLookups) add(address string, l queueLookup) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

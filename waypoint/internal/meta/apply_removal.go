@@ -168,7 +168,7 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	}
 	epoch := s.Epoch
 	for _, address := range s.interestAddresses() {
-		epoch = max(epoch, a.releaseInterest(address, s.Identity.Queue))
+		epoch = max(epoch, a.releaseInterest(address, s))
 	}
 	a.update(o.Id, func(s *Subscription) {
 		s.HasInterest = false
@@ -180,7 +180,8 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 // releaseInterest removes one subscription from the interest in an address or pattern, which undoes holdInterest. If routing
 // changes, it returns the index of this log entry as the epoch, which routers acknowledge to show that they know of the change.
 // Otherwise it returns 0.
-func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
+func (a *applyContext) releaseInterest(address string, s *Subscription) (epoch uint64) {
+	isQueue := s.Identity.Queue
 	interest := a.interests[address]
 	if interest.Count--; interest.Count == 0 {
 		delete(a.interests, address)
@@ -194,7 +195,7 @@ func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint
 	// removal need not wait for the routers.
 	wasLastQueue := isQueue && interest.Queues == 0
 	if interest.Count == 0 || wasLastQueue {
-		a.logInterestChange(address)
+		a.logChange(interestChange{address: address, isTopic: s.Identity.Volatile && !isQueue})
 		epoch = a.index
 	}
 	a.changedInterests.add(address)

@@ -85,7 +85,7 @@ func (a *applyContext) finishRebind(o *pb.MetaFinishRebind) outcome {
 		}
 	})
 	for _, address := range old.addresses() {
-		a.releaseInterest(address, false)
+		a.releaseInterest(address, old)
 	}
 	return outcome{}
 }

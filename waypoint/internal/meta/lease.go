@@ -278,6 +278,11 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 		}
 		update.Tombstones = takeAddresses(&delta.tombstones, &room)
 		update.Remove = takeAddresses(&delta.remove, &room)
+		for _, address := range update.Remove {
+			if delta.topics.has(address) {
+				update.Topics = append(update.Topics, address)
+			}
+		}
 		update.More = len(delta.add)+len(delta.queues)+len(delta.tombstones)+len(delta.remove) > 0
 		if !update.More {
 			// The router applies all parts, and the lease, when the last part arrives.

@@ -88,6 +88,7 @@ type Machine struct {
 type interestChange struct {
 	epoch   uint64
 	address string
+	isTopic bool // the interest ended with a non-durable subscription, so routers go on treating the address as a topic
 }
 
 func (c interestChange) bytes() int { return 32 + len(c.address) }

@@ -213,6 +213,7 @@ type interestDelta struct {
 	subscribers []uint32    // for each address in add: whether it has no durable subscription, one or several
 	queues      []string    // like add, for addresses that are queues
 	bound       set[string] // the addresses in queues that are bound to exchanges
+	topics      set[string] // the addresses that have lost their interest with a non-durable subscription
 	tombstones  []string    // like add, for addresses whose queue was removed
 	policy      []byte      // nil if unchanged
 }
@@ -269,6 +270,9 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 			d.include(m, c.address)
 		}
 		seen[c.address] = true
+		if c.isTopic {
+			d.topics.add(c.address)
+		}
 	}
 	return d
 }

@@ -2205,7 +2205,9 @@ type LeaseUpdate struct {
 	// subscribers has the rpc.Subscribers of each address in add.
 	Subscribers []uint32 `protobuf:"fixed32,14,rep,packed,name=subscribers,proto3" json:"subscribers,omitempty"`
 	// bound lists the addresses in queues that are bound to exchanges, and that therefore reject publishes.
-	Bound         []string `protobuf:"bytes,15,rep,name=bound,proto3" json:"bound,omitempty"`
+	Bound []string `protobuf:"bytes,15,rep,name=bound,proto3" json:"bound,omitempty"`
+	// topics lists the addresses in remove whose last subscription was non-durable: a replay or a shared subscription.
+	Topics        []string `protobuf:"bytes,16,rep,name=topics,proto3" json:"topics,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2341,6 +2343,13 @@ func (x *LeaseUpdate) GetSubscribers() []uint32 {
 func (x *LeaseUpdate) GetBound() []string {
 	if x != nil {
 		return x.Bound
+	}
+	return nil
+}
+
+func (x *LeaseUpdate) GetTopics() []string {
+	if x != nil {
+		return x.Topics
 	}
 	return nil
 }
@@ -2613,7 +2622,7 @@ const file_session_proto_rawDesc = "" +
 	"RenewLease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vacked_epoch\x18\x02 \x01(\x04R\n" +
-	"ackedEpoch\"\xf2\x02\n" +
+	"ackedEpoch\"\x8a\x03\n" +
 	"\vLeaseUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\rR\n" +
@@ -2633,7 +2642,8 @@ const file_session_proto_rawDesc = "" +
 	"\x05slots\x18\v \x03(\rR\x05slots\x12\x16\n" +
 	"\x06placed\x18\r \x01(\bR\x06placed\x12 \n" +
 	"\vsubscribers\x18\x0e \x03(\aR\vsubscribers\x12\x14\n" +
-	"\x05bound\x18\x0f \x03(\tR\x05bound\"\x8e\x01\n" +
+	"\x05bound\x18\x0f \x03(\tR\x05bound\x12\x16\n" +
+	"\x06topics\x18\x10 \x03(\tR\x06topics\"\x8e\x01\n" +
 	"\x13PartitionLossUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12,\n" +
 	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +

@@ -40,6 +40,7 @@ type Client struct {
 	pressured    atomic.Int32 // number of shards whose leader reports a shortage of disk space or memory
 
 	onAdmission, onPressure, onPolicy callback
+	onTopic                           atomic.Pointer[func(address string)]
 
 	mu     sync.Mutex // lock order: no other lock may be acquired while mu is held
 	closed bool

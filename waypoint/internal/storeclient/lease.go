@@ -262,6 +262,8 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 		case *pb.LeaseUpdate:
 			l.progress.responded.Store(true)
 			l.client.cfg.Hub.Shards().SetPlaced(m.Placed)
+			// This precedes the update, so that no publish finds an address that is neither stored nor known as a topic.
+			l.client.notifyTopics(m.Topics)
 			before := l.table.Load()
 			changed, err := l.handleUpdate(s, m)
 			// Tell the router what has changed. A new policy, or the first table from meta, may affect any address. For any other

@@ -27,6 +27,17 @@ func (c *Client) PolicyOrigin() store.PolicyOrigin {
 // Unrouted implements store.Store.
 func (c *Client) Unrouted(address string) store.Unrouted { return c.policyView().Unrouted(address) }
 
+// OnTopicLeft implements store.Store.
+func (c *Client) OnTopicLeft(f func(address string)) { c.onTopic.Store(&f) }
+
+func (c *Client) notifyTopics(addresses []string) {
+	if f := c.onTopic.Load(); f != nil {
+		for _, address := range addresses {
+			(*f)(address)
+		}
+	}
+}
+
 // EndToEnd implements store.Store.
 func (c *Client) EndToEnd(address string) bool { return c.policyView().EndToEnd(address) }
 

@@ -14,6 +14,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestG16TopicsAreKnownAfterARestart(t *testing.T) {
@@ -56,6 +57,31 @@ func TestG16TopicsAreKnownAfterARestart(t *testing.T) {
 			t.Errorf("publish to %s: got %v", address, err)
 		}
 	}
+}
+
+// The store holds these subscriptions, so the router's table never sees their subscribers.
+func TestG16OnlyANonDurableSubscriptionLeavesATopicBehind(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	c := connect(t, n)
+	for address, options := range map[string]*goamqp.ReceiverOptions{
+		"durable": {Properties: map[string]any{"posthouse:subscription": "durable"}},
+		"shared":  {SourceCapabilities: []string{"shared", "global"}},
+	} {
+		_, r := c.attach(address, options)
+		if err := r.Close(c.ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if _, err := n.client().DeleteSubscription(c.ctx, admin.DeleteSubscriptionRequest{Name: "durable", Now: true}); err != nil {
+		t.Fatal(err)
+	}
+	job := &goamqp.Message{Header: &goamqp.MessageHeader{Durable: true}, Value: "x"}
+	out := c.sender("durable")
+	waitFor(t, "the durable subscription's address rejects", func() bool { return out.Send(c.ctx, job, nil) != nil })
+	waitFor(t, "the shared subscription has ended", func() bool { return slices.Contains(n.router.KnownTopics(), "shared") })
+	c.send(c.sender("shared"), job)
+	wantCondition(t, "after the durable subscription", out.Send(c.ctx, job, nil), goamqp.ErrCondNotFound)
 }
 
 func TestG16TopicsAreSavedAtOnceButAtABoundedRate(t *testing.T) {

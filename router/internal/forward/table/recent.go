@@ -90,6 +90,13 @@ func (a *Address) IsKnownTopic() bool {
 	return a.Targets().hasTopicSubscribers() || a.table.recent.matches(a.Name)
 }
 
+// RememberTopic makes an address or pattern known for recentTopicTime. It is for the non-durable subscriptions that the store
+// holds instead of the table: replays and shared subscriptions.
+func (t *Table) RememberTopic(name string) {
+	t.recent.add(name, time.Now())
+	t.recent.changed.Notify()
+}
+
 // KnownTopics returns the addresses and patterns that make IsKnownTopic true. Those that still have a subscriber come last, so
 // that RestoreTopics evicts them last. A name may appear twice.
 func (t *Table) KnownTopics() (names []string) {
