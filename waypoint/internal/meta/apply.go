@@ -181,7 +181,9 @@ func (a *applyContext) startEpoch() {
 
 // logInterestChange records a change to an address's interest (whether, and for whom, its messages must be stored), and starts a
 // new epoch. Routers catch up from the log of these changes.
-func (a *applyContext) logInterestChange(address string) { a.logChange(interestChange{address: address}) }
+func (a *applyContext) logInterestChange(address string) {
+	a.logChange(interestChange{address: address})
+}
 
 func (a *applyContext) logChange(change interestChange) {
 	a.startEpoch()
