@@ -2,6 +2,7 @@
 package backup
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -58,7 +59,8 @@ only the exit code shows whether the output is complete.
 
 With --keep N, FILE is a directory for this cluster's backups, and the new backup is named posthouse-TIME.backup. When the
 new backup is complete, the oldest backups are deleted so that N remain. Before it writes, the command also deletes partial
-files and any backups beyond the newest N, so run only one command at a time on a directory.`,
+files and any backups beyond the newest N, so run only one command at a time on a directory. It never deletes the backups of
+another cluster. A cluster that was recovered, restored or formed again counts as another one.`,
 		Example: `  posthouse backup create monday.backup
   posthouse backup create /var/backups/posthouse --keep 7
   posthouse backup create - | age -r "$RECIPIENT" > monday.backup.age`,
@@ -74,20 +76,34 @@ files and any backups beyond the newest N, so run only one command at a time on 
 			cmd.SetContext(ctx)
 		}
 		var s backup.Summary
-		receive := func(w io.Writer) error {
+		// download starts a backup, and passes its header to store, along with a function that writes the whole backup.
+		download := func(store func(backup.Header, func(io.Writer) error) error) error {
 			stream, err := env.Admin.Backup(cmd.Context())
 			if err != nil {
 				return err
 			}
 			defer stream.Close()
-			if s, err = verifyBackup(cmd, io.TeeReader(stream, w), "receiving"); err != nil {
-				return fmt.Errorf("the backup from %s is incomplete: %w", env.Target.URL, err)
+			const incomplete = "the backup from %s is incomplete: %w"
+			var head bytes.Buffer
+			r, err := backup.NewReader(io.TeeReader(stream, &head))
+			if err != nil {
+				return fmt.Errorf(incomplete, env.Target.URL, err)
 			}
-			return nil
+			return store(r.Header, func(w io.Writer) error {
+				if s, err = verifyBackup(cmd, io.TeeReader(io.MultiReader(&head, stream), w), "receiving"); err != nil {
+					return fmt.Errorf(incomplete, env.Target.URL, err)
+				}
+				return nil
+			})
+		}
+		receive := func(w io.Writer) error {
+			return download(func(_ backup.Header, write func(io.Writer) error) error { return write(w) })
 		}
 		switch path := args[0]; {
 		case *keep > 0:
-			err = directory(path).add(time.Now(), *keep, receive)
+			err = download(func(h backup.Header, write func(io.Writer) error) error {
+				return directory(path).add(time.Now(), h.Formation.ID, *keep, cmd.ErrOrStderr(), write)
+			})
 		case cmd.Flags().Changed("keep"):
 			err = exit.Usagef("--keep is %d; keep at least 1 backup", *keep)
 		case path != "-":
@@ -120,7 +136,7 @@ Exits with 0 if the backup is intact, and with 1 if it is truncated, corrupt or 
 		Args:        cobra.ExactArgs(1),
 		Annotations: map[string]string{command.Offline: "true"},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			in, name, err := openBackup(cmd, args[0])
+			in, name, err := openBackup(cmd, args[0], false)
 			if err != nil {
 				return err
 			}
@@ -138,11 +154,11 @@ Exits with 0 if the backup is intact, and with 1 if it is truncated, corrupt or 
 }
 
 // openBackup opens a file, the newest backup in a directory, or standard input for "-". name describes the input in error
-// messages.
-func openBackup(cmd *cobra.Command, path string) (in io.ReadCloser, name string, err error) {
+// messages. ofOneCluster is as for directory.newest.
+func openBackup(cmd *cobra.Command, path string, ofOneCluster bool) (in io.ReadCloser, name string, err error) {
 	if path != "-" {
 		if info, statErr := os.Stat(path); statErr == nil && info.IsDir() {
-			if path, err = directory(path).newest(cmd.ErrOrStderr()); err != nil {
+			if path, err = directory(path).newest(cmd.ErrOrStderr(), ofOneCluster); err != nil {
 				return nil, "", err
 			}
 		}

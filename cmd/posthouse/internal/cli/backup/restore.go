@@ -32,7 +32,8 @@ func newBackupRestore(env *command.Env) *cobra.Command {
 		Use:   "restore FILE",
 		Short: "Create a new cluster from a backup",
 		Long: `Restore a backup from FILE, or from standard input if FILE is "-", into the empty data directory of a stopped node. If FILE
-is a directory that "backup create --keep" writes to, the newest backup in it is restored.
+is a directory that "backup create --keep" writes to, the newest backup in it is restored, unless it has
+backups of several clusters.
 
 Run the command on one node, with the configuration that the node will run with. Then start that node, and start the other
 members in its cluster.nodes with empty data directories. They copy the data from the restored node. The command refuses to
@@ -61,7 +62,7 @@ $TMPDIR. If a restore is interrupted, the node does not start until you run the 
 				result.Others = append(result.Others, p.Name)
 			}
 		}
-		in, name, err := openBackup(cmd, args[0])
+		in, name, err := openBackup(cmd, args[0], true)
 		if err != nil {
 			return err
 		}
