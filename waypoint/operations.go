@@ -18,8 +18,7 @@ import (
 // concurrent use.
 type Admin = operations.Admin
 
-// OwnerView reads one user's subscriptions and queues, which that user may do without any role. Admin.OwnedBy returns an
-// OwnerView.
+// OwnerView offers what a user may do with its own subscriptions and queues without any role. Admin.OwnedBy returns an OwnerView.
 type OwnerView = operations.OwnerView
 
 // NodeView gives Admin the information that only the routers have.

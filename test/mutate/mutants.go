@@ -97,6 +97,12 @@ var mutants = []mutant{
 		assertion: `a2 has started`,
 	},
 	{
+		name: "owner-reads-every-dead-letter", guarantee: "G13",
+		edits: []edit{{"waypoint/internal/leader/message/search.go", `origin.Owner != s.LettersOf &&`, `false &&`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG13OwnerReadsAndRequeuesOnlyItsOwnDeadLetters",
+		assertion: `"bob" sees the dead letters of`,
+	},
+	{
 		name: "application-sees-every-queue", guarantee: "G13",
 		edits: []edit{{"waypoint/internal/operations/owner.go", `return v.user.Check(auth.Receive, address) == nil`, `return true`}},
 		pkg:   "./test/e2e/auth", test: "TestG13ApplicationSeesOnlyItsOwnSubscriptions",

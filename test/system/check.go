@@ -32,6 +32,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 			c.seeksReplay(b)
 			c.rejectedMessagesMove(b)
 		}
+		c.ownersNeedThePermission(b)
 		c.messagesAreStoredOnce(b)
 		c.orderHolds(b)
 		c.redeliveriesAreMarked(b)
@@ -418,6 +419,24 @@ func (c checker) permissionFollowsTheMessage(d *delivery) {
 		isForbidden := revocation.kind == revoke && revocation.err == nil && revocation.ended < m.sent.began && !isGrantedAgain
 		if isForbidden && !c.allows(c.permissionException(revocation, d)) {
 			c.violation(fmt.Sprintf("G13: %s has got a message that was published after this change: %v", d.user, revocation), m)
+		}
+	}
+}
+
+// G13: an owner changes its subscription only while it may receive from the address.
+func (c checker) ownersNeedThePermission(b *backlog) {
+	for _, ch := range c.changesOf[b] {
+		if !ch.byOwner {
+			continue
+		}
+		changes := c.permissionChanges(b.owner, b.flow)
+		for i, revocation := range changes {
+			isGrantedAgain := i+1 < len(changes) && changes[i+1].began <= ch.ended
+			isForbidden := revocation.kind == revoke && revocation.err == nil && revocation.ended < ch.began && !isGrantedAgain
+			// After a fault, the member that the owner has asked may not know of the revocation yet.
+			if isForbidden && !c.isDisturbed(period{revocation.began, ch.ended}) {
+				c.violation(fmt.Sprintf("G13: the owner has made the change %v after this one: %v", ch, revocation))
+			}
 		}
 	}
 }

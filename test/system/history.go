@@ -266,6 +266,7 @@ type change struct {
 	period
 	err         error // if it was refused
 	wasRepeated bool  // so an earlier attempt may have taken effect
+	byOwner     bool  // the backlog's owner has made it, without a role
 
 	definition  definition    // after a creation or an edit
 	maxMessages uint64        // after setLimit

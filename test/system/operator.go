@@ -162,6 +162,9 @@ func (a actor) change(b *backlog, kind changeKind) {
 			c.details = fmt.Sprint(-c.rewind)
 		}
 		request = ignoring((*admin.Client).Seek, admin.SeekRequest{SubscriptionRef: b.ref(), To: c.details})
+		if !b.isQueue && !b.isBound && c.rewind != time.Second {
+			request = a.byOwnerFirst(c, request)
+		}
 	case deletion:
 		request = ignoring((*admin.Client).DeleteSubscription, admin.DeleteSubscriptionRequest{SubscriptionRef: b.ref()})
 		defer a.restore(b)
@@ -173,6 +176,18 @@ func (a actor) change(b *backlog, kind changeKind) {
 		request = ignoring((*admin.Client).Resume, b.ref())
 	}
 	_ = a.perform(c, request) // the checker judges refusals
+}
+
+// byOwnerFirst returns a request that the backlog's owner makes, and that the operator repeats if the owner is refused.
+func (a actor) byOwnerFirst(c *change, request adminRequest) adminRequest {
+	return func(ctx context.Context, api *admin.Client) error {
+		err := request(ctx, &admin.Client{URL: api.URL, HTTPClient: api.HTTPClient, User: c.backlog.owner, Password: password})
+		if err != nil && isAnswered(err) {
+			return request(ctx, api)
+		}
+		a.history.record(func() { c.byOwner = err == nil })
+		return err
+	}
 }
 
 func (a actor) restore(b *backlog) {

@@ -36,6 +36,7 @@ type PeekRequest struct {
 	Selector  string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
 	MessageID string `json:"-" query:"message-id" doc:"Return only the messages with this message-id. Searches like a selector."`
 	DroppedBy string `json:"-" query:"dropped-by" doc:"Return only the dead letters of this subscription. It searches as a selector does."`
+	Own       bool   `json:"-" query:"own" doc:"Return only the caller's own dead letters. A page can then be empty without being the last."`
 
 	Dropped bool `json:"-" query:"dropped" doc:"Read the recoverable messages instead of the backlog."`
 	DropFilter
@@ -125,7 +126,7 @@ type MessagePart struct {
 type SkipRequest struct {
 	SubscriptionRef
 	Seq    uint64 `json:"-" path:"seq" minimum:"1" doc:"The message's sequence number."`
-	Erase  bool   `json:"-" query:"erase" doc:"Delete the message permanently, without dead-lettering. Also erases a recoverable message."`
+	Erase  bool   `json:"-" query:"erase" doc:"Make the message unrecoverable, without dead-lettering. Its bytes can stay on disk."`
 	DryRun bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
 
@@ -158,6 +159,7 @@ type DropResult struct {
 	InFlight uint64 `json:"inFlight,omitempty" doc:"In a dry run, how many of the messages are in flight."`
 
 	DeadLetterAddress string `json:"deadLetterAddress,omitempty" doc:"Where the skipped message was moved, or would be."`
+	Unrecoverable     Amount `json:"unrecoverable,omitzero" doc:"With keep, an estimate of the drops, including earlier ones, that cannot be kept."`
 }
 
 // DeadLetterQueues lists the dead-letter addresses that the policy names.
@@ -209,6 +211,7 @@ type RequeueResult struct {
 	Busy     uint64           `json:"busy,omitempty" doc:"Messages skipped because a consumer is receiving them."`
 	Failed   []RequeueFailure `json:"failed,omitempty" doc:"Messages that could not be moved."`
 	Next     uint64           `json:"next,omitempty" doc:"The value of at for the next batch. Absent after the last."`
+	Own      bool             `json:"own,omitempty" doc:"Only the caller's own dead letters are selected. A dry run then lists those it may not move."`
 }
 
 // RequeueFailure describes a dead letter that could not be requeued, and so stays in the dead-letter queue.

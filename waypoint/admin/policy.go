@@ -55,6 +55,7 @@ type PolicyChange struct {
 
 	OrphanedQueues []OrphanedQueue    `json:"orphanedQueues,omitempty" doc:"Addresses that stop being queues."`
 	Discarding     []string           `json:"discarding,omitempty" doc:"Patterns that begin to discard messages without a receiver."`
+	Weakened       []string           `json:"weakened,omitempty" doc:"Settings that protect messages less, such as a lower retain-age."`
 	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
 	MayPurge       []string           `json:"mayPurge,omitempty" doc:"Deleted subscriptions with a backlog, for which their owners' caps leave no room."`

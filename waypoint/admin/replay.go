@@ -22,6 +22,8 @@ type SeekResult struct {
 	Replayed Amount `json:"replayed" doc:"The part of the new backlog that was not in the old backlog."`
 	Skipped  Amount `json:"skipped" doc:"The part of the old backlog that is dropped, with the cause seek."`
 
+	Unrecoverable Amount `json:"unrecoverable,omitzero" doc:"An estimate of the dropped messages, including earlier ones, that cannot be kept."`
+
 	FirstSeq    uint64     `json:"firstSeq,omitempty" doc:"Sequence number of the next message. Absent if the backlog is empty."`
 	FirstStored *time.Time `json:"firstStored,omitempty" doc:"When that message was stored."`
 }

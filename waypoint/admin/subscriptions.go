@@ -75,6 +75,8 @@ type Subscription struct {
 	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"Lower bound of the sequence numbers in the drop log."`
 	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"Upper bound of the sequence numbers in the drop log."`
 
+	RecoverableLimit uint64 `json:"recoverableLimit,omitempty" doc:"Bytes that keepDroppedBytes, the quota and the disk let stay recoverable."`
+
 	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"The effect of a reached limit, then why no messages flow."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`
 	Forecast       *Forecast       `json:"forecast,omitempty" doc:"Recent rates. Absent until they are measured or a limit is reached."`
@@ -247,7 +249,7 @@ func (c *Client) PreviewSubscription(ctx context.Context, req CreateSubscription
 
 // CreateSubscription creates a durable subscription. Every matching message that is published after the call returns is stored
 // for the subscription. The call is idempotent: if a subscription with the same name, address and selector exists, that
-// subscription is returned.
+// subscription is returned. It is an [ErrConflict] if a limit in req differs from that subscription's limit.
 func (c *Client) CreateSubscription(ctx context.Context, req CreateSubscriptionRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathSubscriptions, req)
 }
@@ -256,11 +258,14 @@ func (c *Client) CreateSubscription(ctx context.Context, req CreateSubscriptionR
 type SetLimitsRequest struct {
 	SubscriptionRef
 	Limits model.Limits `json:"limits,omitzero" doc:"The limits to change. The others stay as they are."`
-	Reset  bool         `json:"reset,omitempty" doc:"First clear all limits that an operator set earlier."`
+	Reset  bool         `json:"reset,omitempty" doc:"First clear all limits that an operator set earlier. An owner clears the client's instead."`
+
+	ClearOverflow bool `json:"clearOverflow,omitempty" doc:"Like reset, but only for the overflow mode."`
 }
 
 // SetLimits changes a subscription's limits. The new limits take effect at once, and override the limits that the subscriber
-// requests. Lowering a limit can drop messages; see [Client.PreviewLimits].
+// requests. An owner without the role operator changes the subscriber's request instead. Lowering a limit can drop messages; see
+// [Client.PreviewLimits].
 func (c *Client) SetLimits(ctx context.Context, req SetLimitsRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPatch, PathSubscription, req)
 }

@@ -1501,6 +1501,9 @@ components:
         notFound:
           description: The message to skip is not in the backlog.
           type: boolean
+        unrecoverable:
+          $ref: "#/components/schemas/Amount"
+          description: With keep, an estimate of the drops, including earlier ones, that cannot be kept.
       required:
         - name
         - messages
@@ -3432,6 +3435,13 @@ components:
           type:
             - array
             - "null"
+        weakened:
+          description: Settings that protect messages less, such as a lower retain-age.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
       required:
         - version
         - differences
@@ -3886,6 +3896,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        own:
+          description: Only the caller's own dead letters are selected. A dry run then lists those it may not move.
+          type: boolean
         requeued:
           description: Number of messages moved.
           format: int64
@@ -4162,6 +4175,9 @@ components:
         skipped:
           $ref: "#/components/schemas/Amount"
           description: The part of the old backlog that is dropped, with the cause seek.
+        unrecoverable:
+          $ref: "#/components/schemas/Amount"
+          description: An estimate of the dropped messages, including earlier ones, that cannot be kept.
       required:
         - name
         - backlog
@@ -4171,11 +4187,14 @@ components:
     SetLimitsRequest:
       additionalProperties: false
       properties:
+        clearOverflow:
+          description: Like reset, but only for the overflow mode.
+          type: boolean
         limits:
           $ref: "#/components/schemas/Limits"
           description: The limits to change. The others stay as they are.
         reset:
-          description: First clear all limits that an operator set earlier.
+          description: First clear all limits that an operator set earlier. An owner clears the client's instead.
           type: boolean
       type: object
     StorePath:
@@ -4386,6 +4405,11 @@ components:
         recoverable:
           $ref: "#/components/schemas/Amount"
           description: The dropped messages that can still be redelivered.
+        recoverableLimit:
+          description: Bytes that keepDroppedBytes, the quota and the disk let stay recoverable.
+          format: int64
+          minimum: 0
+          type: integer
         redelivered:
           description: Dropped messages ever redelivered.
           format: int64
@@ -5738,7 +5762,7 @@ paths:
       x-role: administrator
   /v1/dead-letters:
     get:
-      description: Read and drop their messages like those of any other subscription.
+      description: Read and drop their messages like those of any other subscription. A user without the role may do this for up to 500 queues that can hold its own dead letters. It can read those letters without a permission on the queue.
       operationId: list-dead-letter-queues
       responses:
         "200":
@@ -7235,7 +7259,7 @@ paths:
         - subscriptions
       x-role: monitor
     post:
-      description: Every publish after the response is stored for the subscription. If one with the same name, address and selector exists, it is returned unchanged. A different address or selector is a conflict.
+      description: Every publish after the response is stored for the subscription. If one with the same name, address and selector exists, it is returned unchanged. A different address, selector or limit is a conflict.
       operationId: create-subscription
       parameters:
         - description: Return a SubscriptionPreview, and change nothing.
@@ -7458,7 +7482,7 @@ paths:
         - subscriptions
       x-role: monitor
     patch:
-      description: The limits take effect at once and override those that the subscriber requests. A limit below the current backlog drops messages; use `dry-run` to see how many.
+      description: The limits take effect at once and override those that the subscriber requests. A limit below the current backlog drops messages; use `dry-run` to see how many. A user without the role may do this for its own subscriptions, but only for limits that no operator has set. The values count as the subscriber's request.
       operationId: set-limits
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -8084,6 +8108,13 @@ paths:
           schema:
             description: Return only the dead letters of this subscription. It searches as a selector does.
             type: string
+        - description: Return only the caller's own dead letters. A page can then be empty without being the last.
+          explode: false
+          in: query
+          name: own
+          schema:
+            description: Return only the caller's own dead letters. A page can then be empty without being the last.
+            type: boolean
         - description: Read the recoverable messages instead of the backlog.
           explode: false
           in: query
@@ -8190,12 +8221,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: Delete the message permanently, without dead-lettering. Also erases a recoverable message.
+        - description: Make the message unrecoverable, without dead-lettering. Its bytes can stay on disk.
           explode: false
           in: query
           name: erase
           schema:
-            description: Delete the message permanently, without dead-lettering. Also erases a recoverable message.
+            description: Make the message unrecoverable, without dead-lettering. Its bytes can stay on disk.
             type: boolean
         - description: Report what would be dropped, and drop nothing.
           explode: false
@@ -8468,7 +8499,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/requeue:
     post:
-      description: The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and the send permission on each destination.
+      description: The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and the send permission on each destination. A user without the role may do this for its own dead letters, without `to`. It needs the send permission only for those of a queue.
       operationId: requeue-dead-letters
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -8618,7 +8649,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/seek:
     post:
-      description: The backlog becomes every message from the position on. Unacknowledged messages before it are dropped with the cause `seek`. A position that is older than what is retained, or a backlog above the limits, is refused.
+      description: The backlog becomes every message from the position on. Unacknowledged messages before it are dropped with the cause `seek`. A position that is older than what is retained, or a backlog above the limits, is refused. A user without the role may do this for its own subscriptions, unless they are paused.
       operationId: seek-subscription
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.

@@ -330,8 +330,8 @@ func (l Limits) Enforced() Limits {
 // LoweredBy describes each limit that a change from l to next would lower, as in "max-age from 7d to 1h, max-deliveries from none
 // to 5". It returns "" if there is none.
 //
-// A change from OverflowReject to another mode also counts, because only OverflowReject drops nothing. An unset field is treated
-// as Unlimited. Limits that only affect the timing of deliveries are omitted.
+// A change from OverflowReject to another mode also counts, because only OverflowReject drops nothing. So does giving an unbounded
+// backlog a mode that drops. An unset field is treated as Unlimited. Limits that only affect the timing of deliveries are omitted.
 func (l Limits) LoweredBy(next Limits) string {
 	var lowered []string
 	for _, f := range limitFields {
@@ -341,10 +341,25 @@ func (l Limits) LoweredBy(next Limits) string {
 			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Format(from), f.Format(to)))
 		}
 	}
-	if l.Overflow == OverflowReject && next.Enforced().Overflow != OverflowReject {
-		lowered = append(lowered, fmt.Sprintf("overflow from %s to %s", l.Overflow, next.Overflow))
+	hadNoMode := l.Overflow == OverflowUnset && !l.IsBounded() && !next.IsBounded()
+	if (l.Overflow == OverflowReject || hadNoMode) && next.Enforced().Overflow != OverflowReject {
+		lowered = append(lowered, fmt.Sprintf("overflow from %s to %s", l.Overflow.Format(), next.Overflow))
 	}
 	return strings.Join(lowered, ", ")
+}
+
+// Conflict describes a limit that l asks for, and that has another value both in inForce and in requested, as in "max-age 7d, not
+// 30d". It returns "" if there is none.
+func (l Limits) Conflict(inForce, requested Limits) string {
+	for _, f := range limitFields {
+		if n := *f.At(&l); n != 0 && n != *f.At(&inForce) && n != *f.At(&requested) {
+			return fmt.Sprintf("%s %s, not %s", f.Name, f.Get(&inForce), f.Get(&l))
+		}
+	}
+	if o := l.Overflow; o != OverflowUnset && o != inForce.Overflow && o != requested.Overflow {
+		return fmt.Sprintf("overflow %s, not %s", inForce.Overflow.Format(), o)
+	}
+	return ""
 }
 
 // StartsLastValue reports whether a change from l to next turns last-value on, which discards the older values in a backlog.

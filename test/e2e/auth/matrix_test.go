@@ -41,6 +41,7 @@ var apiOperations = map[string]int{
 	// Any user may list and read its own subscriptions; see TestG13ApplicationSeesOnlyItsOwnSubscriptions.
 	"GET /v1/subscriptions":        wrongUser,
 	"GET /v1/search/subscriptions": wrongUser,
+	"GET /v1/dead-letters":         wrongUser,
 
 	"GET /healthz":                         monitor,
 	"GET /readyz":                          monitor,
@@ -51,7 +52,6 @@ var apiOperations = map[string]int{
 	"GET /v1/subscriptions/{name}/history": monitor,
 	"GET /v1/subscriptions/{name}/drops":   monitor,
 	"GET /v1/network/rates":                monitor,
-	"GET /v1/dead-letters":                 monitor,
 	"GET /v1/policy":                       monitor,
 	"GET /v1/policy/explain":               monitor,
 	"GET /v1/users/{name}":                 monitor, // or the user itself

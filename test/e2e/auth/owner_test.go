@@ -78,6 +78,11 @@ func TestG13ApplicationSeesOnlyItsOwnSubscriptions(t *testing.T) {
 	v.get("subscription?name="+topic).want(http.StatusOK, "No subscriber is attached")
 	v.get("messages?name="+topic).want(http.StatusOK, "hello")
 	v.post("subscription?name="+topic, "action", "delete", "confirm", "yes").want(http.StatusForbidden, "requires the role operator")
+	v.get("subscription?name="+topic).want(http.StatusOK, "Preview the seek")
+	v.post("subscription?name="+topic, "action", "limits", "max-messages", "70", "confirm", "yes").want(http.StatusOK, "The new limits are in force")
+	v.post("subscription?name="+topic, "action", "seek", "to", "latest", "confirm", "yes").want(http.StatusOK, "and 1 dropped")
+	wantLogged(t, n, "owner action", "user="+user, "/seek", "latest")
+	v.get("dead-letters").want(http.StatusOK, "Dead letters")
 	v.get("download?seq=1&name="+secret).want(http.StatusForbidden, "has no subscription")
 	v.get("connections").want(http.StatusForbidden, "requires the role monitor")
 

@@ -468,6 +468,7 @@ func TestIneffectiveFlagsAreReported(t *testing.T) {
 	wantFailure(t, a, cluster.ExitUsage, []string{"--subscription", "empty"}, "dlq", "requeue", "--subscription", "")
 	wantFailure(t, a, cluster.ExitUsage, []string{"--at"}, "dlq", "requeue", "--at", "0")
 	wantFailure(t, a, cluster.ExitUsage, []string{"--from", "past the end"}, "pub", address, "x", "--producer", "p", "--from", "5")
+	wantFailure(t, a, cluster.ExitUsage, []string{"--count"}, "pub", address, "--lines", "--count", "5")
 	wantFailure(t, a, cluster.ExitUsage, []string{"only one of"}, "subscription", "ls", "--risk", "--deleted")
 
 	out, err := exec.Command(cluster.Binary(t), "sub", address, "--url", "amqp://"+a.AMQP, "--durable", name, "--idle", "1ms",

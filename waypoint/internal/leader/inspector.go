@@ -81,6 +81,7 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 		if cur, ok := in.machine.Cursor(sub); ok {
 			stats[i].Stalls = in.stalls(&cur)
 			stats[i].Forwarded = cur.Forwarded
+			stats[i].RecoverableLimit = in.pruner.Limit(&cur)
 		}
 		in.dispatcher.find(sub).addStats(stats[i])
 	}

@@ -94,6 +94,9 @@ func (s *seeker) collect(b *batch.Batch, publishesWait bool) {
 // decide responds to a request, adds the seek to the batch, or makes the request wait. If decide returns an error, the caller
 // must reply.
 func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
+	if job.Address != "" {
+		return s.checkStart(job)
+	}
 	cur, ok := s.machine.Cursor(job.Sub)
 	switch {
 	case !ok:
@@ -119,6 +122,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	switch {
 	case err != nil:
 		return err
+	case job.DryRun && s.deadLetters.isStuck(cur.Sub):
+		return s.errStuck(&cur)
 	case job.DryRun:
 		job.reply(response, nil)
 		return nil
@@ -129,10 +134,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 			s.pending = append(s.pending, job)
 			return nil
 		}
-		if stall, isStuck := s.deadLetters.stall(c.sub); isStuck {
-			// The dead-letter address refuses the messages. Say so, because the usual advice to pause the subscription would not
-			// help.
-			return rpc.Errorf("amqp:resource-locked", "subscription %q cannot seek until its dead letters have been moved: %s", cur.Name, stall.Detail)
+		if s.deadLetters.isStuck(c.sub) {
+			return s.errStuck(&cur)
 		}
 		return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
 	}
@@ -145,6 +148,25 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	job.response = response
 	s.proposed = append(s.proposed, job)
 	return nil
+}
+
+// errStuck refuses a seek while the dead-letter address refuses the subscription's messages. The usual advice to pause the
+// subscription would not help.
+func (s *seeker) errStuck(cur *shard.Cursor) error {
+	stall, _ := s.deadLetters.stall(cur.Sub)
+	return rpc.Errorf("amqp:resource-locked", "subscription %q cannot seek until its dead letters have been moved: %s", cur.Name, stall.Detail)
+}
+
+// checkStart answers whether a subscription that does not exist yet could start at the job's position.
+func (s *seeker) checkStart(job *seekJob) error {
+	cur := &shard.Cursor{Address: job.Address, Selector: job.Selector, Limits: rpc.Limits(job.Limits).Enforced()}
+	cur.Floor.Seq = s.machine.LastSeq()
+	target := replay.NewTarget(s.machine, s.cfg.Raft, s.log, cur, false)
+	after, err := target.Resolve(job.start)
+	if err == nil {
+		s.epoch.Go(func() { job.reply(new(pb.SeekResponse), target.CheckStart(after)) })
+	}
+	return err
 }
 
 // awaitBackfill starts extending the cursor's feed backward toward the seek's position. If the backfill succeeds, the request is

@@ -31,7 +31,7 @@ type adminService struct {
 }
 
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
-// selector.
+// selector, and with the limits that the request gives.
 func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	if in.Binds != 0 {
 		as.bind(q, in, 0)
@@ -138,6 +138,11 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 	case current.State == Creating:
 		as.lifecycle.await(current.ID, q, func() { as.continueCreate(q, c, dryRun, current.ID) })
 	default:
+		if conflict := rpc.Limits(c.OperatorLimits).Conflict(current.Limits, current.OperatorLimits); conflict != "" {
+			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists with %s; omit that limit, or change it "+
+				"with `posthouse subscription set`", current.Name(), conflict))
+			return
+		}
 		q.respond(as.info(current))
 	}
 }
@@ -195,7 +200,7 @@ func hasName(s *Subscription, ref *pb.SubscriptionRef) bool {
 	return (ref.Name == "" && ref.Id != 0) || ref.Name == s.Name() || isQueueAddress
 }
 
-// setLimits changes the operator's limits on a subscription, and responds when the shard has the new limits.
+// setLimits changes the operator's or the client's limits on a subscription, and responds when the shard has the new limits.
 func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil {
@@ -213,11 +218,11 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	policy, _ := as.machine.Policy()
-	operator := rpc.Limits(in.Limits)
-	if !in.Replace {
-		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
+	next, err := s.limitsRequest().changedBy(in)
+	if err != nil {
+		q.fail(err)
+		return
 	}
-	next := s.limitsRequest().withOperator(operator)
 	wanted, adjusted := next.resolve(policy)
 	// adjusted lists the limits that the policy's caps have lowered. Refuse only for limits in this request, because limits that
 	// were requested earlier may stay capped.
@@ -248,12 +253,13 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	}
 	if in.DryRun {
 		changed := *s
-		changed.OperatorLimits = operator
+		changed.OperatorLimits = next.operator
+		changed.ClientLimits = next.client
 		changed.Limits = limits
 		q.respond(as.info(&changed))
 		return
 	}
-	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}
+	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: next.operator.Encode(), ClientLimits: next.client.Encode(), Limits: limits.Encode()}
 	as.lifecycle.changeLimits(s, limits, set, func(out outcome) {
 		if out.code != codeOK {
 			q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))

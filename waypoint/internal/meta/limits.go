@@ -1,8 +1,10 @@
 package meta
 
 import (
+	"fmt"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -55,6 +57,34 @@ func (r limitsRequest) at(address string) limitsRequest {
 func (r limitsRequest) withOperator(limits model.Limits) limitsRequest {
 	r.operator = limits
 	return r
+}
+
+// changedBy returns r after a request to set limits. It refuses a change that the other party's choice would leave without effect.
+func (r limitsRequest) changedBy(in *pb.SetLimitsRequest) (limitsRequest, error) {
+	asked, target := rpc.Limits(in.Limits), &r.operator
+	switch {
+	case in.AsClient:
+		target = &r.client
+		granted := r.operator.Or(asked)
+		conflict := asked.Conflict(granted, granted)
+		if in.ClearOverflow && r.operator.Overflow != model.OverflowUnset {
+			conflict = fmt.Sprintf("overflow %s, not none", r.operator.Overflow)
+		}
+		if conflict != "" {
+			return r, rpc.Errorf(amqp.ErrCondPreconditionFailed, "an operator has set %s; only an operator can change that limit", conflict)
+		}
+	case in.ClearOverflow && r.operator.Overflow == model.OverflowUnset && r.client.Overflow != model.OverflowUnset:
+		return r, rpc.Errorf(amqp.ErrCondPreconditionFailed, "overflow: the client has requested %s, and no operator has set a mode; "+
+			"override it with another mode, or have the owner clear it", r.client.Overflow)
+	}
+	if in.Replace {
+		*target = model.Limits{}
+	}
+	if in.ClearOverflow {
+		target.Overflow = model.OverflowUnset
+	}
+	*target = asked.Or(*target)
+	return r, nil
 }
 
 // requested returns the limits before policy defaults and caps apply.

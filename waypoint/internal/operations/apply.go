@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -85,7 +86,8 @@ type plan struct {
 	req      *admin.ApplyRequest
 	manifest *admin.Manifest
 
-	current admin.PolicyDocument   // the policy in force
+	current admin.PolicyDocument // the policy in force
+	slots   meta.Slots
 	deleted []*pb.SubscriptionInfo // the subscriptions that can be restored, oldest first
 
 	// The copy of the cluster's state that planning edits.
@@ -95,6 +97,7 @@ type plan struct {
 
 	added          []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
 	addedAddresses []string               // the addresses that the plan adds to existing subscriptions
+	starts         []plannedStart         // the subscriptions in added that have a start position
 	// mayPurge names the deleted subscriptions whose backlogs meta may purge early, because after the plan has run, restoring
 	// them would take their user over a cap.
 	mayPurge []string
@@ -167,7 +170,7 @@ func (p *plan) build(ctx context.Context) (err error) {
 	if p.access, err = readAuth(reading, p.a.cfg.Leaders); err != nil {
 		return err
 	}
-	if p.current, err = p.a.Policy(ctx); err != nil {
+	if p.current, p.slots, err = p.a.policyAndSlots(ctx); err != nil {
 		return err
 	}
 	if p.req.Delete != (admin.ObjectRef{}) {
@@ -186,6 +189,7 @@ func (p *plan) build(ctx context.Context) (err error) {
 		return err
 	}
 	p.planBacklogs()
+	p.checkStarts(ctx)
 	rules := p.planBrokerRules()
 	p.pruneBacklogs(rules)
 	p.pruneAccess(rules)

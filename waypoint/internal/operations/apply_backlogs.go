@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -343,10 +344,36 @@ func (b *backlogPlan) createSubscription(at manifestLocation, create *pb.CreateS
 		b.warnf("%s starts without the backlog of the deleted subscription with that name, whose settings differ; "+
 			"see `posthouse subscription ls --deleted`", old.Name)
 	}
+	if request == create && create.Start != "" {
+		b.starts = append(b.starts, plannedStart{at, create})
+	}
 	b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
 		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, request)
 		return prefixRefusal(added, err)
 	})
+}
+
+// plannedStart is a new subscription with a start position.
+type plannedStart struct {
+	at     manifestLocation
+	create *pb.CreateSubscriptionRequest
+}
+
+// checkStarts records a problem for each start position that a shard would refuse. The shards can judge only by the histories
+// that exist, so nothing is checked if the manifest changes the retention. The checks end after previewTimeout.
+func (p *plan) checkStarts(ctx context.Context) {
+	if !maps.Equal(p.current.Retentions(), p.policy.Retentions()) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
+	defer cancel()
+	for _, s := range p.starts {
+		limits, _ := p.policy.ForUser(s.create.Owner).Resolve(s.create.Address, rpc.Limits(s.create.Limits))
+		err := p.a.checkStart(ctx, p.slots.Shard(p.current.Namespace(s.create.Address)), s.create, limits)
+		if isRefusal(err, admin.ErrConflict) || isRefusal(err, admin.ErrLimitExceeded) {
+			p.check(s.at, err)
+		}
+	}
 }
 
 func (p *plan) recordBacklog(s *pb.SubscriptionInfo, from, to []model.Entry) *admin.Change {
@@ -492,6 +519,9 @@ func (p *plan) pruneBacklogs(rules []model.BrokerRule) {
 		messages := "an unknown number of messages"
 		if s.Stats != nil {
 			messages = countMessages(s.Stats.Messages)
+		}
+		if recoverable := s.Stats.GetRecoverable().GetMessages(); recoverable > 0 {
+			messages += fmt.Sprintf(" and its recoverable drops (%d)", recoverable)
 		}
 		c := p.recordBacklog(s, subscriptionEntries(s.Address, s.Selector, s.Shared, rpc.Limits(s.OperatorLimits)), nil)
 		c.Loss = fmt.Sprintf("deletes the subscription %s with %s", s.Name, messages)

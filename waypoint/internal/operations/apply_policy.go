@@ -298,7 +298,7 @@ func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Ch
 			continue // a new rule
 		}
 		old := &p.policy.BrokerRules[i]
-		if after := next.For(old.Address); old.Direct() && !keepsUnrouted(after) && !after.IsQueue() {
+		if old.Direct() && !keepsUnrouted(&next, old.Address) && !next.For(old.Address).IsQueue() {
 			c.Loss = cmp.Or(c.Loss, "changes the broker rule "+old.Name)
 			c.Loss += fmt.Sprintf("; this makes %s a topic, which discards messages that have no subscriber", old.Address)
 		}

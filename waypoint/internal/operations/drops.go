@@ -3,6 +3,7 @@ package operations
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -106,6 +107,18 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 		Fitting: resp.Fitting, Total: resp.Total, ID: s.ID, Through: through,
 		Since: formatDropTime(filter.Since), Until: formatDropTime(filter.Until),
 	}, nil
+}
+
+// unrecoverable estimates how many dropped messages s cannot keep once it has dropped the given amount. That includes earlier
+// drops, which are erased to make room. The estimate assumes that all these messages have the same size.
+func unrecoverable(s *admin.Subscription, dropped admin.Amount) admin.Amount {
+	if dropped.Messages == 0 || !s.Limits.KeepsDropped() {
+		return dropped
+	}
+	messages, bytes := s.Recoverable.Messages+dropped.Messages, s.Recoverable.Bytes+dropped.Bytes
+	excess := bytes - min(bytes, cmp.Or(s.RecoverableLimit, s.Limits.KeepDroppedBytes))
+	share := float64(excess) / float64(max(bytes, 1))
+	return admin.Amount{Messages: uint64(math.Ceil(share * float64(messages))), Bytes: excess}
 }
 
 // peekFilter returns the filter with which a peek selects dropped messages, or nil for a peek at the backlog.

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"math"
 	"slices"
 	"time"
 	"unicode/utf8"
@@ -36,6 +37,9 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 	}
 	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages)), Selector: req.Selector}
 	peek.DroppedBy = req.DroppedBy
+	if req.Own {
+		peek.LettersOf = caller.User
+	}
 	if peek.Dropped, err = peekFilter(req.Dropped, req.DropFilter); err != nil {
 		return page, err
 	}
@@ -103,21 +107,31 @@ func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.
 	return page, nil
 }
 
-// readBacklog sends peek to the shard of the subscription that ref names, after checking the caller's receive permission.
+// readBacklog sends peek to the shard of the subscription that ref names, after checking the caller's receive permission. In a
+// dead-letter queue, an owner without that permission gets only its own dead letters, as does any caller if peek.LettersOf is set.
 func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref admin.SubscriptionRef,
 	peek *pb.PeekRequest) (*pb.PeekResponse, error) {
 	s, err := a.find(ctx, metaRef(ref))
 	if err != nil {
 		return nil, err
 	}
-	if err := caller.Check(auth.Receive, s.Address); err != nil {
-		return nil, admin.Errorf(admin.ErrForbidden, "%v", err)
+	isOwner := s.Queue && caller.Level < auth.Operator
+	if peek.LettersOf != "" || (isOwner && caller.Check(auth.Receive, s.Address) != nil) {
+		return a.OwnedBy(caller).readOwnLetters(ctx, &s, peek)
 	}
-	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
+	if err := a.checkReadable(ctx, caller, &s); err != nil {
 		return nil, err
 	}
 	peek.Sub = s.ID
 	return rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
+}
+
+// checkReadable returns an error unless the caller may receive from every address whose messages s may hold.
+func (a *Admin) checkReadable(ctx context.Context, caller *auth.Permissions, s *admin.Subscription) error {
+	if err := caller.Check(auth.Receive, s.Address); err != nil {
+		return admin.Errorf(admin.ErrForbidden, "%v", err)
+	}
+	return a.checkRemovedAddresses(ctx, caller, s)
 }
 
 // checkRemovedAddresses checks the caller's permission to receive from the earlier addresses of s. After an operator has removed
@@ -173,11 +187,18 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	if req.Seq == 0 && req.Through == 0 {
 		req.Through = s.LastSeq
 	}
+	notKept := func(messages, bytes uint64) admin.Amount {
+		if req.Seq != 0 || req.Erase {
+			return admin.Amount{}
+		}
+		return unrecoverable(&s, admin.Amount{Messages: messages, Bytes: bytes})
+	}
 	if dryRun {
 		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.cfg.Leaders, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
 			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetNotFound(), DryRun: true, Bytes: resp.GetBytes(),
 			InFlight: resp.GetInFlight(), DeadLetterAddress: resp.GetDeadLetterAddress(), Erased: resp.GetErased(),
+			Unrecoverable: notKept(resp.GetMessages(), resp.GetBytes()),
 		}, err
 	}
 	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.cfg.Leaders, s.Shard, req)
@@ -195,6 +216,7 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	}
 	return admin.DropResult{
 		Name: s.Name, Messages: dropped, Erased: resp.Erased, NotFound: resp.NotFound, DeadLetterAddress: resp.DeadLetterAddress,
+		Unrecoverable: notKept(dropped, dropped*(s.Bytes/max(s.Messages, 1))), // the shard does not report the size
 	}, nil
 }
 
@@ -209,26 +231,32 @@ func (a *Admin) findWithLastSeq(ctx context.Context, ref admin.SubscriptionRef) 
 
 // DeadLetterQueues lists the queues of the policy's dead-letter addresses. An address that has no queue yet is listed too,
 // without a Subscription, and spelled as in the policy's rule, for example "failed.${user}".
-func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue, err error) {
+func (a *Admin) DeadLetterQueues(ctx context.Context) ([]admin.DeadLetterQueue, error) {
+	return a.deadLetterQueues(ctx, math.MaxInt, func(*model.Policy, string) bool { return true })
+}
+
+// deadLetterQueues lists the addresses for which shows returns true, with at most limit queues.
+func (a *Admin) deadLetterQueues(ctx context.Context, limit int,
+	shows func(p *model.Policy, address string) bool) (_ []admin.DeadLetterQueue, err error) {
 	defer a.translate(ctx, &err)
 	policy, err := a.Policy(ctx)
 	if err != nil {
 		return nil, err
 	}
-	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Owner: meta.Operator, Stats: true})
-	if err != nil {
-		return nil, err
-	}
 	queues := []admin.DeadLetterQueue{}
 	hasQueue := map[string]bool{}
-	for _, s := range all {
-		if to := policy.DeadLetterAddressOfQueue(s.Address); to != "" && s.State != meta.Removing.String() {
+	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Owner: meta.Operator, Stats: true}, func(s *pb.SubscriptionInfo) {
+		to := policy.DeadLetterAddressOfQueue(s.Address)
+		if to != "" && s.State != meta.Removing.String() && len(queues) < limit && shows(&policy.Policy, s.Address) {
 			hasQueue[to] = true
 			queues = append(queues, admin.DeadLetterQueue{Address: s.Address, Subscription: new(subscriptionView(s))})
 		}
+	})
+	if err != nil {
+		return nil, err
 	}
 	for _, to := range policy.DeadLetterAddresses() {
-		if !hasQueue[to] {
+		if !hasQueue[to] && shows(&policy.Policy, to) {
 			queues = append(queues, admin.DeadLetterQueue{Address: to})
 		}
 	}
@@ -240,13 +268,7 @@ func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue
 // permission on the queue, and the send permission on each destination.
 func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin.RequeueRequest) (result admin.RequeueResult, err error) {
 	defer a.translate(ctx, &err)
-	if req.Count < 0 {
-		return result, invalidf("count: %d is negative", req.Count)
-	}
-	if err := amqp.CheckPlainAddress(req.To); err != nil {
-		return result, invalidf("to: %v", err)
-	}
-	if req.Selector, err = searchSelector(req.Selector, req.MessageID); err != nil {
+	if err := completeRequeue(&req); err != nil {
 		return result, err
 	}
 	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
@@ -275,12 +297,33 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	// Without req.To, each message goes back to its origin, the address recorded in the dead letter. Only the shard reads that
 	// address, so the shard checks it against Origins, the patterns that the caller may send to. Administrators may send
 	// anywhere, and are not checked.
-	requeue := &pb.RequeueRequest{
-		Sub: s.ID, From: req.At, Through: req.Through, Selector: req.Selector,
-		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
+	result, err = a.requeue(ctx, caller, &s, &pb.RequeueRequest{
+		Sub: s.ID, From: req.At, Through: req.Through, Selector: req.Selector, Count: uint32(req.Count), Subscription: req.Subscription, To: to,
 		CheckOrigins: to == "" && caller.Level < auth.Administrator, Origins: caller.Patterns(auth.Send),
+	})
+	if err == nil {
+		a.log.Info("operator requeued dead letters", "address", s.Address, "messages", result.Requeued, "failed", len(result.Failed), "to", to)
 	}
-	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.cfg.Leaders, s.Shard, requeue)
+	return result, err
+}
+
+// completeRequeue validates a request, bounds its count, and adds its message-id to its selector.
+func completeRequeue(req *admin.RequeueRequest) (err error) {
+	if req.Count < 0 {
+		return invalidf("count: %d is negative", req.Count)
+	}
+	req.Count = min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
+	if err := amqp.CheckPlainAddress(req.To); err != nil {
+		return invalidf("to: %v", err)
+	}
+	req.Selector, err = searchSelector(req.Selector, req.MessageID)
+	return err
+}
+
+// requeue sends an authorized request to the shard of the dead-letter queue s.
+func (a *Admin) requeue(ctx context.Context, caller *auth.Permissions, s *admin.Subscription,
+	req *pb.RequeueRequest) (result admin.RequeueResult, err error) {
+	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.cfg.Leaders, s.Shard, req)
 	if err != nil {
 		return result, err
 	}
@@ -291,6 +334,5 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 			a.cfg.Guard.Denied(auth.Actor{Via: auth.ViaAdmin, User: caller.User}, errors.New(f.Error), "address", s.Address, "seq", f.Seq)
 		}
 	}
-	a.log.Info("operator requeued dead letters", "address", s.Address, "messages", resp.Requeued, "failed", len(resp.Failed), "to", to)
 	return result, nil
 }

@@ -14,8 +14,9 @@ import (
 
 // OwnerView offers the operations of Admin that any user may call, even without a role such as monitor or operator. A user's own
 // subscriptions, and the queues that the user may receive from, are "visible". The user can read the visible subscriptions, and
-// redeliver their dropped messages. A request for any other subscription gets the same refusal whether or not the subscription
-// exists.
+// redeliver their dropped messages. The user can also seek in its own subscriptions and change their limits, and read and requeue
+// its own dead letters (owner_dead_letters.go). A request for any other subscription gets the same refusal whether or not the
+// subscription exists. The caller must audit every write.
 type OwnerView struct {
 	admin *Admin
 	user  *auth.Permissions
@@ -117,6 +118,9 @@ func (v OwnerView) redact(s admin.Subscription) admin.Subscription {
 	if s.Creator != v.user.User {
 		s.Creator = ""
 	}
+	if s.Queue && !v.visible(s.Owner, s.Address) {
+		s.BlockedReasons = nil // in a shared dead-letter queue, they can describe other users' messages
+	}
 	for i, r := range s.BlockedReasons {
 		if r.Reason == admin.ReasonBroker {
 			s.BlockedReasons[i] = admin.BlockedReason{Reason: r.Reason, Text: "a broker rule does not move messages: ask an operator"}
@@ -130,9 +134,9 @@ func (v OwnerView) Search(ctx context.Context, req admin.SearchRequest) (admin.S
 	return v.admin.search(ctx, req, v.visible)
 }
 
-// Subscription returns one visible subscription.
+// Subscription returns one visible subscription, or one of the user's dead-letter queues.
 func (v OwnerView) Subscription(ctx context.Context, ref admin.SubscriptionRef) (s admin.Subscription, err error) {
-	if ref, err = v.resolve(ctx, ref); err != nil {
+	if ref, err = v.resolveReadable(ctx, ref); err != nil {
 		return s, err
 	}
 	s, err = v.admin.Subscription(ctx, ref)
@@ -142,10 +146,15 @@ func (v OwnerView) Subscription(ctx context.Context, ref admin.SubscriptionRef) 
 // Diagnose explains why no messages flow to a visible subscription. It describes the attached client, unless that client belongs
 // to another user.
 func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (admin.Diagnosis, error) {
-	s, err := v.Subscription(ctx, ref)
+	ref, err := v.resolve(ctx, ref)
 	if err != nil {
 		return admin.Diagnosis{}, err
 	}
+	s, err := v.admin.Subscription(ctx, ref)
+	if err != nil {
+		return admin.Diagnosis{}, err
+	}
+	s = v.redact(s)
 	explainRefusals(&s, v.refusals(ctx, s.Address))
 	d := admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
 	if s.AttachedNode != "" {
@@ -182,9 +191,9 @@ func (v OwnerView) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef
 	return v.admin.BacklogHistory(ctx, ref)
 }
 
-// Peek returns a page of a visible backlog. The user needs the receive permission on its address.
+// Peek returns a page of a visible backlog, which needs the receive permission on its address, or of the user's own dead letters.
 func (v OwnerView) Peek(ctx context.Context, req admin.PeekRequest) (page admin.Messages, err error) {
-	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
+	if req.SubscriptionRef, err = v.resolveReadable(ctx, req.SubscriptionRef); err != nil {
 		return page, err
 	}
 	return v.admin.Peek(ctx, v.user, req)
@@ -192,7 +201,7 @@ func (v OwnerView) Peek(ctx context.Context, req admin.PeekRequest) (page admin.
 
 // Export is like Peek, but returns encoded messages.
 func (v OwnerView) Export(ctx context.Context, req admin.ExportRequest) (page admin.ExportPage, err error) {
-	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
+	if req.SubscriptionRef, err = v.resolveReadable(ctx, req.SubscriptionRef); err != nil {
 		return page, err
 	}
 	return v.admin.Export(ctx, v.user, req)
@@ -206,11 +215,73 @@ func (v OwnerView) Drops(ctx context.Context, req admin.DropsRequest) (drops adm
 	return v.admin.Drops(ctx, v.user, req)
 }
 
-// Redeliver redelivers a page of a visible subscription's dropped messages. This is the view's only write, and the caller must
-// audit the call.
+// Redeliver redelivers a page of a visible subscription's dropped messages.
 func (v OwnerView) Redeliver(ctx context.Context, req admin.RedeliverRequest) (page admin.RedeliverPage, err error) {
 	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
 		return page, err
 	}
 	return v.admin.Redeliver(ctx, v.user, req)
+}
+
+// findOwn returns a subscription that the user may change. That excludes queues, because other users may consume from them.
+//
+// The user needs the receive permission, as a link that requests limits or a start position does. Having it now is enough even for
+// a seek into an older history, because the user has then been allowed to receive since those messages were published (G13).
+func (v OwnerView) findOwn(ctx context.Context, ref admin.SubscriptionRef) (s admin.Subscription, err error) {
+	defer v.admin.translate(ctx, &err)
+	if ref, err = v.resolve(ctx, ref); err != nil {
+		return s, err
+	}
+	if s, err = v.admin.find(ctx, metaRef(ref)); err != nil {
+		return s, err
+	}
+	if s.Queue || s.Bound {
+		return s, admin.Errorf(admin.ErrForbidden, "%q is a queue, which other users may share", s.Name)
+	}
+	return s, v.admin.checkReadable(ctx, v.user, &s)
+}
+
+func pinnedRef(s *admin.Subscription) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: s.Name, Owner: s.Owner, ID: s.ID}
+}
+
+// Seek moves one of the user's subscriptions, unless an operator has paused it in order to keep its backlog as it is.
+func (v OwnerView) Seek(ctx context.Context, req admin.SeekRequest) (admin.SeekResult, error) {
+	s, err := v.findOwn(ctx, req.SubscriptionRef)
+	if err != nil {
+		return admin.SeekResult{}, err
+	}
+	if isPaused(&s) {
+		return admin.SeekResult{}, admin.Errorf(admin.ErrConflict, "an operator has paused %q; ask one to resume it, or to seek", s.Name)
+	}
+	req.SubscriptionRef = pinnedRef(&s)
+	return v.admin.Seek(ctx, req)
+}
+
+// limitsChange converts a request into a change of the client's limits. As the operator's limits, the values would override the
+// subscriber's later requests, become part of the manifest, and replace what an operator has set.
+func (v OwnerView) limitsChange(ctx context.Context, req admin.SetLimitsRequest) (*pb.SetLimitsRequest, error) {
+	s, err := v.findOwn(ctx, req.SubscriptionRef)
+	req.SubscriptionRef = pinnedRef(&s)
+	change := limitsChange(req)
+	change.AsClient = true
+	return change, err
+}
+
+// SetLimits changes those limits of one of the user's subscriptions that no operator has set.
+func (v OwnerView) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s admin.Subscription, err error) {
+	change, err := v.limitsChange(ctx, req)
+	if err == nil {
+		s, err = v.admin.setLimits(ctx, change)
+	}
+	return v.redact(s), err
+}
+
+// PreviewLimits reports what SetLimits would do.
+func (v OwnerView) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (admin.LimitsPreview, error) {
+	change, err := v.limitsChange(ctx, req)
+	if err != nil {
+		return admin.LimitsPreview{}, err
+	}
+	return v.admin.previewLimits(ctx, change)
 }

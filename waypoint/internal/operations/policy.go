@@ -61,7 +61,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 	change = admin.PolicyChange{
 		Version: current.Version, Differences: admin.Differences(from, to),
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
-		Discarding: newlyDiscardingPatterns(from, to),
+		Discarding: newlyDiscardingPatterns(from, to), Weakened: weakenedSettings(from, to),
 	}
 	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
 		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all),
@@ -116,23 +116,56 @@ func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []strin
 // mayHaveBacklog reports whether s has messages, or might have because the shard has not responded.
 func mayHaveBacklog(s *pb.SubscriptionInfo) bool { return s.Stats == nil || s.Stats.Messages > 0 }
 
-// newlyDiscardingPatterns returns the patterns at which the next policy starts to discard messages that have no receiver. "#"
-// stands for the default rule. Queues are reported separately, as admin.OrphanedQueue.
-func newlyDiscardingPatterns(current, next *model.Policy) []string {
+// patternsOf returns the sorted patterns of the rules of two policies. "#" stands for the default rule.
+func patternsOf(current, next *model.Policy) []string {
 	patterns := []string{"#"}
 	for _, rule := range slices.Concat(current.Rules, next.Rules) {
 		patterns = append(patterns, rule.Pattern)
 	}
 	slices.Sort(patterns)
-	return slices.DeleteFunc(slices.Compact(patterns), func(pattern string) bool {
-		after := next.For(pattern)
-		return !keepsUnrouted(current.For(pattern)) || keepsUnrouted(after) || after.IsQueue()
+	return slices.Compact(patterns)
+}
+
+// newlyDiscardingPatterns returns the patterns at which the next policy starts to discard messages that have no receiver. Queues
+// that exist are also reported as admin.OrphanedQueue.
+func newlyDiscardingPatterns(current, next *model.Policy) []string {
+	return slices.DeleteFunc(patternsOf(current, next), func(pattern string) bool {
+		if next.For(pattern).IsQueue() || keepsUnrouted(next, pattern) {
+			return true
+		}
+		if current.For(pattern).IsQueue() {
+			// Without a rule that makes it a topic, the address rejects the durable messages that the queue would have stored.
+			return store.PolicyView{Policy: next}.Unrouted(pattern) != store.UnroutedAccept
+		}
+		return !keepsUnrouted(current, pattern)
 	})
 }
 
-// keepsUnrouted reports whether, under r, a message that has no receiver stays with the publisher instead of being discarded.
-func keepsUnrouted(r *model.Rule) bool {
-	return r.Distribution.Anycast() || r.Unrouted == model.UnroutedRelease
+// keepsUnrouted reports whether a message that has no receiver stays with the publisher instead of being discarded.
+func keepsUnrouted(p *model.Policy, pattern string) bool {
+	return p.For(pattern).Distribution.Anycast() || store.PolicyView{Policy: p}.Unrouted(pattern) == store.UnroutedRelease
+}
+
+// weakenedSettings describes the settings of the current policy that protect messages, and that the next policy weakens without
+// dropping anything at once. That can happen by accident, because a manifest that omits a rule deletes the rule.
+func weakenedSettings(current, next *model.Policy) (weakened []string) {
+	histories, nextHistories := current.Retentions(), next.Retentions()
+	for _, pattern := range patternsOf(current, next) {
+		before, after := current.For(pattern), next.For(pattern)
+		isTopic := !after.IsQueue() && !after.Distribution.Anycast()
+		if isTopic && before.Isolated == model.IsolatedRefuse && after.Isolated != before.Isolated {
+			weakened = append(weakened, pattern+": isolated from refuse to direct")
+		}
+		if isTopic && before.Settlement == model.SettlementEndToEnd && after.Settlement != before.Settlement {
+			weakened = append(weakened, pattern+": settlement from end-to-end to on-enqueue")
+		}
+		history, existed := histories[pattern]
+		nextHistory, remains := nextHistories[pattern]
+		if lowered := history.LoweredBy(nextHistory); existed && remains && lowered != "" {
+			weakened = append(weakened, pattern+": "+strings.ReplaceAll(lowered, "max-", "retain-"))
+		}
+	}
+	return weakened
 }
 
 // volume returns the members' disk size in bytes (Member.Volume), or 0 if it is unknown or this node has no replicas.

@@ -64,17 +64,9 @@ func withExpiryDefault(policy *model.Policy, address string, limits model.Limits
 // when the queue was created. For example, an application declares max-messages 100, and an operator later overrides that with
 // 500. When the application restarts and declares 100 again, the declaration still succeeds.
 func checkQueueLimits(address string, wanted, inForce, declared model.Limits) error {
-	conflict := func(name, has, wants string) error {
-		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s %s, not %s; omit that limit, or change it with "+
-			"`posthouse queue set`", address, name, has, wants)
-	}
-	for _, f := range model.LimitFields() {
-		if n := *f.At(&wanted); n != 0 && n != *f.At(&inForce) && n != *f.At(&declared) {
-			return conflict(f.Name, f.Get(&inForce), f.Get(&wanted))
-		}
-	}
-	if o := wanted.Overflow; o != model.OverflowUnset && o != inForce.Overflow && o != declared.Overflow {
-		return conflict("overflow", inForce.Overflow.Format(), o.String())
+	if conflict := wanted.Conflict(inForce, declared); conflict != "" {
+		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s; omit that limit, or change it with `posthouse queue set`",
+			address, conflict)
 	}
 	return nil
 }

@@ -38,8 +38,22 @@ func (a *Admin) Seek(ctx context.Context, req admin.SeekRequest) (result admin.S
 	amount := func(x *pb.Amount) admin.Amount { return admin.Amount{Messages: x.GetMessages(), Bytes: x.GetBytes()} }
 	return admin.SeekResult{
 		Name: s.Name, DryRun: req.DryRun, Backlog: amount(resp.Backlog), Replayed: amount(resp.Replayed), Skipped: amount(resp.Skipped),
-		FirstSeq: resp.FirstSeq, FirstStored: optionalTime(resp.FirstStored),
+		FirstSeq: resp.FirstSeq, FirstStored: optionalTime(resp.FirstStored), Unrecoverable: unrecoverable(&s, amount(resp.Skipped)),
 	}, nil
+}
+
+// checkStart asks a shard whether a new subscription with the given limits could begin at its start position.
+func (a *Admin) checkStart(ctx context.Context, shard uint32, create *pb.CreateSubscriptionRequest, limits model.Limits) error {
+	if create.Start == "" || create.Start == "latest" {
+		return nil
+	}
+	_, err := a.cfg.Leaders.CallLeader(ctx, shard, &pb.SeekRequest{
+		To: create.Start, DryRun: true, Address: create.Address, Selector: create.Selector, Limits: limits.Encode(),
+	})
+	if isRefusal(err, admin.ErrNotFound) {
+		return nil // a leader of release 0.1.0 cannot check a subscription that does not exist
+	}
+	return err
 }
 
 // histories returns all histories, sorted by pattern. A history is a hidden subscription that keeps messages for replay, whether

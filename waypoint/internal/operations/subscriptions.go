@@ -86,7 +86,7 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 
 // PreviewSubscription is a dry run of CreateSubscription. It reports the broker rules (which move messages between an external
 // broker and Posthouse) that could make a backlog drop messages once the new subscription exists. It fails if the request is
-// invalid, conflicts with an existing subscription, or exceeds the policy's caps.
+// invalid, conflicts with an existing subscription, exceeds the policy's caps, or has an impossible start position.
 func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (preview admin.SubscriptionPreview, err error) {
 	defer a.translate(ctx, &err)
@@ -95,14 +95,20 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 		return preview, err
 	}
 	create.DryRun = true
-	if _, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, create); err != nil {
+	response, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, create)
+	if err != nil {
 		return preview, err
 	}
-	policy, err := a.Policy(ctx)
+	policy, slots, err := a.policyAndSlots(ctx)
 	if err != nil {
 		return preview, err
 	}
 	limits, _ := policy.ForUser(create.Owner).Resolve(create.Address, req.Limits)
+	if _, exists := response.(*pb.SubscriptionInfo); !exists {
+		if err := a.checkStart(ctx, slots.Shard(policy.Namespace(create.Address)), create, limits); err != nil {
+			return preview, err
+		}
+	}
 	added := backlog{name: create.Name, owner: create.Owner, limits: limits.Enforced()}
 	preview.BrokerRules, err = a.rulesPutAtRiskBy(ctx, &policy.Policy, create.Address, added)
 	return preview, err
@@ -168,20 +174,54 @@ func (a *Admin) change(ctx context.Context, req proto.Message) (admin.Subscripti
 }
 
 // SetLimits changes the limits of a subscription.
-func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s admin.Subscription, err error) {
-	defer a.translate(ctx, &err)
-	return a.change(ctx, &pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: req.Limits.Encode(), Replace: req.Reset})
+func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (admin.Subscription, error) {
+	return a.setLimits(ctx, limitsChange(req))
 }
 
-// PreviewLimits reports what SetLimits would do. It fails where SetLimits would.
-func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (p admin.LimitsPreview, err error) {
+// limitsChange converts a request into a change of the operator's limits.
+func limitsChange(req admin.SetLimitsRequest) *pb.SetLimitsRequest {
+	return &pb.SetLimitsRequest{
+		Ref: metaRef(req.SubscriptionRef), Limits: req.Limits.Encode(), Replace: req.Reset, ClearOverflow: req.ClearOverflow,
+	}
+}
+
+func (a *Admin) setLimits(ctx context.Context, change *pb.SetLimitsRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	before, err := a.find(ctx, metaRef(req.SubscriptionRef))
-	if err != nil {
+	if err := a.checkLimitsLevel(ctx, change); err != nil {
+		return s, err
+	}
+	return a.change(ctx, change)
+}
+
+// checkLimitsLevel refuses a change of limits that an older leader of meta would misunderstand.
+func (a *Admin) checkLimitsLevel(ctx context.Context, change *pb.SetLimitsRequest) error {
+	if !change.AsClient && !change.ClearOverflow {
+		return nil
+	}
+	policy, err := a.Policy(ctx)
+	if err == nil && policy.HasBuiltinSizes() {
+		return errNeedsUpgrade
+	}
+	return err
+}
+
+// errNeedsUpgrade refuses a request below feature level 3, at which a policy loses its built-in sizes.
+var errNeedsUpgrade = admin.Errorf(admin.ErrConflict,
+	"this needs feature level 3; upgrade all members first, and run `posthouse cluster finish-upgrade`")
+
+// PreviewLimits reports what SetLimits would do. It fails where SetLimits would.
+func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (admin.LimitsPreview, error) {
+	return a.previewLimits(ctx, limitsChange(req))
+}
+
+func (a *Admin) previewLimits(ctx context.Context, change *pb.SetLimitsRequest) (p admin.LimitsPreview, err error) {
+	defer a.translate(ctx, &err)
+	before, err := a.find(ctx, change.Ref)
+	if err := cmp.Or(err, a.checkLimitsLevel(ctx, change)); err != nil {
 		return p, err
 	}
-	after, err := callMeta[*pb.SubscriptionInfo](ctx, a,
-		&pb.SetLimitsRequest{Ref: byID(before.ID), Limits: req.Limits.Encode(), Replace: req.Reset, DryRun: true})
+	change.Ref, change.DryRun = byID(before.ID), true
+	after, err := callMeta[*pb.SubscriptionInfo](ctx, a, change)
 	if err != nil {
 		return p, err
 	}
@@ -193,8 +233,7 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	if len(resp.Results) != 1 {
 		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
-	isPaused := slices.ContainsFunc(before.BlockedReasons, func(b admin.BlockedReason) bool { return b.Reason == rpc.StallPaused })
-	isExemptFromExpiry := before.Messages > 0 || before.Recoverable.Messages > 0 || isPaused
+	isExemptFromExpiry := before.Messages > 0 || before.Recoverable.Messages > 0 || isPaused(&before)
 	p = admin.LimitsPreview{
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
 		Expires: expiresUnder(after, rpc.Limits(after.Limits), isExemptFromExpiry && after.ExpiresOnlyIfEmpty), Drops: map[string]admin.Amount{},
@@ -209,6 +248,10 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 		p.Drops["expires-after"] = remaining
 	}
 	return p, nil
+}
+
+func isPaused(s *admin.Subscription) bool {
+	return slices.ContainsFunc(s.BlockedReasons, func(b admin.BlockedReason) bool { return b.Reason == rpc.StallPaused })
 }
 
 // expiresUnder reports whether the subscription i has already been without a subscriber for the expires-after of the limits l, so
@@ -249,6 +292,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	switch {
 	case err != nil:
 		return s, err
+	case !req.Now && s.Deleted != nil:
+		return s, admin.Errorf(admin.ErrNotFound, "%q has already been removed; pass --now (API: now=true) to delete it permanently", s.Name)
 	case !req.Now && s.Bound:
 		return s, admin.Errorf(admin.ErrConflict, "%q is a bound queue, which cannot be undeleted; pass --now (API: now=true) to delete it", s.Name)
 	case !req.Now && s.Owner == meta.Operator && (s.Messages > 0 || s.Error != ""):
@@ -423,6 +468,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Superseded = x.Superseded
 	s.Causes = x.Causes
 	s.Recoverable = admin.Amount{Messages: x.Recoverable.GetMessages(), Bytes: x.Recoverable.GetBytes()}
+	s.RecoverableLimit = x.RecoverableLimit
 	s.Redelivered = x.Redelivered
 	s.DroppedFrom = x.DroppedFrom
 	s.DroppedThrough = x.DroppedThrough

@@ -1481,8 +1481,8 @@ type CreateSubscriptionRequest struct {
 	Shared bool `protobuf:"varint,7,opt,name=shared,proto3" json:"shared,omitempty"`
 	// start is the model.Start at which a new subscription begins, or empty for "latest".
 	Start string `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
-	// dry_run only validates the request, and does not check the cluster's bounds or the shard's history. The response may be
-	// empty.
+	// dry_run only validates the request, and does not check the cluster's bounds or the shard's history. The response is
+	// empty unless the subscription exists.
 	DryRun bool `protobuf:"varint,9,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// binds is the ID of an empty queue. The subscription takes over that queue's name, limits and claim. If binds is set, only
 	// owner and address apply.
@@ -1781,7 +1781,12 @@ type SetLimitsRequest struct {
 	// replace first clears the limits that the operator set earlier.
 	Replace bool `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
 	// dry_run only reports the limits that would take effect.
-	DryRun        bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// as_client changes the client's request instead of the operator's limits. A limit that the operator has set is then refused.
+	// A leader below feature level 3 may ignore as_client and clear_overflow.
+	AsClient bool `protobuf:"varint,420,opt,name=as_client,json=asClient,proto3" json:"as_client,omitempty"`
+	// clear_overflow first clears the overflow mode, as replace does with all limits.
+	ClearOverflow bool `protobuf:"varint,421,opt,name=clear_overflow,json=clearOverflow,proto3" json:"clear_overflow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1840,6 +1845,20 @@ func (x *SetLimitsRequest) GetReplace() bool {
 func (x *SetLimitsRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *SetLimitsRequest) GetAsClient() bool {
+	if x != nil {
+		return x.AsClient
+	}
+	return false
+}
+
+func (x *SetLimitsRequest) GetClearOverflow() bool {
+	if x != nil {
+		return x.ClearOverflow
 	}
 	return false
 }
@@ -3055,12 +3074,14 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"r\n" +
 	"\x19ListSubscriptionsResponse\x12A\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1b.posthouse.SubscriptionInfoR\rsubscriptions\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\x04R\x04next\"\x8b\x01\n" +
+	"\x04next\x18\x02 \x01(\x04R\x04next\"\xd1\x01\n" +
 	"\x10SetLimitsRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
 	"\areplace\x18\x03 \x01(\bR\areplace\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xca\x01\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12\x1c\n" +
+	"\tas_client\x18\xa4\x03 \x01(\bR\basClient\x12&\n" +
+	"\x0eclear_overflow\x18\xa5\x03 \x01(\bR\rclearOverflow\"\xca\x01\n" +
 	"\x17EditSubscriptionRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +

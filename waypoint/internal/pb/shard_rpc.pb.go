@@ -914,9 +914,11 @@ type CursorStats struct {
 	DroppedFrom    uint64 `protobuf:"varint,44,opt,name=dropped_from,json=droppedFrom,proto3" json:"dropped_from,omitempty"`
 	DroppedThrough uint64 `protobuf:"varint,45,opt,name=dropped_through,json=droppedThrough,proto3" json:"dropped_through,omitempty"`
 	// forwarded means that a forwarding rule, of this cluster or another, has attached to the subscription.
-	Forwarded     bool `protobuf:"varint,51,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Forwarded bool `protobuf:"varint,51,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
+	// recoverable_limit is how many bytes of dropped messages can stay recoverable, or 0 if the leader does not say.
+	RecoverableLimit uint64 `protobuf:"varint,420,opt,name=recoverable_limit,json=recoverableLimit,proto3" json:"recoverable_limit,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CursorStats) Reset() {
@@ -1199,6 +1201,13 @@ func (x *CursorStats) GetForwarded() bool {
 		return x.Forwarded
 	}
 	return false
+}
+
+func (x *CursorStats) GetRecoverableLimit() uint64 {
+	if x != nil {
+		return x.RecoverableLimit
+	}
+	return 0
 }
 
 // Amount measures part of a backlog.
@@ -1916,7 +1925,11 @@ type PeekRequest struct {
 	// last.
 	Dropped *DropFilter `protobuf:"bytes,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// dropped_by, if not empty, asks only for the dead letters of the subscription or queue with this name.
-	DroppedBy     string `protobuf:"bytes,8,opt,name=dropped_by,json=droppedBy,proto3" json:"dropped_by,omitempty"`
+	DroppedBy string `protobuf:"bytes,8,opt,name=dropped_by,json=droppedBy,proto3" json:"dropped_by,omitempty"`
+	// letters_of, if not empty, asks only for the dead letters of this user's subscriptions and of queues, and only for those whose
+	// original address matches one of the patterns in origins. A leader below feature level 3 may ignore both fields.
+	LettersOf     string   `protobuf:"bytes,420,opt,name=letters_of,json=lettersOf,proto3" json:"letters_of,omitempty"`
+	Origins       []string `protobuf:"bytes,421,rep,name=origins,proto3" json:"origins,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2005,6 +2018,20 @@ func (x *PeekRequest) GetDroppedBy() string {
 		return x.DroppedBy
 	}
 	return ""
+}
+
+func (x *PeekRequest) GetLettersOf() string {
+	if x != nil {
+		return x.LettersOf
+	}
+	return ""
+}
+
+func (x *PeekRequest) GetOrigins() []string {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
 }
 
 // PeekResponse responds to PeekRequest.
@@ -2662,7 +2689,12 @@ type SeekRequest struct {
 	Seeks  uint64 `protobuf:"varint,4,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	DryRun bool   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// If adjust is set, the leader accepts the position even if the history lacks some of the messages since that position.
-	Adjust        bool `protobuf:"varint,6,opt,name=adjust,proto3" json:"adjust,omitempty"`
+	Adjust bool `protobuf:"varint,6,opt,name=adjust,proto3" json:"adjust,omitempty"`
+	// If address is set, sub is 0, and the request only checks that a new subscription with this address, selector and limits could
+	// start at the position.
+	Address       string `protobuf:"bytes,420,opt,name=address,proto3" json:"address,omitempty"`
+	Selector      string `protobuf:"bytes,421,opt,name=selector,proto3" json:"selector,omitempty"`
+	Limits        []byte `protobuf:"bytes,422,opt,name=limits,proto3" json:"limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2737,6 +2769,27 @@ func (x *SeekRequest) GetAdjust() bool {
 		return x.Adjust
 	}
 	return false
+}
+
+func (x *SeekRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *SeekRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
+}
+
+func (x *SeekRequest) GetLimits() []byte {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
 }
 
 // SeekResponse responds to SeekRequest. The response to a retry has only backlog and skipped.
@@ -2837,7 +2890,9 @@ type RequeueRequest struct {
 	CheckOrigins bool     `protobuf:"varint,7,opt,name=check_origins,json=checkOrigins,proto3" json:"check_origins,omitempty"`
 	Origins      []string `protobuf:"bytes,8,rep,name=origins,proto3" json:"origins,omitempty"`
 	// If selector is set, only the matching dead letters are requeued.
-	Selector      string `protobuf:"bytes,9,opt,name=selector,proto3" json:"selector,omitempty"`
+	Selector string `protobuf:"bytes,9,opt,name=selector,proto3" json:"selector,omitempty"`
+	// If seqs is not empty, only these messages are requeued. It is sorted. A leader below feature level 3 may ignore it.
+	Seqs          []uint64 `protobuf:"varint,420,rep,packed,name=seqs,proto3" json:"seqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2933,6 +2988,13 @@ func (x *RequeueRequest) GetSelector() string {
 		return x.Selector
 	}
 	return ""
+}
+
+func (x *RequeueRequest) GetSeqs() []uint64 {
+	if x != nil {
+		return x.Seqs
+	}
+	return nil
 }
 
 // RequeueResponse responds to RequeueRequest.
@@ -3239,7 +3301,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x97\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xc5\n" +
 	"\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
@@ -3285,7 +3347,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\vredelivered\x18+ \x01(\x04R\vredelivered\x12!\n" +
 	"\fdropped_from\x18, \x01(\x04R\vdroppedFrom\x12'\n" +
 	"\x0fdropped_through\x18- \x01(\x04R\x0edroppedThrough\x12\x1c\n" +
-	"\tforwarded\x183 \x01(\bR\tforwarded\x1a9\n" +
+	"\tforwarded\x183 \x01(\bR\tforwarded\x12,\n" +
+	"\x11recoverable_limit\x18\xa4\x03 \x01(\x04R\x10recoverableLimit\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +
@@ -3340,7 +3403,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\battempts\x18\x04 \x01(\rR\battempts\x12 \n" +
 	"\vannotations\x18\x05 \x01(\fR\vannotations\x12\x18\n" +
 	"\apayload\x18\x06 \x01(\fR\apayload\x12\x1b\n" +
-	"\ttail_size\x18\a \x01(\x04R\btailSize\"\xe3\x01\n" +
+	"\ttail_size\x18\a \x01(\x04R\btailSize\"\x9e\x02\n" +
 	"\vPeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x14\n" +
@@ -3350,7 +3413,10 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\bselector\x18\x06 \x01(\tR\bselector\x12/\n" +
 	"\adropped\x18\a \x01(\v2\x15.posthouse.DropFilterR\adropped\x12\x1d\n" +
 	"\n" +
-	"dropped_by\x18\b \x01(\tR\tdroppedBy\"t\n" +
+	"dropped_by\x18\b \x01(\tR\tdroppedBy\x12\x1e\n" +
+	"\n" +
+	"letters_of\x18\xa4\x03 \x01(\tR\tlettersOf\x12\x19\n" +
+	"\aorigins\x18\xa5\x03 \x03(\tR\aorigins\"t\n" +
 	"\fPeekResponse\x124\n" +
 	"\bmessages\x18\x01 \x03(\v2\x18.posthouse.PeekedMessageR\bmessages\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12\x1a\n" +
@@ -3400,20 +3466,23 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
 	"definition\x18\x04 \x01(\fR\n" +
 	"definition\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x04R\aversion\"\x86\x01\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\"\xd7\x01\n" +
 	"\vSeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05seeks\x18\x04 \x01(\x04R\x05seeks\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x16\n" +
-	"\x06adjust\x18\x06 \x01(\bR\x06adjust\"\xd7\x01\n" +
+	"\x06adjust\x18\x06 \x01(\bR\x06adjust\x12\x19\n" +
+	"\aaddress\x18\xa4\x03 \x01(\tR\aaddress\x12\x1b\n" +
+	"\bselector\x18\xa5\x03 \x01(\tR\bselector\x12\x17\n" +
+	"\x06limits\x18\xa6\x03 \x01(\fR\x06limits\"\xd7\x01\n" +
 	"\fSeekResponse\x12+\n" +
 	"\abacklog\x18\x01 \x01(\v2\x11.posthouse.AmountR\abacklog\x12-\n" +
 	"\breplayed\x18\x02 \x01(\v2\x11.posthouse.AmountR\breplayed\x12+\n" +
 	"\askipped\x18\x03 \x01(\v2\x11.posthouse.AmountR\askipped\x12\x1b\n" +
 	"\tfirst_seq\x18\x04 \x01(\x04R\bfirstSeq\x12!\n" +
-	"\ffirst_stored\x18\x05 \x01(\x03R\vfirstStored\"\xf5\x01\n" +
+	"\ffirst_stored\x18\x05 \x01(\x03R\vfirstStored\"\x8a\x02\n" +
 	"\x0eRequeueRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
@@ -3423,7 +3492,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x02to\x18\x06 \x01(\tR\x02to\x12#\n" +
 	"\rcheck_origins\x18\a \x01(\bR\fcheckOrigins\x12\x18\n" +
 	"\aorigins\x18\b \x03(\tR\aorigins\x12\x1a\n" +
-	"\bselector\x18\t \x01(\tR\bselector\"\x88\x01\n" +
+	"\bselector\x18\t \x01(\tR\bselector\x12\x13\n" +
+	"\x04seqs\x18\xa4\x03 \x03(\x04R\x04seqs\"\x88\x01\n" +
 	"\x0fRequeueResponse\x12\x1a\n" +
 	"\brequeued\x18\x01 \x01(\x04R\brequeued\x12\x12\n" +
 	"\x04busy\x18\x02 \x01(\x04R\x04busy\x121\n" +

@@ -30,6 +30,11 @@ type action struct {
 	forOwners bool
 }
 
+func forOwners(a action) action {
+	a.forOwners = true
+	return a
+}
+
 // confirmation is the data of confirm.html.
 type confirmation struct {
 	Question    string

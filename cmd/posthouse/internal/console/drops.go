@@ -20,12 +20,6 @@ func dropFilter(get func(name string) string) admin.DropFilter {
 	return admin.DropFilter{Since: strings.TrimSpace(get("since")), Until: strings.TrimSpace(get("until")), Cause: get("cause")}
 }
 
-func redeliverAction() action {
-	a := onSubscription(previewRedeliver, redeliver)
-	a.forOwners = true
-	return a
-}
-
 // tryRedeliver redelivers the messages that the form selects, or only counts the messages if dryRun is set. The field "seq"
 // selects a single message.
 func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Redelivery, err error) {

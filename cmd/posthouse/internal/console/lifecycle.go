@@ -44,7 +44,7 @@ func previewCreation(r *request) (*confirmation, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Refuse a name that is in use. The API would return the existing subscription unchanged, and ignore the limits in the form.
+	// Refuse a name that is in use. The API would return the existing subscription, which the notice would call created.
 	owner := cmp.Or(req.Owner, auth.Anonymous)
 	switch _, err := r.api.Subscription(r.ctx, admin.SubscriptionRef{Name: req.Name, Owner: owner}); {
 	case err == nil:

@@ -116,8 +116,8 @@ func splitMessage(m admin.Message) message {
 
 var messageActions = map[string]action{
 	"skip":      onSubscription(previewSkip, skip),
-	"requeue":   onSubscription(previewRequeue, requeue),
-	"redeliver": redeliverAction(),
+	"requeue":   forOwners(onSubscription(previewRequeue, requeue)),
+	"redeliver": forOwners(onSubscription(previewRedeliver, redeliver)),
 }
 
 func errNotInBacklog(seq uint64) error {
@@ -176,17 +176,11 @@ func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 	if err != nil {
 		return nil, err
 	}
-	moved := s.Messages
-	page, err := r.api.Peek(r.ctx, admin.PeekRequest{SubscriptionRef: refOf(s), At: req.At, Count: 1})
-	switch {
-	case err != nil:
-		return nil, err
-	case len(page.Messages) == 0 || page.Messages[0].Seq > req.Through:
-		return nil, errNothingToRequeue
-	case req.At != 0:
-		moved = 1
+	preview, err := loss.OfRequeue(r.ctx, r.api, s, req)
+	if err != nil || preview.Selected == 0 {
+		return nil, cmp.Or(err, errNothingToRequeue)
 	}
-	count := human.Plural(moved, "message")
+	count := human.Plural(preview.Selected, "message")
 	c := &confirmation{
 		Question: "Requeue " + count + " from " + s.Name + "?", Button: "Requeue " + count,
 		Effects: []string{
@@ -195,10 +189,9 @@ func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 		},
 		Fields: url.Values{"through": {fmt.Sprint(req.Through)}},
 	}
-	preview, err := loss.OfRequeue(r.ctx, r.api, s, req)
 	c.Destructive = len(preview.Problems) > 0
 	c.Effects = append(c.Effects, sentences(preview.Problems)...)
-	return c, err
+	return c, nil
 }
 
 var errNothingToRequeue = admin.Errorf(admin.ErrNotFound, "nothing was requeued: the messages are no longer in the queue")

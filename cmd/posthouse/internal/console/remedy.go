@@ -41,12 +41,23 @@ func (r *request) MayPeek(s *admin.Subscription) bool {
 	return (isOwn || r.Operator()) && r.permissions.Check(auth.Receive, s.Address) == nil
 }
 
+// mayChange reports whether the user may seek in s and change its limits. s is nil for a new subscription.
+func (r *request) mayChange(s *admin.Subscription) bool {
+	return r.Operator() || (s != nil && s.Owner == r.User && !s.Bound && r.MayPeek(s))
+}
+
+// MayRequeue reports whether the user may requeue any dead letters, if only its own.
+func (r *request) MayRequeue() bool { return r.Operator() || r.permissions.UsesMessaging() }
+
 func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []remedy {
 	action := func(label, name string) remedy { return remedy{Label: label, Action: name, level: auth.Operator} }
 	open := func(label, url string) remedy { return remedy{Label: label, URL: url, level: auth.Monitor} }
 	resume := action("Resume", "resume")
 	skip := action(fmt.Sprintf("Skip message %d…", reason.Seq), "skip")
 	limits := remedy{Label: "Change the limits", URL: "#limits", level: auth.Operator}
+	if r.mayChange(s) {
+		limits.level = auth.LoggedIn
+	}
 	clients := open("Show the clients", pageURL("connections", "address", s.Address))
 	var view []remedy
 	if reason.Seq != 0 && r.MayPeek(s) {
@@ -76,7 +87,7 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 	case admin.ReasonBroker:
 		return []remedy{open("Show the broker rules", pageURL("brokers"))}
 	case "dead-letters":
-		return []remedy{open("Show the dead-letter queues", pageURL("dead-letters"))}
+		return []remedy{{Label: "Show the dead-letter queues", URL: pageURL("dead-letters"), level: auth.LoggedIn}}
 	}
 	return view
 }

@@ -105,6 +105,7 @@ type subscriptionPage struct {
 	LimitForm    limitForm
 	Findings     []finding
 	MayPeek      bool
+	MayChange    bool
 	Resumable    bool // the subscription is paused or suspended
 }
 
@@ -135,12 +136,15 @@ func (r *request) limitForm(s *admin.Subscription) (form limitForm) {
 		limits = s.Limits
 	}
 	for _, limit := range human.Limits(limits) {
-		row := limitRow{Name: limit.Name, Usage: limit.Usage, Editable: r.Operator(), Input: r.Form(limit.Name)}
+		row := limitRow{Name: limit.Name, Usage: limit.Usage, Editable: r.mayChange(s), Input: r.Form(limit.Name)}
 		if exists {
 			row.Value = limit.Value
 		}
 		if limit.Name == "overflow" {
 			row.Choices = model.OverflowNames()
+			if exists {
+				row.Choices = append(row.Choices, "none")
+			}
 		}
 		// Also show a limit that the user has filled in, so that the input is visible when the form is shown again after an
 		// error.
@@ -188,6 +192,7 @@ func loadSubscription(r *request) (any, error) {
 	slices.SortStableFunc(p.Drops, func(a, b dropCause) int { return cmp.Compare(b.Messages, a.Messages) })
 	p.Findings = r.findings(&s)
 	p.MayPeek = r.MayPeek(&s)
+	p.MayChange = r.mayChange(&s)
 	p.Resumable = slices.ContainsFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
 		return b.Reason == "paused" || b.Reason == "suspended"
 	})
@@ -239,13 +244,13 @@ var subscriptionActions = map[string]action{
 		}
 		return "Delivery has resumed.", err
 	}),
-	"seek":      onSubscription(previewSeek, seek),
+	"seek":      forOwners(onSubscription(previewSeek, seek)),
 	"purge":     onSubscription(previewPurge, purge),
-	"limits":    onSubscription(previewLimits, setLimits),
+	"limits":    forOwners(onSubscription(previewLimits, setLimits)),
 	"edit":      onSubscription(previewEdit, editSubscription),
 	"skip":      onSubscription(previewSkip, skip),
 	"delete":    deleteAction(),
-	"redeliver": redeliverAction(),
+	"redeliver": forOwners(onSubscription(previewRedeliver, redeliver)),
 }
 
 func amount(messages, bytes uint64) string {
@@ -263,6 +268,7 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 			"Leaves a backlog of " + amount(result.Backlog.Messages, result.Backlog.Bytes) + ".",
 		},
 	}
+	c.Effects = append(c.Effects, sentences(loss.OfUnrecoverable(result.Unrecoverable))...)
 	// Make the confirmation submit the previewed position as a sequence number. "latest" or a relative time would advance while
 	// the user reads the preview, and the seek would then drop more messages than were shown.
 	switch {
@@ -335,7 +341,7 @@ func (r *request) formLimits() (limits model.Limits, err error) {
 			}
 		}
 	}
-	if text := r.Form("overflow"); text != "" {
+	if text := r.Form("overflow"); text != "" && text != "none" {
 		if limits.Overflow, err = model.ParseOverflow(text); err != nil {
 			return limits, admin.Errorf(admin.ErrInvalid, "overflow: %v", err)
 		}
@@ -344,11 +350,11 @@ func (r *request) formLimits() (limits model.Limits, err error) {
 }
 
 func limitsRequest(r *request, s *admin.Subscription) (req admin.SetLimitsRequest, err error) {
-	req = admin.SetLimitsRequest{SubscriptionRef: refOf(s), Reset: r.Form("reset") != ""}
+	req = admin.SetLimitsRequest{SubscriptionRef: refOf(s), Reset: r.Form("reset") != "", ClearOverflow: r.Form("overflow") == "none"}
 	if req.Limits, err = r.formLimits(); err != nil {
 		return req, err
 	}
-	if req.Limits == (model.Limits{}) && !req.Reset {
+	if req.Limits == (model.Limits{}) && !req.Reset && !req.ClearOverflow {
 		return req, admin.Errorf(admin.ErrInvalid, "nothing to change: enter a new value for at least one limit")
 	}
 	return req, nil

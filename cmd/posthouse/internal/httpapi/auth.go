@@ -139,7 +139,7 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 	case c.permissions.Level < level && !c.permissions.MayBackUp():
 		// The caller lacks the level but was not denied, so it is a user acting on its own subscriptions or queues (ownerRoute),
 		// or a monitor making a dry run. Record nothing: such a user could consume the messages that it reads anyway, and any
-		// user could otherwise fill the log. The only write that such a user can make is recorded by redeliverOwn.
+		// user could otherwise fill the log. The writes that such a user can make are recorded in owner.go.
 		//
 		// Backup users also lack the level, but their requests must be recorded, so this case excludes them.
 	case err != nil:

@@ -178,6 +178,7 @@ type operation struct {
 	// openToOwners lets any user reach the handler, which must restrict a user below the route's level to the user's own
 	// subscriptions (see ownerRoute).
 	openToOwners bool
+	ownerScope   string // completes "A user without the role may do this", if the usual words do not fit
 
 	request  map[string]*huma.MediaType // the body's schema, filled in by route()
 	response map[string]*huma.MediaType // overrides the schema that follows from the handler's type

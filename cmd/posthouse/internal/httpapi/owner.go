@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -15,8 +16,8 @@ import (
 func ownerRoute[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	all func(context.Context, Request) (Response, error), own func(waypoint.OwnerView, context.Context, Request) (Response, error)) {
 	op.openToOwners = true
-	op.description = strings.TrimSpace(op.description +
-		" A user without the role may do this for its own subscriptions, and for the queues that it may receive from.")
+	op.description = strings.TrimSpace(op.description + " A user without the role may do this " +
+		cmp.Or(op.ownerScope, "for its own subscriptions, and for the queues that it may receive from") + ".")
 	route(api, pattern, level, op, func(ctx context.Context, req Request) (Response, error) {
 		caller := callerOf(ctx).permissions
 		if caller.Level >= level {
@@ -24,10 +25,45 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 		}
 		response, err := own(api.admin.OwnedBy(caller), ctx, req)
 		if errors.Is(err, admin.ErrForbidden) {
-			err = admin.Errorf(admin.ErrForbidden, "%v; for another user's, this requires the role %s", err, level)
+			err = admin.Errorf(admin.ErrForbidden, "%v; anything else requires the role %s", err, level)
 		}
 		return response, err
 	})
+}
+
+// auditOwn records an owner's request that may have dropped messages. No such record is omitted, so a flood of them slows the
+// user down instead.
+func (s *server) auditOwn(ctx context.Context, isDryRun bool, body any, err error) {
+	c := callerOf(ctx)
+	attrs := []any{"request", c.request, "body", redactedJSON(body)}
+	switch {
+	case isDryRun:
+	case err == nil:
+		s.guard.AuditDeletion(context.WithoutCancel(ctx), c.actor, "owner action", attrs...)
+	case errors.Is(err, admin.ErrUnavailable): // the request may have taken effect despite the error
+		s.guard.AuditDeletion(context.WithoutCancel(ctx), c.actor, "owner action failed", append(attrs, "error", err.Error())...)
+	}
+}
+
+func (s *server) seekOwn(view waypoint.OwnerView, ctx context.Context, req admin.SeekRequest) (admin.SeekResult, error) {
+	result, err := view.Seek(ctx, req)
+	s.auditOwn(ctx, req.DryRun, req, err)
+	return result, err
+}
+
+func (s *server) setOwnLimits(view waypoint.OwnerView, ctx context.Context, req setLimitsRequest) (any, error) {
+	if req.DryRun {
+		return view.PreviewLimits(ctx, req.SetLimitsRequest)
+	}
+	result, err := view.SetLimits(ctx, req.SetLimitsRequest)
+	s.auditOwn(ctx, false, req, err)
+	return result, err
+}
+
+func (s *server) requeueOwn(view waypoint.OwnerView, ctx context.Context, req admin.RequeueRequest) (admin.RequeueResult, error) {
+	result, err := view.Requeue(ctx, req)
+	s.auditOwn(ctx, req.DryRun, req, err)
+	return result, err
 }
 
 // redeliverOwn redelivers one page of an owner's dropped messages, and writes an audit record. Such records are rate-limited,

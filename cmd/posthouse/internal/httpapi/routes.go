@@ -118,7 +118,7 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 	route(api, "POST "+admin.PathSubscriptions, auth.Operator, operation{
 		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
 		description: "Every publish after the response is stored for the subscription. If one with the same name, address " +
-			"and selector exists, it is returned unchanged. A different address or selector is a conflict.",
+			"and selector exists, it is returned unchanged. A different address, selector or limit is a conflict.",
 		response: jsonContent(&huma.Schema{
 			AnyOf: []*huma.Schema{schemaOf[admin.Subscription](api), schemaOf[admin.SubscriptionPreview](api)},
 		}),
@@ -138,17 +138,18 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},
 	}, a.Subscription, waypoint.OwnerView.Subscription)
 
-	route(api, "PATCH "+admin.PathSubscription, auth.Operator, operation{
+	ownerRoute(api, "PATCH "+admin.PathSubscription, auth.Operator, operation{
 		id: "set-limits", summary: "Change a subscription's limits", errors: []int{404, 409, 503},
 		description: "The limits take effect at once and override those that the subscriber requests. A limit below the " +
 			"current backlog drops messages; use `dry-run` to see how many.",
-		response: jsonContent(&huma.Schema{AnyOf: []*huma.Schema{schemaOf[admin.Subscription](api), schemaOf[admin.LimitsPreview](api)}}),
+		ownerScope: "for its own subscriptions, but only for limits that no operator has set. The values count as the subscriber's request",
+		response:   jsonContent(&huma.Schema{AnyOf: []*huma.Schema{schemaOf[admin.Subscription](api), schemaOf[admin.LimitsPreview](api)}}),
 	}, func(ctx context.Context, req setLimitsRequest) (any, error) {
 		if req.DryRun {
 			return a.PreviewLimits(ctx, req.SetLimitsRequest)
 		}
 		return a.SetLimits(ctx, req.SetLimitsRequest)
-	})
+	}, api.setOwnLimits)
 
 	route(api, "POST "+admin.PathSubscription+"/edit", auth.Operator, operation{
 		id: "edit-subscription", summary: "Change a subscription's addresses, selector, sharing or owner", errors: []int{404, 409, 429, 503},
@@ -178,11 +179,12 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		description: "Ends a pause. A subscription that the overflow policy `suspend` has suspended stores new messages again.",
 	}, a.Resume)
 
-	route(api, "POST "+admin.PathSubscription+"/seek", auth.Operator, operation{
+	ownerRoute(api, "POST "+admin.PathSubscription+"/seek", auth.Operator, operation{
 		id: "seek-subscription", summary: "Move a subscription to another position", errors: []int{404, 409, 503},
 		description: "The backlog becomes every message from the position on. Unacknowledged messages before it are dropped with " +
 			"the cause `seek`. A position that is older than what is retained, or a backlog above the limits, is refused.",
-	}, a.Seek)
+		ownerScope: "for its own subscriptions, unless they are paused",
+	}, a.Seek, api.seekOwn)
 
 	ownerRoute(api, "GET "+admin.PathSubscription+"/why", auth.Monitor, operation{
 		id: "diagnose-subscription", summary: "Explain why no messages flow", errors: []int{404, 503},
@@ -227,17 +229,21 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 		description: "Drops all messages up to a sequence number, including those in flight, with the cause `operator`.",
 	}, a.Purge)
 
-	route(api, "GET "+admin.PathDeadLetters, auth.Monitor, operation{
+	ownerRoute(api, "GET "+admin.PathDeadLetters, auth.Monitor, operation{
 		id: "list-dead-letter-queues", summary: "List the dead-letter queues", errors: []int{503},
 		description: "Read and drop their messages like those of any other subscription.",
-	}, withoutRequest(a.DeadLetterQueues))
+		ownerScope:  "for up to 500 queues that can hold its own dead letters. It can read those letters without a permission on the queue",
+	}, withoutRequest(a.DeadLetterQueues), func(view waypoint.OwnerView, ctx context.Context, _ struct{}) ([]admin.DeadLetterQueue, error) {
+		return view.DeadLetterQueues(ctx)
+	})
 
-	route(api, "POST "+admin.PathSubscription+"/requeue", auth.Operator, operation{
+	ownerRoute(api, "POST "+admin.PathSubscription+"/requeue", auth.Operator, operation{
 		id: "requeue-dead-letters", summary: "Move dead letters back to their subscriptions", errors: []int{404, 503},
 		description: "The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot " +
 			"be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and " +
 			"the send permission on each destination.",
-	}, withCaller(a.Requeue))
+		ownerScope: "for its own dead letters, without `to`. It needs the send permission only for those of a queue",
+	}, withCaller(a.Requeue), api.requeueOwn)
 }
 
 func addDropRoutes(api *server, a *waypoint.Admin) {

@@ -60,6 +60,9 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 			"this detaches %s and freezes %s", q.Address, human.Plural(q.Consumers, "consumer"), backlog)
 	}
 	losses = append(losses, ofDiscarding(p.Discarding)...)
+	for _, setting := range p.Weakened {
+		add("can lose messages later, because it changes %s", setting)
+	}
 	losses = append(losses, ofRetention(p.Retention)...)
 	losses = append(losses, ofPurging(p.MayPurge)...)
 	for _, s := range p.Subscriptions {
@@ -70,7 +73,9 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 			add("removes %s with %s, because it has been idle for longer than expires-after", s.Name, human.Plural(s.Drops, "message"))
 		case s.Drops > 0:
 			add("drops %s of %s", human.Plural(s.Drops, "message"), s.Name)
-		case s.Lowers != "":
+		}
+		// Name the lowered limits even after a count, which leaves out what last-value and keep-dropped erase.
+		if s.Lowers != "" && !s.Expires {
 			losses = append(losses, OfLowering(s.Name, s.Lowers))
 		}
 	}
@@ -135,15 +140,18 @@ func (p *Requeue) addFailure(reason string) {
 // error.
 func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (p Requeue, err error) {
 	req.DryRun = true
-	if _, err := api.Requeue(ctx, req); err != nil {
+	checked, err := api.Requeue(ctx, req)
+	if err != nil {
 		return p, err
 	}
-	m, err := countMoves(ctx, api, queue, req)
+	m, err := countMoves(ctx, api, queue, req, checked.Own)
 	if err != nil {
 		return p, err
 	}
 	p.Selected = m.total.Messages
-	if req.To == "" {
+	if checked.Own {
+		p.checkOwnLetters(ctx, api, req, checked)
+	} else if req.To == "" {
 		p.checkOrigins(ctx, api, req, m.addresses)
 	}
 	if req.To == "" && m.foreign > 0 {
@@ -216,12 +224,12 @@ const (
 	maxAddresses = 20
 )
 
-func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
+func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest, own bool) (moves, error) {
 	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}, oldest: map[admin.SubscriptionRef]time.Time{}, addresses: map[string]bool{}}
 	unread := admin.Amount{Messages: queue.Messages, Bytes: queue.Bytes}
 	peek := admin.PeekRequest{
 		SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100,
-		Selector: req.Selector, MessageID: req.MessageID, DroppedBy: req.Subscription,
+		Selector: req.Selector, MessageID: req.MessageID, DroppedBy: req.Subscription, Own: own,
 	}
 	for range maxPages {
 		page, err := api.Peek(ctx, peek)
@@ -279,6 +287,18 @@ func (p *Requeue) checkOrigins(ctx context.Context, api *admin.Client, req admin
 	}
 }
 
+// checkOwnLetters records a failure if an owner may not move one of its dead letters. The node checks each letter in an owner's dry
+// run, whose first page is checked.
+func (p *Requeue) checkOwnLetters(ctx context.Context, api *admin.Client, req admin.RequeueRequest, checked admin.RequeueResult) {
+	for page := 1; len(checked.Failed) == 0 && checked.Next != 0 && page < maxPages; page++ {
+		req.At = checked.Next
+		checked, _ = api.Requeue(ctx, req) // an error ends the check
+	}
+	if len(checked.Failed) > 0 {
+		p.addFailure(fmt.Sprintf("cannot move dead letter %d: %s", checked.Failed[0].Seq, checked.Failed[0].Error))
+	}
+}
+
 func maySendAnywhere(caller admin.Identity) bool {
 	isOpen := caller.User == auth.Anonymous && !caller.LoginRequired
 	return isOpen || slices.Contains(caller.Roles, auth.Administrator.String())
@@ -308,7 +328,7 @@ func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) 
 		switch s, err := api.Subscription(ctx, ref); {
 		case err == nil:
 			found = append(found, s)
-		case errors.Is(err, admin.ErrNotFound):
+		case errors.Is(err, admin.ErrNotFound), errors.Is(err, admin.ErrForbidden): // an owner is not told whether it exists
 			missing = append(missing, ref.Name)
 		default:
 			return nil, nil, err
@@ -383,6 +403,15 @@ func AndRecoverable(n uint64) string {
 		return ""
 	}
 	return " and " + human.Plural(n, "recoverable drop")
+}
+
+// OfUnrecoverable warns of the dropped messages that a purge or a seek cannot keep. The result is empty if all are kept.
+func OfUnrecoverable(lost admin.Amount) []string {
+	if lost.Messages == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("erases about %s, oldest first, beyond what keep-dropped-bytes, the quota and the disk allow to stay "+
+		"recoverable", human.Plural(lost.Messages, "dropped message"))}
 }
 
 // OfReducedRetention describes a change that lowers keep-dropped or keep-dropped-bytes, or turns last-value on. The phrases have

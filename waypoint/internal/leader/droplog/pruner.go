@@ -282,6 +282,12 @@ func (p *Pruner) Applied(b *batch.Batch) {
 	}
 }
 
+// Limit returns the most bytes that a subscription could keep recoverable, which is at least 1. The subscription keeps less if it
+// has to share the Allowance with others.
+func (p *Pruner) Limit(cur *shard.Cursor) uint64 {
+	return max(min(cur.Limits.KeepDroppedBytes, p.cfg.Quota(cur.Payer), p.cfg.allowance().Bytes), 1)
+}
+
 // Shortage returns the bound that a subscription's recoverable messages have reached, apart from the subscription's own limits:
 // "quota", "disk", or "" for none.
 func (p *Pruner) Shortage(cur *shard.Cursor) string {

@@ -21,6 +21,7 @@ func (r *Reader) Peek(cur *shard.Cursor, req *pb.PeekRequest) (*pb.PeekResponse,
 		return nil, err
 	}
 	search.DroppedBy = req.DroppedBy
+	search.LettersOf, search.Origins = req.LettersOf, req.Origins
 	p := &peekPage{reader: r, cur: cur, req: req, search: search, room: rpc.WholePeekBytes}
 	var next uint64
 	if req.Dropped != nil {

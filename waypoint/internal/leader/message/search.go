@@ -2,6 +2,7 @@ package message
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -30,6 +31,11 @@ type Search struct {
 
 	// DroppedBy, if set, selects only the dead letters of the subscription or queue with this name.
 	DroppedBy string
+	// LettersOf, if set, hides all messages except the dead letters of this user's subscriptions and of queues whose original
+	// address matches a pattern in Origins. A hidden message is neither tested nor counted in Searched, so that the result reveals
+	// nothing about its contents.
+	LettersOf string
+	Origins   []string
 
 	machine  *shard.Machine
 	selector *selector.Selector // nil to select all
@@ -70,6 +76,9 @@ func (s *Search) Read(m *shard.Message) bool {
 	}
 	m.Payload = payload
 	s.read += len(payload) + Overhead
+	if s.LettersOf != "" && !s.isOwnLetter(payload) {
+		return false
+	}
 	if s.selector == nil && s.DroppedBy == "" {
 		return true
 	}
@@ -90,6 +99,14 @@ func (s *Search) Read(m *shard.Message) bool {
 	selected := s.selector.Selects(&scanned)
 	s.work += scanned.Work()
 	return selected
+}
+
+func (s *Search) isOwnLetter(payload []byte) bool {
+	origin, err := deadletter.Read(payload)
+	if err != nil || (origin.Owner != s.LettersOf && origin.Owner != model.QueueOwner) {
+		return false
+	}
+	return slices.ContainsFunc(s.Origins, func(pattern string) bool { return model.Match(pattern, origin.Address) })
 }
 
 // droppedBy reports whether name, as given by an operator, identifies the source of a dead letter. subscription and address are

@@ -37,6 +37,9 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
 			return false
 		}
+		if _, isListed := slices.BinarySearch(req.Seqs, stored.Seq); len(req.Seqs) > 0 && !isListed {
+			return true // this does not count as scanned, because the caller has just read the same range in one page
+		}
 		if len(messages)+len(denied) == limit || scanned == MaxRequeueScan || search.Exhausted() {
 			next = stored.Seq
 			return false

@@ -342,6 +342,35 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.Time))
 }
 
+// maxStartScan bounds how long CheckStart reads the history.
+const maxStartScan = time.Second
+
+// CheckStart makes the checks of Plan for a cursor that does not exist yet, and so has no feed. It reads the history backward
+// instead, down to the given seq. If that takes too long or fails, CheckStart judges only the messages that it has read. Unlike the
+// other methods, it must be called off the loop.
+func (t *Target) CheckStart(after uint64) error {
+	limits := t.cursor.Limits
+	if !t.retained || (!limits.IsBounded() && limits.MaxAge() == 0) {
+		return nil
+	}
+	var backlog shard.Totals
+	unread := shard.Feed{View: t.cursor.View, Trimmed: t.cursor.Floor}
+	for began := time.Now(); unread.Trimmed.Seq > after && time.Since(began) < maxStartScan; {
+		messages, rest, err := readSource(t.machine, &unread, t.history.Sources[0], after, MaxBackfillMessages)
+		if err != nil {
+			break
+		}
+		for i := range messages {
+			backlog = backlog.Add(messages[i].Range().Totals())
+			if err := cmp.Or(t.checkSize(backlog, "at least "), t.checkAge(messages[i].Time)); err != nil {
+				return err
+			}
+		}
+		unread.Trimmed.Seq = rest
+	}
+	return nil
+}
+
 // checkSize returns an error if a backlog exceeds the subscription's size limits. qualifier is "" or "at least ", and is put
 // before the size in the error text.
 func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {

@@ -40,6 +40,10 @@ subscriptions and its other credentials. Revocation does not affect the certific
 		}
 		ended := loss.Login{Credential: auth.CertificateCredential(serial)}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			// The rest of the preview needs only the role monitor, so make a request that needs the same role as the revocation.
+			if _, err := env.Admin.RevokedCertificates(cmd.Context()); err != nil {
+				return command.Preview{}, err
+			}
 			return previewRevocation(cmd.Context(), env, "revokes the certificate "+serial, ended)
 		}); !ok {
 			return err

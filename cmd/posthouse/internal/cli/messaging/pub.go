@@ -132,6 +132,9 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err := p.checkImportFlags(cmd); err != nil {
 		return err
 	}
+	if p.lines && cmd.Flags().Changed("count") {
+		return exit.Usagef("--lines cannot be used with --count, because it publishes each line once")
+	}
 	input := output.Stdin(cmd)
 	if p.isImport() && p.importFile != "-" {
 		file, err := os.Open(p.importFile)

@@ -1,34 +1,11 @@
 package output
 
 import (
-	"fmt"
-	"io"
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/common/model"
 )
-
-// WarnIgnoredLimits prints a warning for each requested limit that differs from the limit that the subscription got.
-func WarnIgnoredLimits(w io.Writer, requested, got model.Limits) {
-	warn := func(name, value, wanted, remedy string) {
-		fmt.Fprintf(w, "warning: %s is %s instead of %s, because the subscription already existed or the policy caps it; %s\n",
-			name, value, wanted, remedy)
-	}
-	const set = "use `subscription set`"
-	for _, f := range model.LimitFields() {
-		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {
-			remedy := set
-			if f.HasCap() && have != 0 && have < want {
-				remedy += ", or raise the cap " + f.Name + " in the policy"
-			}
-			warn(f.Name, human.LimitOf(f, have), human.LimitOf(f, want), remedy)
-		}
-	}
-	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
-		warn("overflow", got.Overflow.Format(), requested.Overflow.String(), set)
-	}
-}
 
 // LimitLines returns one line with the main limits (max-messages, max-bytes, max-age and overflow), and then a line for each
 // other limit. Other limits that are unset appear only if the last argument is true.

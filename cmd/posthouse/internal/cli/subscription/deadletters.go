@@ -29,7 +29,10 @@ func newDeadLetters(env *command.Env) *cobra.Command {
 dead-letter-expired). The message moves to the policy's dead-letter-address, with an annotation that records its origin.
 
 A dead-letter queue is an ordinary queue: any client can consume from it, and the policy sets its limits. In these commands,
-you can omit ADDRESS if there is only one dead-letter queue.`,
+you can omit ADDRESS if there is only one dead-letter queue.
+
+Without an admin role, you can show and requeue your own dead letters: those of your subscriptions, and of the queues that you
+may receive from. Requeuing to a queue needs the send permission, and --to needs the role operator.`,
 		Example: "  posthouse dlq ls\n  posthouse dlq show --count 3\n  posthouse dlq requeue --subscription billing",
 	}, newDeadLettersList(env), newDeadLettersShow(env), newDeadLettersRequeue(env), newDeadLettersPurge(env))
 }
@@ -54,7 +57,7 @@ func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQ
 	case len(args) > 0 && anyQueue && isQueue(cmd.Context(), env, args[0]):
 		return args[0], nil
 	case len(all) == 0:
-		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy --help`")
+		return "", fmt.Errorf("no policy sets dead-letter-address for your addresses; see `posthouse policy --help`")
 	case len(args) > 0:
 		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", human.Escape(args[0]),
 			human.Escape(strings.Join(names, ", ")))
@@ -189,8 +192,11 @@ all of them.`,
 		if err := filters.check(cmd); err != nil {
 			return err
 		}
+		filter := requeueFilter(filters, seq)
 		address, err := deadLetterAddress(env, cmd, args, true, func(string) any { return admin.RequeueResult{} })
-		if address == "" {
+		if address == "" && err == nil && filter != "" {
+			return errNoMatch("the queue", filter)
+		} else if address == "" {
 			return err
 		}
 		s, err := env.Admin.Subscription(cmd.Context(), queueRef(address))
@@ -212,7 +218,6 @@ all of them.`,
 				request.Through = min(request.Through, found.Messages[filters.count-1].Seq)
 			}
 		}
-		filter := requeueFilter(filters, seq)
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			p, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
 			return command.Preview{Losses: p.Losses, Print: func() error { return printRequeuePreview(env, address, filter, p) }}, err
@@ -249,6 +254,7 @@ func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, reques
 		}
 		all.Requeued += part.Requeued
 		all.Busy += part.Busy
+		all.Own = part.Own
 		all.Failed = append(all.Failed, part.Failed...)
 		_ = bar.Add(int(part.Requeued))
 		if request.At = part.Next; request.At == 0 {
@@ -301,9 +307,13 @@ func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeu
 	return cmp.Or(env.PreviewOf(result, append([]string{moves}, p.Problems...)...).Print(), failed)
 }
 
-// printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched nothing.
+// printRequeued prints the result. It returns an error if a dead letter could not be moved, if all were in flight, or if a filter
+// matched nothing.
 func printRequeued(env *command.Env, address, filter string, all *admin.RequeueResult) error {
 	var failed error
+	if all.Requeued == 0 && all.Busy > 0 {
+		failed = fmt.Errorf("a consumer of %s is receiving the dead letters; stop it, and requeue again", human.Escape(address))
+	}
 	if len(all.Failed) > 0 {
 		failed = fmt.Errorf("could not requeue %s from %s; the first is at sequence number %d: %s", human.Plural(len(all.Failed), "dead letter"),
 			human.Escape(address), all.Failed[0].Seq, human.Escape(all.Failed[0].Error))

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -31,6 +32,10 @@ func addSeqFlag(cmd *cobra.Command, name, usage string, seq *uint64) {
 	})
 }
 
+const erasureHelp = `An erased message cannot be recovered, but its bytes are not overwritten, and no time limit applies to them. They stay in
+the Raft log of each member until the shard has stored up to about 160 MiB more, and longer while messages that were stored
+near them remain. Other subscriptions, histories and backups keep their copies. Treat a secret in a message as disclosed.`
+
 func newSkip(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "skip NAME SEQ",
@@ -39,11 +44,13 @@ func newSkip(env *command.Env, sel *selection) *cobra.Command {
 dead-letter address, the message is moved there. Otherwise the message is dropped, and stays recoverable with "redeliver"
 within the limit keep-dropped.
 
-The subscriber is notified of a gap with the cause "operator". To find a message's sequence number (SEQ), use "peek" or "why".`,
+The subscriber is notified of a gap with the cause "operator". To find a message's sequence number (SEQ), use "peek" or "why".
+
+` + erasureHelp,
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
 	}
-	erase := cmd.Flags().Bool("erase", false, "delete the message permanently, without dead-lettering; also erases a recoverable message")
+	erase := cmd.Flags().Bool("erase", false, "make the message unrecoverable, without dead-lettering; also erases a recoverable message")
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		seq, err := parseSeq(args[1])
@@ -102,7 +109,7 @@ The subscriber is notified of a gap with the cause "operator". The subscription 
 
 // addPurgeFlags adds the flags and the help that all purge commands share, and returns the function that purges.
 func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.SubscriptionRef) error {
-	cmd.Long += "\n\nUnless you pass --keep, the messages are erased permanently, together with all recoverable messages."
+	cmd.Long += "\n\nUnless you pass --keep, the messages are erased, together with all recoverable messages.\n\n" + erasureHelp
 	keep := cmd.Flags().Bool("keep", false, "leave purged and previously dropped messages recoverable, up to the keep-dropped limits")
 	confirm := command.NewConfirmation(cmd)
 	return func(ref admin.SubscriptionRef) error { return purge(env, cmd, ref, *keep, confirm) }
@@ -127,8 +134,8 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 		r, err := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Keep: keep, DryRun: true})
 		amount := amountText(r.Name, r.Messages, r.Bytes, r.InFlight)
 		return command.Preview{
-			Losses: []string{"drops " + amount + erasedText("erases", r)},
-			Print:  func() error { return env.Out.Printf(r, "would drop %s%s\n", amount, erasedText("erase", r)) },
+			Losses: append([]string{"drops " + amount + erasedText("erases", r)}, loss.OfUnrecoverable(r.Unrecoverable)...),
+			Print:  func() error { return printDropped(env, r, "would drop %s%s\n", amount, erasedText("erase", r)) },
 		}, err
 	}); !ok {
 		return err
@@ -139,7 +146,19 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 			return err
 		}
 	}
-	return env.Out.Printf(done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
+	return printDropped(env, done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
+}
+
+func printDropped(env *command.Env, r admin.DropResult, format string, args ...any) error {
+	return env.Out.Printf(r, format+unrecoverableWarning(r.Unrecoverable), args...)
+}
+
+// unrecoverableWarning returns a line about the dropped messages that cannot be kept, or "".
+func unrecoverableWarning(lost admin.Amount) (line string) {
+	for _, text := range loss.OfUnrecoverable(lost) {
+		line = "warning: this " + text + "\n"
+	}
+	return line
 }
 
 // erasedText describes the recoverable messages from earlier drops that a purge erases, as a suffix, or returns "".

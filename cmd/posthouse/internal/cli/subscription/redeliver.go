@@ -2,6 +2,7 @@ package subscription
 
 import (
 	"cmp"
+	"fmt"
 
 	"github.com/spf13/cobra"
 
@@ -65,6 +66,10 @@ func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest)
 	_ = bar.Close()
 	if err != nil && done.Redelivered == 0 {
 		return err
+	}
+	if namesMessages := req.From != 0 || req.Through != 0 || req.Selector != ""; namesMessages && done.Selected.Messages == 0 {
+		return fmt.Errorf("%s has no such recoverable message: it was never dropped, or has been redelivered or erased; see `%s`",
+			human.Escape(req.Name), followUpCommand("drops", req.SubscriptionRef))
 	}
 	verb := "redelivered"
 	if req.DryRun {

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -27,7 +28,9 @@ recoverable with "redeliver" within the limit keep-dropped.
 
 To move backward, the address needs a policy rule with retain-age or retain-bytes. "posthouse policy retention" shows which
 messages are retained. The command refuses a position that is older than the retained messages, or that would put the
-backlog over its retention limits.`,
+backlog over its retention limits.
+
+A subscription's owner needs no role to seek, unless an operator has paused the subscription.`,
 		Example: `  posthouse subscription seek billing --to -2h --dry-run
   posthouse subscription seek billing --to '2030-01-31 08:00' --yes
   posthouse subscription seek billing --to latest`,
@@ -46,7 +49,7 @@ backlog over its retention limits.`,
 			effect := fmt.Sprintf("replays %s and drops %s of %s",
 				human.Plural(r.Replayed.Messages, "message"), human.Plural(r.Skipped.Messages, "message"), r.Name)
 			return command.Preview{
-				Losses: []string{effect},
+				Losses: append([]string{effect}, loss.OfUnrecoverable(r.Unrecoverable)...),
 				Print:  func() error { return output.Print(env.Out, r, printSeek) },
 				Drops:  r.Skipped.Messages,
 				// Count again, because "latest" and relative times advance during the prompt, so the seek may drop more messages.
@@ -78,4 +81,5 @@ func printSeek(w io.Writer, r admin.SeekResult) {
 	if r.FirstStored != nil {
 		fmt.Fprintf(w, "it starts at sequence %d, stored %s\n", r.FirstSeq, r.FirstStored.Local().Format(time.DateTime))
 	}
+	fmt.Fprint(w, unrecoverableWarning(r.Unrecoverable))
 }

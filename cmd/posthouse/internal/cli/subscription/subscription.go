@@ -184,7 +184,8 @@ func newSubscriptionCreate(env *command.Env, sel *selection) *cobra.Command {
 		Use:   "create NAME ADDRESS",
 		Short: "Create a durable subscription before its subscriber connects",
 		Long: `Create a durable subscription. The subscription stores every message that is published after the command returns. ADDRESS is
-an address, a pattern, or a comma-separated list of addresses and patterns within one namespace.
+an address, a pattern, or a comma-separated list of addresses and patterns within one namespace. If the subscription exists,
+the command does not change it, and fails if the address, the selector or a limit that you pass differs.
 
 Only the subscription's owner can attach to it. --owner is required, except on a node without logins, where the default
 owner is "anonymous".
@@ -230,7 +231,6 @@ and asks for confirmation.`,
 		if err != nil {
 			return err
 		}
-		output.WarnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits)
 		return output.Print(env.Out, s, printSubscription)
 	}
 	return cmd
@@ -243,7 +243,8 @@ func newSet(env *command.Env, sel *selection) *cobra.Command {
 		Use:   "set NAME",
 		Short: "Change the limits of a subscription",
 		Long: `Change the limits that you pass, and leave the others unchanged. The subscriber does not need to reconnect. Limits that you
-set here override the limits that a client requests, until you clear them with --reset.
+set here override the limits that a client requests, until you clear them with --reset. --overflow none clears only the mode,
+so that the client's request or the default applies again.
 
 If the backlog already exceeds a new retention limit, the limit takes effect immediately: with the overflow mode
 drop-oldest, the oldest messages are dropped, and the subscriber is notified. The command asks for confirmation before it
@@ -259,15 +260,24 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 	isQueue := sel.owner == admin.QueueOwner
 	var edit editFlags
 	if !isQueue {
+		cmd.Long += `
+
+An owner without the role operator can change the limits that no operator has set, within the policy's caps. The values
+count as the client's request, so a subscriber that requests the same limit replaces them when it attaches.`
 		edit.add(cmd)
 	}
 	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		overflow := cmd.Flag("overflow").Value
+		clearOverflow := overflow.String() == "none"
+		if clearOverflow {
+			_ = overflow.Set("") // a string flag accepts any value
+		}
 		if err := readLimits(); err != nil {
 			return err
 		}
 		edits := slices.ContainsFunc(editFlagNames, cmd.Flags().Changed)
-		setsLimits := limits != (model.Limits{}) || reset
+		setsLimits := limits != (model.Limits{}) || reset || clearOverflow
 		switch {
 		case edits && setsLimits:
 			// Refuse the combination. An edit and a change of limits need separate requests, so a failure could leave the command
@@ -278,7 +288,7 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 		case !setsLimits:
 			return exit.Usagef("nothing to change: pass a limit, such as --max-messages 50000; `%s --help` lists the flags", cmd.CommandPath())
 		}
-		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
+		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset, ClearOverflow: clearOverflow}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			p, err := env.Admin.PreviewLimits(cmd.Context(), change)
 			return command.Preview{

@@ -161,7 +161,7 @@ func TestSubscriptionCommands(t *testing.T) {
 			Want: []string{"which has had no subscriber for 30d, with 0 messages"}},
 		"resume": {Args: []string{"resume", "billing", "--owner", "bob"}, Want: []string{"billing: resumed"}},
 		"create": {Args: []string{"create", "billing", "orders", "--max-bytes", "1GiB"},
-			Want: []string{"billing on orders", "warning: max-bytes is none"}},
+			Want: []string{"billing on orders"}},
 		"rm": {Args: []string{"rm", "billing", "--owner", "bob"},
 			Want: []string{"removed billing on orders (owner anonymous); its backlog was 123,456 messages"}},
 		"missing": {Args: []string{"show", "nobody"}, Code: exit.Failed, Want: []string{"no subscription of that name"}},
