@@ -268,16 +268,24 @@ func answer(frame amqp.Frame, onCredit func(channel uint16, flow *amqp.Flow) []b
 // connectToScript returns a client of serveScript.
 func connectToScript(t *testing.T, node script) *Client {
 	t.Helper()
+	return connectToServer(t, func(listener net.Listener) {
+		nc, err := listener.Accept()
+		listener.Close()
+		if err == nil {
+			serveScript(nc, node)
+		}
+	})
+}
+
+// connectToServer runs serve in the background, and returns a client of its listener.
+func connectToServer(t *testing.T, serve func(net.Listener)) *Client {
+	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer listener.Close()
-	go func() {
-		if nc, err := listener.Accept(); err == nil {
-			serveScript(nc, node)
-		}
-	}()
+	t.Cleanup(func() { listener.Close() })
+	go serve(listener)
 	c, err := Connect(t.Context(), "amqp://"+listener.Addr().String(), &Options{IdleTimeout: time.Minute, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
@@ -305,8 +313,8 @@ func TestAbortFailsAMessageThatWaitsForTheSessionWindow(t *testing.T) {
 		t.Fatalf("the message does not wait: %v", err)
 	}
 	p.Abort()
-	if err := receipt.Wait(ctx); !errors.Is(err, ErrClosed) {
-		t.Errorf("got %v, want ErrClosed", err)
+	if err := receipt.Wait(ctx); !errors.Is(err, ErrClosed) || errors.Is(err, ErrOutcomeUnknown) {
+		t.Errorf("got %v, want only ErrClosed", err)
 	}
 }
 

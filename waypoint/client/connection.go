@@ -31,8 +31,12 @@ type connection struct {
 	quorumLink *link
 	draining   atomic.Bool
 
+	// sessions is a semaphore whose capacity is the node's amqp.max-sessions. A link holds a slot until the node has confirmed the
+	// end of the link's session. With one session too many, go-amqp would close the whole connection.
+	sessions chan struct{}
+
 	mu    sync.Mutex
-	links map[string]*link // by name
+	links map[string]*link // by name; excludes discarded links
 }
 
 func newConnection(n *node, tcp net.Conn) *connection {
@@ -157,14 +161,16 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 	l := &link{conn: c, name: rand.Text()}
 	l.ctx, l.end = context.WithCancelCause(c.ctx)
 	l.inOrder, l.endInOrder = context.WithCancel(l.ctx)
-	c.mu.Lock()
-	c.links[l.name] = l
-	c.mu.Unlock()
+	if err := c.register(l); err != nil {
+		l.end(err)
+		return nil, err
+	}
 
 	// Begin the session and attach in a goroutine that ignores ctx, so that go-amqp is never interrupted. An interrupted go-amqp
 	// can end a session that it never began, which is a protocol error that closes the connection.
 	result := make(chan error, 1)
 	go func() {
+		c.sessions <- struct{}{} // waits only for the sessions of discarded links to end
 		var err error
 		if l.session, err = c.amqp.NewSession(context.Background(), nil); err == nil {
 			err = open(l)
@@ -189,6 +195,18 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 		}()
 		return nil, waitError(ctx, errors.New(c.node.url+" has not answered; it may lack a quorum"))
 	}
+}
+
+// register adds l to c.links, unless the node allows no further session. The error is like a node's refusal of a link.
+func (c *connection) register(l *link) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.links) == cap(c.sessions) {
+		return newError(string(amqp.ErrCondResourceLimitExceeded), fmt.Sprintf("the connection has reached its limit of %d sessions, and "+
+			"each publisher or consumer needs one; close some, use another Client, or raise amqp.max-sessions", cap(c.sessions)), nil)
+	}
+	c.links[l.name] = l
+	return nil
 }
 
 // These limits ensure that an attach fits into one frame. No node accepts longer addresses, names or selectors.
@@ -225,11 +243,17 @@ func (l *link) isOpen() bool { return l.ctx.Err() == nil }
 func (l *link) discard() {
 	l.end(errDetached)
 	l.conn.mu.Lock()
-	delete(l.conn.links, l.name)
-	l.conn.mu.Unlock()
-	if l.session != nil {
-		go l.session.Close(context.Background()) // returns when the node answers or the connection ends
+	defer l.conn.mu.Unlock()
+	if l.conn.links[l.name] == nil {
+		return // already discarded
 	}
+	delete(l.conn.links, l.name)
+	go func() {
+		if l.session != nil {
+			_ = l.session.Close(context.Background()) // returns when the node answers or the connection ends
+		}
+		<-l.conn.sessions
+	}()
 }
 
 // closeReceiver closes and discards a receiving link. It returns nil only if the node has answered the close without an error.

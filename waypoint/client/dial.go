@@ -212,8 +212,8 @@ func (c *connection) open(o *Options) error {
 		return explainLogin(err, n, credentials)
 	}
 	c.socket = newSocket(nc, o.IdleTimeout, c.abort)
-	nc = newFrameReader(c.socket, c)
-	c.amqp, err = goamqp.NewConn(context.Background(), nc, &goamqp.ConnOptions{
+	frames := newFrameReader(c.socket, c)
+	c.amqp, err = goamqp.NewConn(context.Background(), frames, &goamqp.ConnOptions{
 		ContainerID:  o.Name,
 		HostName:     n.host,
 		IdleTimeout:  o.IdleTimeout, // makes the node send heartbeats
@@ -225,6 +225,7 @@ func (c *connection) open(o *Options) error {
 	if err != nil {
 		return temporary(err)
 	}
+	c.sessions = make(chan struct{}, int(frames.channelMax)+1)
 	return nil
 }
 

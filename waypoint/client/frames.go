@@ -31,6 +31,8 @@ type frameReader struct {
 	in      *bufio.Reader
 	handler frameHandler
 
+	channelMax uint16 // from the node's open frame, which go-amqp does not expose
+
 	links map[uint16]string // links maps the node's channel number of a session to the name of the session's only link.
 	// channels maps the node's channel number of a session to the client's number. In AMQP, each side numbers a session
 	// independently.
@@ -113,6 +115,8 @@ func (r *frameReader) inspect(frame amqp.Frame) error {
 	}
 	performative, _, err := amqp.DecodePerformative(frame.Body)
 	switch p := performative.(type) {
+	case *amqp.Open:
+		r.channelMax = p.ChannelMax
 	case *amqp.Begin:
 		r.channels[frame.Channel] = p.RemoteChannel.Value
 		r.nextOutcome[frame.Channel] = 0

@@ -282,13 +282,6 @@ func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
 		}
 	}()
 	m = new(goamqp.Message)
-	// Check a large message before go-amqp sees it. Such a message can be nested deeply enough to overflow the stack in go-amqp,
-	// and recover cannot catch a stack overflow.
-	if len(encoded) > maxFrameSize {
-		if err := amqp.CheckMessage(encoded, true); err != nil {
-			return m, err
-		}
-	}
 	return m, m.UnmarshalBinary(encoded)
 }
 

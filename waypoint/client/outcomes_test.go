@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"testing"
 
@@ -69,6 +70,18 @@ func TestSlowMessageDoesNotDelayLaterOutcomes(t *testing.T) {
 	case <-receipts[1].Done():
 		t.Errorf("message 1 has no outcome, but has the result %v", receipts[1].Wait(ctx))
 	default:
+	}
+}
+
+// A session's delivery-ids start again at 0 after 2^32 messages, and one disposition can span that point.
+func TestOutcomesAcrossTheLastDeliveryID(t *testing.T) {
+	across := &amqp.Disposition{Role: amqp.RoleReceiver, First: math.MaxUint32, Last: 1, Settled: true, State: amqp.Accepted{}}
+	last := &amqp.Disposition{Role: amqp.RoleReceiver, First: math.MaxUint32, Last: math.MaxUint32, Settled: true, State: amqp.Released{}}
+	ctx, receipts := publishToScript(t, 2, last, across)
+	for i, receipt := range receipts {
+		if err := receipt.Wait(ctx); err != nil {
+			t.Errorf("message %d was accepted, but has the result %v", i, err)
+		}
 	}
 }
 

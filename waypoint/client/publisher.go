@@ -323,9 +323,6 @@ func (p *Publisher) run(l *link) {
 func (p *Publisher) sendOn(l *link) error {
 	stop := context.AfterFunc(p.ctx, func() { l.end(context.Cause(p.ctx)) })
 	defer stop()
-	// End the session as soon as the link ends. A send that is blocked by AMQP's session flow control ignores its context, so
-	// only the end of the session interrupts the send.
-	context.AfterFunc(l.ctx, l.discard)
 	if p.noDedup {
 		p.warnOfDuplicates()
 	}
@@ -344,10 +341,10 @@ func (p *Publisher) sendOn(l *link) error {
 			outcomes.add(&sentMessage{receipt: r, delivery: delivery})
 		case endsLink(err) || !l.isOpen():
 			l.end(convertError(err))
-			// go-amqp returns ErrCondTransferLimitExceeded if it was interrupted while waiting for credit. The message's last
-			// frame was then not sent, so the node cannot have stored the message.
+			// go-amqp returns ErrCondTransferLimitExceeded if it was interrupted while waiting for credit, and context.Canceled
+			// if while waiting to write. The message's last frame was then not sent, so the node cannot have stored the message.
 			e, ok := err.(*goamqp.Error)
-			wasHeldBack := ok && e.Condition == goamqp.ErrCondTransferLimitExceeded
+			wasHeldBack := err == context.Canceled || (ok && e.Condition == goamqp.ErrCondTransferLimitExceeded)
 			p.outbox.endSend(r, !wasHeldBack)
 		default:
 			// The message is too large or cannot be encoded. The link is still usable.
@@ -355,6 +352,7 @@ func (p *Publisher) sendOn(l *link) error {
 			p.outbox.finish(r, convertError(err))
 		}
 	}
+	l.discard()
 	outcomes.finish()
 	p.outbox.linkEnded(context.Cause(l.ctx))
 	return context.Cause(l.ctx)
