@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
 	"reflect"
@@ -145,15 +146,14 @@ func ParseKeySet(document []byte) (KeySet, error) {
 	}
 	var keys KeySet
 	for _, encoded := range set.Keys {
-		var key jose.JSONWebKey
-		if key.UnmarshalJSON(encoded) != nil {
+		key, err := parseKey(encoded)
+		if err != nil {
 			continue
 		}
 		if !key.IsPublic() {
 			return nil, fmt.Errorf("key %.100q is private or symmetric; give only public keys", key.KeyID)
 		}
 		if isSigningKey(key) {
-			// Drop the key's certificate chain, which is large and is never checked.
 			keys = append(keys, jose.JSONWebKey{Key: key.Key, KeyID: key.KeyID, Algorithm: key.Algorithm})
 		}
 	}
@@ -163,6 +163,20 @@ func ParseKeySet(document []byte) (KeySet, error) {
 	}
 	slices.SortStableFunc(keys, func(a, b jose.JSONWebKey) int { return strings.Compare(a.KeyID, b.KeyID) })
 	return keys, nil
+}
+
+// parseKey parses a JSON Web Key without its certificates and their thumbprints. They are never used, but the JOSE library would
+// refuse the key if it could not parse them, as with a certificate whose serial number is negative.
+func parseKey(encoded []byte) (key jose.JSONWebKey, err error) {
+	var members map[string]json.RawMessage
+	if err := json.Unmarshal(encoded, &members); err != nil {
+		return key, err
+	}
+	maps.DeleteFunc(members, func(name string, _ json.RawMessage) bool { return strings.HasPrefix(name, "x5") })
+	if encoded, err = json.Marshal(members); err == nil {
+		err = key.UnmarshalJSON(encoded)
+	}
+	return key, err
 }
 
 func isSigningKey(key jose.JSONWebKey) bool {

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -149,7 +150,7 @@ func TestG13IDTokenMustAnswerTheConsolesRequest(t *testing.T) {
 	g := guardWith(t, Config{}, trusting(t, corp))
 	try := func(claim string, value any) error {
 		token := corp.Sign(issuer.Claims{"sub": "pod", "aud": "console", "nonce": "n", claim: value})
-		return g.Login(ViaAdmin, "").IDToken("", token, "n")
+		return g.Login(ViaAdmin, "").IDToken("", token, "n", userInfo(issuer.Claims{"sub": "pod", "nonce": "n"}))
 	}
 	if err := try("azp", "console"); err != nil {
 		t.Error(err)
@@ -157,6 +158,72 @@ func TestG13IDTokenMustAnswerTheConsolesRequest(t *testing.T) {
 	wantReason(t, "no nonce", try("nonce", nil), "nonce")
 	wantReason(t, "an access token", try("aud", issuer.Audience), "audience")
 	wantReason(t, "another client", try("azp", "wiki"), "issued to client")
+}
+
+func userInfo(claims issuer.Claims) UserInfoFunc {
+	return func() (map[string]any, error) { return claims, nil }
+}
+
+func TestG13UserInfoAddsOnlyWhatTheIDTokenLacks(t *testing.T) {
+	type claims = issuer.Claims
+	const ann, bob = "ann@example.com", "bob@example.com"
+	corp := issuer.New(t)
+	down := func() (map[string]any, error) { return nil, errors.New("status 503") }
+	for _, x := range []struct {
+		name              string
+		token             claims
+		info              UserInfoFunc
+		wantUser, wantLog string
+	}{
+		{"a group", nil, userInfo(claims{"sub": "17", "groups": "sre"}), "on-call", ""},
+		{"another subject", nil, userInfo(claims{"sub": "18", "groups": "sre"}), "", "another subject"},
+		{"no subject", nil, userInfo(nil), "", "another subject"},
+		{"a claim of the token", claims{"groups": "dev"}, userInfo(claims{"sub": "17", "groups": "sre"}), "", ""},
+		{"a verified email", claims{"email": ann}, userInfo(claims{"sub": "17", "email": ann, "email_verified": true}), "ann", ""},
+		{"another verified email", claims{"email": ann}, userInfo(claims{"sub": "17", "email": bob, "email_verified": true}), "", ""},
+		{"an unverified email", claims{"email_verified": true}, userInfo(claims{"sub": "17", "email": ann}), "", ""},
+		{"a failure", claims{"groups": "sre"}, down, "on-call", "status 503"},
+		{"not needed", claims{"groups": "sre", "email": bob, "email_verified": false}, nil, "on-call", ""},
+	} {
+		var log bytes.Buffer
+		g := guardWith(t, Config{Audit: slog.New(slog.NewTextHandler(&log, nil))}, func(s *State) {
+			trusting(t, corp)(s)
+			s.Users["ann"] = &User{Logins: []Binding{{"corp", "email", ann}}}
+		})
+		token := claims{"sub": "17", "aud": "console", "nonce": "n"}
+		maps.Copy(token, x.token)
+		l := g.Login(ViaAdmin, "")
+		err := l.IDToken("", corp.Sign(token), "n", x.info)
+		if l.Actor().User != x.wantUser || (err == nil) != (x.wantUser != "") || !strings.Contains(log.String(), x.wantLog) {
+			t.Errorf("%s: got user %q, %v; want user %q, and %q in the log:\n%s", x.name, l.Actor().User, err, x.wantUser, x.wantLog, &log)
+		}
+	}
+}
+
+func TestRefusalNamesTheTestedClaimsAndTheirValues(t *testing.T) {
+	corp := issuer.New(t)
+	g := guardWith(t, Config{}, trusting(t, corp))
+	for want, claims := range map[string]issuer.Claims{
+		"groups is missing, sub is 17": {"sub": "17"},
+		"groups is [/sre /dev]":        {"sub": "17", "groups": []string{"/sre", "/dev"}},
+		"groups is only a link":        {"sub": "17", "_claim_names": issuer.Claims{"groups": "src1"}},
+	} {
+		for _, user := range []string{"", "on-call", "unknown"} {
+			_, err := logInWithJWT(g, user, corp.Sign(claims))
+			wantReason(t, "as "+user, err, want)
+		}
+	}
+}
+
+func TestCertificateOfAKeyIsIgnored(t *testing.T) {
+	plain := issuer.New(t).KeySet()
+	want, _ := ParseKeySet(plain)
+	for _, member := range []string{`"x5c":["AAAA"]`, `"x5t":"AA=="`, `"x5t#S256":"AA=="`, `"x5u":":"`} {
+		got, err := ParseKeySet(bytes.Replace(plain, []byte(`"kty"`), []byte(member+`,"kty"`), 1))
+		if err != nil || !got.Equal(want) {
+			t.Errorf("with %s: got %v, %v", member, got, err)
+		}
+	}
 }
 
 func TestStaleTokensAndNewKeysAreNoGuesses(t *testing.T) {
@@ -354,7 +421,7 @@ func FuzzToken(f *testing.F) {
 		testenv.LimitCost(t, len(header)+len(claims))
 		for _, token := range []string{forge(header, claims), header} {
 			login := func() *Login { return g.Login(ViaAdmin, "") }
-			if login().JWT("", token) == nil || login().IDToken("", token, "n") == nil || login().Token(token) == nil {
+			if login().JWT("", token) == nil || login().IDToken("", token, "n", nil) == nil || login().Token(token) == nil {
 				t.Errorf("%q has logged in", token)
 			}
 		}

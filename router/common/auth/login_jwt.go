@@ -50,7 +50,10 @@ func (l *Login) JWT(user, token string) error {
 
 // IDToken is like JWT, but checks the ID token that the console has received from its issuer. The token must have the console's
 // client ID as its audience, and must carry the nonce of the console's sign-in request.
-func (l *Login) IDToken(user, token, nonce string) error {
+//
+// If the token is valid, but lacks a claim that the users' logins test, IDToken calls userInfo. If that fails, IDToken logs a
+// warning, and the token's own claims decide.
+func (l *Login) IDToken(user, token, nonce string, userInfo UserInfoFunc) error {
 	if err := l.begin(user); err != nil {
 		return err
 	}
@@ -67,6 +70,12 @@ func (l *Login) IDToken(user, token, nonce string) error {
 	l.jwt.consoleClient = issuer.Console.ID
 	if err := l.jwt.checkIDToken(nonce); err != nil {
 		return err
+	}
+	if slices.ContainsFunc(s.testedClaims(name), l.jwt.lacks) {
+		if err := l.jwt.addUserInfo(userInfo); err != nil {
+			l.guard.auditFor(l.actor).Warn("cannot use the issuer's UserInfo, so only the ID token's claims count", "error", err)
+		}
+		l.actor.Name = l.jwt.readableName()
 	}
 	return l.chooseUser(s, user)
 }
@@ -120,10 +129,6 @@ func (l *Login) identify(t *signedToken) {
 }
 
 func (l *Login) chooseUser(s *State, user string) error {
-	remedy := "an administrator can bind it to a user"
-	if l.jwt.text("email") != "" && !emailIsVerified(l.jwt.claims) {
-		remedy += ", but not by its email, because email_verified is not true"
-	}
 	if user == "" {
 		var bound []string
 		for name, u := range s.Users {
@@ -132,7 +137,7 @@ func (l *Login) chooseUser(s *State, user string) error {
 			}
 		}
 		if len(bound) == 0 {
-			return errors.New("the token is valid, but matches no user's logins; " + remedy)
+			return errors.New("the token is valid, but matches no user's logins; " + l.jwt.explainMismatch(s))
 		}
 		if len(bound) > 1 {
 			slices.Sort(bound)
@@ -141,7 +146,7 @@ func (l *Login) chooseUser(s *State, user string) error {
 		user = bound[0]
 	}
 	if !l.jwt.isBoundTo(s.Users[user]) {
-		return errors.New("the token is valid, but the user is unknown or has no login that matches it; " + remedy)
+		return errors.New("the token is valid, but the user is unknown or has no login that matches it; " + l.jwt.explainMismatch(s))
 	}
 	l.actor.User = user
 	l.user = s.Users[user]

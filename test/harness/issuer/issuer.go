@@ -29,7 +29,7 @@ type Claims = map[string]any
 type Issuer struct {
 	URL string
 	CA  string // PEM
-	// Mux lets a test serve /authorize and /token, which the discovery document names.
+	// Mux lets a test serve /authorize, /token and /userinfo, which the discovery document names.
 	Mux *http.ServeMux
 	// Down makes every request fail with status 503.
 	Down atomic.Bool
@@ -56,6 +56,7 @@ func Start(t testing.TB) *Issuer {
 	i.Mux.HandleFunc("GET /.well-known/openid-configuration", func(w http.ResponseWriter, _ *http.Request) {
 		_ = json.NewEncoder(w).Encode(map[string]string{
 			"issuer": i.URL, "jwks_uri": i.URL + "/keys", "authorization_endpoint": i.URL + "/authorize", "token_endpoint": i.URL + "/token",
+			"userinfo_endpoint": i.URL + "/userinfo",
 		})
 	})
 	i.Mux.HandleFunc("GET /keys", func(w http.ResponseWriter, _ *http.Request) {

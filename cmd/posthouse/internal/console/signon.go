@@ -130,13 +130,13 @@ func (c *console) finishSignOn(w http.ResponseWriter, hr *http.Request) {
 		return
 	}
 	login := c.Guard.LoginContext(hr.Context(), auth.ViaAdmin, hr.RemoteAddr)
-	token, err := c.redeemCode(r, a)
+	token, userInfo, err := c.redeemCode(r, a)
 	if err != nil {
 		c.Guard.LoginFailed(login.Actor(), err)
 		c.renderLogin(r, a.next, err)
 		return
 	}
-	err = a.checkToken(r.ctx, login, token)
+	err = a.checkToken(r.ctx, login, token, userInfo)
 	if ambiguous, ok := errors.AsType[*auth.AmbiguousUserError](err); ok {
 		offerUsers(r, a, ambiguous.Users)
 		return
@@ -151,11 +151,11 @@ func (c *console) finishSignOn(w http.ResponseWriter, hr *http.Request) {
 // checkToken verifies an ID token. If the signing key is unknown, checkToken retries until the cluster has fetched the key, for
 // up to exchangeTimeout. The retry has to happen here: a reload in the browser would redeem the code again, and a code works only
 // once.
-func (a attempt) checkToken(ctx context.Context, login *auth.Login, token string) error {
+func (a attempt) checkToken(ctx context.Context, login *auth.Login, token string, userInfo auth.UserInfoFunc) error {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
 	defer cancel()
 	for {
-		err := login.IDToken(a.user, token, a.nonce())
+		err := login.IDToken(a.user, token, a.nonce(), userInfo)
 		if !errors.Is(err, auth.ErrUnknownKey) || !tick.Sleep(ctx, 250*time.Millisecond) {
 			return err
 		}
@@ -173,14 +173,16 @@ func offerUsers(r *request, a attempt, users []string) {
 	r.render(http.StatusOK, "choose-user.html")
 }
 
-// redeemCode exchanges the code in a callback for an ID token. The caller must verify the token.
-func (c *console) redeemCode(r *request, a attempt) (string, error) {
+// redeemCode exchanges the code in a callback for an ID token, and for access to the person's other claims. The caller must
+// verify the token.
+func (c *console) redeemCode(r *request, a attempt) (string, auth.UserInfoFunc, error) {
 	issuer, err := c.findIssuer()
 	if err != nil {
-		return "", err
+		return "", nil, err
 	}
 	if refusal := r.Query("error"); refusal != "" {
-		return "", admin.Errorf(admin.ErrForbidden, "issuer %s refused the sign-in: %.64s %.300s", issuer.URL, refusal, r.Query("error_description"))
+		return "", nil, admin.Errorf(admin.ErrForbidden, "issuer %s refused the sign-in: %.64s %.300s",
+			issuer.URL, refusal, r.Query("error_description"))
 	}
 
 	ctx, cancel := context.WithTimeout(r.ctx, exchangeTimeout)
@@ -188,29 +190,35 @@ func (c *console) redeemCode(r *request, a attempt) (string, error) {
 	source, _, _ := net.SplitHostPort(r.http.RemoteAddr)
 	release, err := c.exchanges.Acquire(ctx, source)
 	if err != nil {
-		return "", loginError(auth.ErrBusy)
+		return "", nil, loginError(auth.ErrBusy)
 	}
 	defer release()
-	client := &http.Client{
-		Transport: auth.IssuerTransport(issuer.CA),
-		// Follow no redirects, which could send the client secret to another host.
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
+	client := issuerClient(issuer)
 	defer client.CloseIdleConnections()
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, client)
 	tokens, err := oauthConfig(issuer).Exchange(ctx, r.Query("code"), oauth2.VerifierOption(a.verifier))
 	if refusal, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		// Show only the status and the error code. The visitor is anonymous, and the rest of the response could contain the
 		// client secret.
-		return "", admin.Errorf(admin.ErrForbidden, "issuer %s refused the code (status %d, %.64q); start again, or check the console's client secret",
+		return "", nil, admin.Errorf(admin.ErrForbidden,
+			"issuer %s refused the code (status %d, %.64q); start again, or check the console's client secret",
 			issuer.URL, refusal.Response.StatusCode, refusal.ErrorCode)
 	}
 	if err != nil {
-		return "", fmt.Errorf("get a token from issuer %s: %w", issuer.URL, err)
+		return "", nil, fmt.Errorf("get a token from issuer %s: %w", issuer.URL, err)
 	}
 	token, _ := tokens.Extra("id_token").(string)
 	if token == "" {
-		return "", fmt.Errorf("issuer %s sent no ID token; allow the scope openid for the console's client", issuer.URL)
+		return "", nil, fmt.Errorf("issuer %s sent no ID token; allow the scope openid for the console's client", issuer.URL)
 	}
-	return token, nil
+	return token, func() (map[string]any, error) { return fetchUserInfo(r.ctx, issuer, tokens.AccessToken) }, nil
+}
+
+// issuerClient returns a client for requests to an issuer. The caller must call CloseIdleConnections afterward.
+func issuerClient(issuer *auth.Issuer) *http.Client {
+	return &http.Client{
+		Transport: auth.IssuerTransport(issuer.CA),
+		// Follow no redirects, which could send the client secret or an access token to another host.
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
 }

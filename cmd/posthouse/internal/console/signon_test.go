@@ -55,7 +55,7 @@ func newSignOnFixture(t *testing.T) *signOnFixture {
 			return
 		}
 		w.Header().Set("Content-Type", "application/json")
-		json.NewEncoder(w).Encode(map[string]string{"access_token": "unused", "id_token": token})
+		json.NewEncoder(w).Encode(map[string]string{"access_token": "of-ada", "id_token": token})
 	})
 
 	keys, err := auth.ParseKeySet(f.corp.KeySet())
@@ -114,6 +114,20 @@ func TestSignOnNamesThePersonAndOffersAChoiceOfUsers(t *testing.T) {
 	inBoth := issuer.Claims{"groups": []string{"sre", "dev"}}
 	f.callBack(f.authorize("", inBoth), "Continue as dev")
 	f.callBack(f.authorize("dev", inBoth), "ada as dev at node a")
+}
+
+func TestSignOnReadsMissingClaimsFromUserInfo(t *testing.T) {
+	f := newSignOnFixture(t)
+	withoutGroups := issuer.Claims{"groups": nil}
+	f.callBack(f.authorize("", withoutGroups), "groups is missing")
+
+	f.corp.Mux.HandleFunc("GET /userinfo", func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Authorization") != "Bearer of-ada" {
+			w.WriteHeader(http.StatusUnauthorized)
+		}
+		json.NewEncoder(w).Encode(issuer.Claims{"sub": "17", "groups": []string{"Everyone", "dev"}})
+	})
+	f.callBack(f.authorize("", withoutGroups), "ada as dev at node a")
 }
 
 func TestSignOnRefusesWhatWasMeantForAnother(t *testing.T) {
