@@ -13,6 +13,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// propConsumerTimeout is RabbitMQ's ack timeout for one consumer. Here all consumers of a queue have the same ack-timeout.
+const propConsumerTimeout amqp.Symbol = "rabbitmq:consumer-timeout"
+
 // attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue is true if the address is
 // known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
@@ -24,6 +27,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		}
 	}
 	switch {
+	case remote.Properties[propConsumerTimeout] != nil:
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "link property %s: a consumer cannot have a timeout of its own; remove the "+
+			"property, and set ack-timeout in the policy or with `posthouse queue set`", propConsumerTimeout)
 	case remote.OtherSource != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")
 	case remote.Source == nil:

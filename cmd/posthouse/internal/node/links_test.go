@@ -152,6 +152,11 @@ func TestG19NoFilterIsSilentlyKeptOrIgnored(t *testing.T) {
 			}
 			c.attach(p+"orders", named(p))
 		},
+		"RabbitMQ's consumer timeout": func(t *testing.T, _ *testNode, c amqpClient, p string) {
+			o := &goamqp.ReceiverOptions{Properties: map[string]any{"rabbitmq:consumer-timeout": uint64(60_000)}}
+			_, err := c.newSession().NewReceiver(c.ctx, "/queues/"+p+"jobs", o)
+			wantCondition(t, "a consumer with a timeout", err, goamqp.ErrCondNotImplemented)
+		},
 		"unknown filter": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			sql := goamqp.NewLinkFilter("amqp:sql-filter", 0, "place = 'EBBR'")
 			for kind, o := range map[string]*goamqp.ReceiverOptions{"durable": named(p, sql), "non-durable": {Filters: []goamqp.LinkFilter{sql}}} {
