@@ -1,49 +1,46 @@
 package node
 
 import (
+	"bufio"
 	"errors"
-	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"testing"
 )
 
+// statusOf sends a raw request from a source address, and returns the status of the response.
+func statusOf(t *testing.T, source string, l net.Listener, request string) int {
+	t.Helper()
+	c := dialFrom(t, source, l.Addr().String())
+	io.WriteString(c, request)
+	response, err := http.ReadResponse(bufio.NewReader(c), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return response.StatusCode
+}
+
 func TestG07HeaderLinesAreBounded(t *testing.T) {
-	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if _, err := io.ReadAll(r.Body); err != nil {
-			t.Error(err)
+	n := start(t, "--metrics.listen", "127.0.0.1:0", "--amqp.websocket.listen", "127.0.0.1:0")
+	for name, l := range map[string]net.Listener{"admin": n.adminListener, "metrics": n.metricsListener, "WebSocket": n.webListener} {
+		status := func(header string) int {
+			return statusOf(t, "127.0.0.1", l, "GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nTransfer-Encoding: chunked\r\n"+header+"\r\n0\r\n\r\n")
 		}
-	}))
-	server.Listener = httpListener{server.Listener}
-	server.Config.ConnState = trackHeader
-	server.Start()
-	defer server.Close()
-	post := func(headerLines int, value string) int {
-		r, _ := http.NewRequest(http.MethodPost, server.URL, strings.NewReader(strings.Repeat("\n", 10_000)))
-		for i := range headerLines {
-			r.Header.Set(fmt.Sprint("h", i), value)
+		isRefusal := func(status int) bool {
+			return status == http.StatusRequestHeaderFieldsTooLarge || status == http.StatusBadRequest
 		}
-		response, err := server.Client().Do(r)
-		if err != nil {
-			return 0 // the server may close the connection while the client writes
+		if got := status(strings.Repeat("a: b\r\n", maxHeaderValues-10)); isRefusal(got) {
+			t.Errorf("%s: a short header got status %d", name, got)
 		}
-		defer response.Body.Close()
-		return response.StatusCode
-	}
-	for range 3 { // on one connection
-		if status := post(maxHeaderItems-10, ""); status != http.StatusOK {
-			t.Errorf("a short header got status %d", status)
+		if got := status(strings.Repeat("a: b\r\n", maxHeaderValues)); !isRefusal(got) {
+			t.Errorf("%s: too many lines got status %d", name, got)
 		}
-	}
-	if post(1, strings.Repeat("name,", 3000)) == http.StatusOK {
-		t.Error("a list of 3,000 names was accepted")
-	}
-	if post(2000, "") == http.StatusOK {
-		t.Error("a header of 2,000 lines was accepted")
+		if got := status("Trailer: " + strings.Repeat("a,", maxHeaderValues) + "a\r\n"); !isRefusal(got) {
+			t.Errorf("%s: too many trailer names got status %d", name, got)
+		}
 	}
 }
 

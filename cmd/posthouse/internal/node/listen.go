@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"net"
+	"slices"
 	"syscall"
 	"time"
 
@@ -137,6 +138,8 @@ func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) 
 		return newAcceptQueue(pooled), nil
 	case &n.sockets.adminIdle:
 		pooled.proxies = n.cfg.Admin.TrustedProxies
+	case &n.sockets.metrics:
+		pooled.proxies = slices.Concat(n.cfg.AMQP.TrustedProxies, n.cfg.Admin.TrustedProxies)
 	}
 	return pooled, nil
 }

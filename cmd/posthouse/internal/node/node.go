@@ -205,17 +205,22 @@ func (n *Node) openAdmin() {
 	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(withoutLogin, n.inspect))
 }
 
+// maxHeaderValues limits the lines of a request's header. Each takes about 100 bytes of memory, however short it is, and anyone
+// can send them (G7).
+const maxHeaderValues = 200
+
 func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 	return &http.Server{
-		Handler:           h,
-		ReadHeaderTimeout: headerTimeout,
-		ReadTimeout:       time.Minute,
-		WriteTimeout:      time.Minute, // streaming responses extend the deadline with each write
-		IdleTimeout:       time.Minute,
-		MaxHeaderBytes:    auth.MaxJWTBytes + 8<<10,
-		ConnState:         n.sockets.trackHTTP,
-		ConnContext:       socketContext,
-		ErrorLog:          slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
+		Handler:             h,
+		ReadHeaderTimeout:   5 * time.Second, // also limits the TLS handshake
+		ReadTimeout:         time.Minute,
+		WriteTimeout:        time.Minute, // streaming responses extend the deadline with each write
+		IdleTimeout:         time.Minute,
+		MaxHeaderBytes:      auth.MaxJWTBytes + 8<<10,
+		MaxHeaderValueCount: maxHeaderValues,
+		ConnState:           n.sockets.trackHTTP,
+		ConnContext:         socketContext,
+		ErrorLog:            slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
 	}
 }
 
@@ -310,7 +315,7 @@ func (n *Node) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	var adminErr, metricsErr, webErr, excluded error
 	serve := func(what string, server *http.Server, l net.Listener) error {
-		if err := server.Serve(httpListener{l}); !errors.Is(err, http.ErrServerClosed) {
+		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			cancel()
 			return fmt.Errorf("serve %s: %w", what, err)
 		}

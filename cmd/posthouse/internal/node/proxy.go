@@ -15,7 +15,9 @@ import (
 )
 
 // A connection from a trusted proxy must begin with a PROXY header, version 1 or 2, which gives the client's address. If the
-// header were optional, a client could send a forged header through a proxy that sends none.
+// header were optional, a client could send a forged header through a proxy that sends none. The metrics listener is the
+// exception, because some proxies send a header with their health checks (AWS's Network Load Balancer), and others do not
+// (HAProxy). There the header is optional, and its address is ignored.
 //
 // The connection's own goroutine reads the header on first use, so a silent proxy does not block Accept. The client's address is
 // used for logs and for fairness among client addresses, and grants no permissions. The header's destination address is ignored,
@@ -28,6 +30,8 @@ const proxyHeaderTimeout = 5 * time.Second
 
 // proxyHeader is the result of reading the PROXY header of a socket.
 type proxyHeader struct {
+	isOptional bool
+
 	once   sync.Once
 	client net.Addr // nil if the header names no client, as in the proxy's own health checks
 	rest   []byte   // bytes that were read beyond the header, and that socket.Read has not yet returned
@@ -70,11 +74,14 @@ func (h *proxyHeader) read(from io.Reader) error {
 		return err // not a bad header: a TCP health check sends nothing
 	}
 	header, err := proxyproto.Read(r)
-	if err != nil {
+	switch {
+	case h.isOptional && (err == nil || errors.Is(err, proxyproto.ErrNoProxyProtocol)):
+	case err != nil:
 		return fmt.Errorf("%w: %w", errBadProxyHeader, err)
-	}
-	if client, _, ok := header.TCPAddrs(); ok && header.Command.IsProxy() {
-		h.client = client
+	default:
+		if client, _, ok := header.TCPAddrs(); ok && header.Command.IsProxy() {
+			h.client = client
+		}
 	}
 	h.rest, err = r.Peek(r.Buffered())
 	return err

@@ -4,6 +4,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
 	"net/netip"
 	"testing"
 	"time"
@@ -57,5 +58,26 @@ func TestG15ProxyHeaderIsReadOnlyFromTrustedProxies(t *testing.T) {
 			t.Errorf("%s: the local address became %s", x.name, c.LocalAddr())
 		}
 		c.Close()
+	}
+}
+
+func TestHealthCheckOfAProxyMayHaveAHeader(t *testing.T) {
+	const (
+		local = "\r\n\r\n\x00\r\nQUIT\n\x20\x00\x00\x00"
+		check = "GET /readyz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
+	)
+	n := start(t, "--metrics.listen", "127.0.0.1:0", "--amqp.trusted-proxies", "127.0.0.2", "--admin.trusted-proxies", "127.0.0.3")
+	for _, x := range []struct {
+		from, header string
+		want         int
+	}{
+		{"127.0.0.2", local, http.StatusOK},
+		{"127.0.0.2", "", http.StatusOK},
+		{"127.0.0.3", "PROXY TCP4 192.0.2.7 192.0.2.1 1234 9672\r\n", http.StatusOK},
+		{"127.0.0.4", local, http.StatusBadRequest},
+	} {
+		if got := statusOf(t, x.from, n.metricsListener, x.header+check); got != x.want {
+			t.Errorf("from %s with the header %q: got status %d, want %d", x.from, x.header, got, x.want)
+		}
 	}
 }

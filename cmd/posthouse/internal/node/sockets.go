@@ -322,7 +322,6 @@ func (s *socketPools) admitRaft(nc net.Conn) { s.move(nc, &s.raft) }
 
 // trackHTTP is the http.Server.ConnState of the admin and metrics listeners.
 func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
-	trackHeader(nc, state)
 	c := unwrapSocket(nc)
 	if c == nil {
 		return
@@ -357,7 +356,7 @@ type pooledListener struct {
 	net.Listener
 	pools   *socketPools
 	pool    *socketPool
-	proxies []netip.Prefix // peers that must send a PROXY header
+	proxies []netip.Prefix // peers that send a PROXY header
 }
 
 // Accept returns the next connection. If the pool is full, Accept first evicts another socket.
@@ -378,7 +377,7 @@ func (l pooledListener) acceptSocket() (*socket, error) {
 	}
 	c := &socket{TCPConn: nc.(*net.TCPConn), pools: l.pools, group: socketGroup{source: auth.Source(nc.RemoteAddr().String())}}
 	if isTrustedProxy(l.proxies, nc.RemoteAddr()) {
-		c.proxy = &proxyHeader{}
+		c.proxy = &proxyHeader{isOptional: l.pool == &l.pools.metrics}
 	}
 	return c, nil
 }

@@ -26,7 +26,7 @@ func (n *Node) openWebSockets() {
 	}
 	n.web.listener = websocket.New(at, n.cfg.AMQP.WebSocket.Origins)
 	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.members.addresses, n.web.listener),
-		ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10, ConnState: trackHeader,
+		ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10, MaxHeaderValueCount: maxHeaderValues,
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
 	n.web.http.SetKeepAlivesEnabled(false) // after one request, a connection is either upgraded or closed
 }
