@@ -29,7 +29,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60 # the container starts without packages or a build cache
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: $RUN_IN_DEBIAN bash .ci/run
 
   # Fails if the binary or the Go client calls code with a known vulnerability.
@@ -38,8 +38,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-go@v7
         with:
           go-version: "~1.27.5"
           check-latest: true # the Go that a release would use
@@ -51,7 +51,7 @@ jobs:
     outputs:
       steps: ${{ steps.list.outputs.steps }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: echo "steps=$(bash .ci/run soak-steps)" >> "$GITHUB_OUTPUT"
 
@@ -68,13 +68,13 @@ jobs:
     env:
       POSTHOUSE_TEST_SEED: ${{ inputs.seed }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the step upgrade builds the previous release
       - run: $RUN_IN_DEBIAN bash .ci/run soak install ${{ matrix.step }}
       - name: Save the inputs that fuzzing found, and the histories and logs of random tests
         if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.step }}-results
           path: |

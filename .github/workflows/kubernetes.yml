@@ -22,11 +22,11 @@ jobs:
           - {helm: v3.19.0, node: "kindest/node:v1.31.0"}
           - {helm: v4.3.2, node: ""} # the default of kind
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-go@v7
         with:
           go-version: "1.27"
-      - uses: azure/setup-helm@v4
+      - uses: azure/setup-helm@v5
         with:
           version: ${{ matrix.helm }}
       - run: make image IMAGE=posthouse:test
@@ -50,7 +50,7 @@ jobs:
       - if: failure()
         run: kind export logs kind-logs
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: kind-logs-${{ matrix.helm }}
           path: kind-logs

@@ -17,15 +17,15 @@ jobs:
       packages: write
       id-token: write # Cosign signs with this workflow's identity
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # GoReleaser reads the tags
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version: "~1.27.5" # the newest 1.27.x, but never older than the version in SECURITY.md
           check-latest: true
           cache: false # a release uses nothing that another workflow has written
-      - uses: sigstore/cosign-installer@v4.0.0
+      - uses: sigstore/cosign-installer@v4.1.4
       - run: sudo apt-get update && sudo apt-get install -y python3-pip python3-setuptools python3-wheel
       - name: Build and publish
         env:
@@ -48,15 +48,15 @@ jobs:
       name: github-pages
       url: ${{ steps.deploy.outputs.page_url }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Build the site with Debian 12's MkDocs, as the gate does
         run: |
           docker run --rm --volume "$PWD:/src" --workdir /src golang:1.27-bookworm sh -ec '
             apt-get update
             apt-get install -y --no-install-recommends make mkdocs mkdocs-material python3-pygments python3-pymdownx
             make site'
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: dist/site
       - id: deploy
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5
