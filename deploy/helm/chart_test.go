@@ -44,6 +44,7 @@ networkPolicy: {metrics: [{namespaceSelector: {matchLabels: {kubernetes.io/metad
 // variants has the values for each option of the chart.
 var variants = map[string]string{
 	"defaults":          ``,
+	"subchart":          `{enabled: true, global: {team: shop}}`,
 	"one node":          `replicas: 1`,
 	"five nodes":        `replicas: 5`,
 	"zones":             withZones + "replicas: 6",
