@@ -869,6 +869,18 @@ var mutants = []mutant{
 		assertion: `out of order, want`,
 	},
 	{
+		name: "handover-overtakes-packets", guarantee: "G3",
+		edits: []edit{{"router/internal/peering/handover.go", `p.packets.SetPaused(p.out == x && !x.detached)`, ``}},
+		pkg:   "./router/internal/peering", test: "TestConnectionsAvoidAFlappingLink",
+		assertion: `lost, repeated or reordered`,
+	},
+	{
+		name: "stream-ignores-its-route", guarantee: "G18",
+		edits: []edit{{"router/internal/tunnel/stream.go", `Route: route}`, `Route: nil}`}},
+		pkg:   "./router/internal/peering", test: "TestG03ConnectionsMoveToTheCheapestPath",
+		assertion: `every connection takes its cheapest path|but the reported path is`,
+	},
+	{
 		name: "late-copies-delivered", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/multicast/transit.go", `t.epoch.incarnation == guard.newest.incarnation`, `t.epoch.incarnation == ""`}},
 		pkg:   "./router/internal/peering", test: "TestG03OldRouteTimesOut",

@@ -109,6 +109,12 @@ func (m *Mesh) Up(l Link, cost uint32, now time.Time) {
 	m.hello(l, now)
 }
 
+// SetCost changes the cost of a connection that is up.
+func (m *Mesh) SetCost(l Link, cost uint32) {
+	m.links[l].cost = max(cost, 1)
+	m.updateNeighbors()
+}
+
 // Down removes a connection.
 func (m *Mesh) Down(l Link, now time.Time) {
 	if m.links[l] != nil {

@@ -22,6 +22,7 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 		// Discard the previous link's unsent updates. The client IDs are queued again below, and anycast addresses repeat their
 		// credit requests.
 		p.control = control
+		p.controlPaused = false
 		p.sentFull = false
 		clear(p.clientIDUpdates)
 		clear(p.probeUpdates)
@@ -108,7 +109,7 @@ func (p *peer) sendMesh(l mesh.Link, x *mesh.Message) {
 
 // flushLocked sends the pending updates and packets while the links have credit.
 func (p *peer) flushLocked(b *endpoint.Batch) {
-	for p.control != nil && p.hasUpdatesLocked() {
+	for p.control != nil && !p.controlPaused && p.hasUpdatesLocked() {
 		c := &control{Full: !p.sentFull, ResetClientIDs: p.resetClientIDs}
 		if !p.sentFull || p.servesDirty {
 			c.Serve = p.peers.served()

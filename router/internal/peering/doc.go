@@ -11,7 +11,8 @@
 //   - control_send.go, control_receive.go: the state that routers exchange.
 //   - routing.go: runs the link-state protocol of package mesh.
 //   - tunnels.go: connections through other routers, with package tunnel.
-//   - handover.go: replaces a tunneled connection with a direct connection, without reordering messages.
+//   - route.go: chooses the path of a connection, and when to change it.
+//   - handover.go: moves a connection to another path, without reordering messages.
 //
 // # Terms
 //
@@ -22,8 +23,8 @@
 //   - outbound, inbound: a connection that this router has dialed, and a connection that the peer has dialed.
 //   - direct connection: a connection that passes through no other router, even if it uses a tunnel to the peer. The word
 //     "direct" here is unrelated to direct messages.
-//   - neighbor: a peer to which the outbound connection is direct. Only neighbors exchange routing messages.
-//   - cost: the routing cost of a direct connection, at least 1. A cost of 0 marks a connection through other routers.
+//   - neighbor: a connected peer with a direct connection, or with a tunnel as a fallback. Only neighbors exchange routing messages.
+//   - cost: the routing cost of the link to a neighbor, at least 1, or the sum of these costs along a path.
 //   - control link: the link that carries a router's state (control). The first message holds the whole state, and later messages
 //     hold changes.
 //   - source: the newest inbound connection that has sent the peer's full state (peer.source). This is not an AMQP source.
@@ -36,7 +37,7 @@
 //   - advertise: to announce that this router serves an address, in a Raft term ([Peers.Advertise]). The highest term wins.
 //   - claim: a router's timestamped announcement that one of its connections, the holder, has a client ID ([ClientIDs]).
 //   - start time: the value that tells apart two processes with the same router name (wire.PropStart).
-//   - handover: the replacement of an outbound connection through other routers with a direct connection.
+//   - handover: the replacement of an outbound connection with a connection on a cheaper path.
 //
 // # Life of an outbound connection
 //

@@ -3,7 +3,6 @@ package peering
 import (
 	"context"
 	"math/rand/v2"
-	"net"
 	"sync"
 	"time"
 
@@ -11,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 )
 
-// A handover replaces a connection that is tunneled through other routers, as soon as a direct connection is possible. Messages
+// A handover replaces a tunneled connection with a connection on a cheaper path, which route.go chooses. Messages
 // on the old connection may still be in flight, perhaps on a slow link, and must be neither lost nor overtaken. So the new
 // connection is opened in parallel, and takes over when the old connection has drained:
 //
@@ -24,18 +23,18 @@ import (
 //
 //  1. This router pauses the lanes of the neighbor.Link, and waits for each lane to write its last copies. New messages wait in
 //     the lanes. The lanes are paused from the lowest priority to the highest, so that high-priority messages wait least.
-//  2. This router pauses the waypoint packets in the same way, and then detaches the control link.
+//  2. This router pauses the waypoint packets and the control messages in the same way, and then detaches the control link.
 //  3. The other router responds to the detach after processing all earlier frames, and then accepts the links of the new
 //     connection (peer.afterEarlierInbounds).
 //  4. The waiting messages move to the new connection. The old connection closes when its outcomes and streams have finished.
 
-// redialInterval is the average time between attempts to replace a tunneled connection with a direct connection.
+// redialInterval is the average time between checks for a cheaper path.
 const redialInterval = time.Second
 
 // runOutbound waits until x and every connection that replaces x have ended, and returns the last connection's error.
 func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGroup) error {
-	// A cost of 0 means that x passes through other routers. A direct connection is never replaced.
-	for x.cost == 0 {
+	// No path costs less than 1.
+	for x.route.cost > 1 {
 		next := p.dialBetter(ctx, x, conns)
 		if next == nil {
 			break
@@ -55,8 +54,9 @@ func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGro
 	return x.err
 }
 
-// dialBetter retries until there is a direct connection on which the peer has identified itself. It returns nil if x ends first.
+// dialBetter retries until the peer has identified itself on a connection with a better route. It returns nil if x ends first.
 func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGroup) *outbound {
+	var best candidate
 	for {
 		select {
 		case <-x.done:
@@ -71,13 +71,13 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 			// x is not active yet or is ending, so there is nothing to hand over.
 			continue
 		}
-		nc, cost := p.dialDirect(x.ctx)
+		nc, r := p.dialCheaper(x, &best)
 		if nc == nil {
 			continue
 		}
 		// A successful dial proves little, because a proxy may accept connections and then stay silent. So keep using x until the
 		// peer has identified itself on the new connection.
-		next := p.startOutbound(ctx, nc, cost, conns)
+		next := p.startOutbound(ctx, nc, r, conns)
 		select {
 		case <-next.identified:
 		case <-next.done:
@@ -92,24 +92,6 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 			next.conn.Abort()
 		}
 	}
-}
-
-// dialDirect connects to the peer without passing through other routers, and returns the connection and the routing cost. The
-// connection is nil if dialing fails.
-func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
-	if p.address() != "" {
-		if nc, err := p.dialAddress(ctx, p.peers.local.IdleTimeout); err == nil {
-			return nc, 1
-		}
-	}
-	// Otherwise try a tunnel that passes through no other router, such as the tunnel of a connector. Such a connection also
-	// counts as direct.
-	if cost := p.peers.tunnels.Cost(p.name); cost > 0 {
-		if nc, err := p.peers.tunnels.Dial(ctx, p.name); err == nil {
-			return nc, cost
-		}
-	}
-	return nil, 0
 }
 
 // handOver drains the old connection x, and switches to the new connection next. If next ends before x's control link is
@@ -139,12 +121,18 @@ func (p *peer) handOver(x, next *outbound) bool {
 		defer p.mu.Unlock()
 		return p.out != x || p.packets.Written()
 	})
+	// A detach discards the link's unwritten messages, and the next connection would not repeat routing messages.
+	p.mu.Lock()
+	p.controlPaused = p.out == x && !x.detached
+	p.mu.Unlock()
+	progressing = progressing && x.wait(next, written(control))
 	select {
 	case <-next.done:
 		// The new connection has failed. This is the last point at which x can resume, because x's control link is still
 		// attached.
 		p.mu.Lock()
 		p.packets.SetPaused(false)
+		p.controlPaused = false
 		p.flushLocked(nil)
 		p.mu.Unlock()
 		direct.Resume()
@@ -194,9 +182,13 @@ func (out *outbound) wait(next *outbound, done func() bool) bool {
 	return true
 }
 
+// linger is the least time for which a replaced connection stays open. If the connection closed before the new one has delivered
+// this router's full state, the peer would briefly drop that state, and remove the link from the topology (peer.sourceClosed).
+const linger = 3 * time.Second
+
 // closeWhenIdle closes a replaced connection once all its copies have outcomes and its streams have finished.
 func (out *outbound) closeWhenIdle() {
-	for out.direct.IsBusy() {
+	for replaced := time.Now(); time.Since(replaced) < linger || out.direct.IsBusy(); {
 		select {
 		case <-out.done:
 			return

@@ -16,14 +16,14 @@ import (
 // it has dialed, and receives on the inbound connections that the peer has dialed.
 //
 // A new outbound waits in peer.next until its links are attached and the previous outbound is out of use. switchOutbound then
-// activates it as peer.out. A peer has two outbounds during a handover, in which a direct connection replaces a connection
-// through other routers (handover.go).
+// activates it as peer.out. A peer has two outbounds during a handover, in which a connection on a cheaper path replaces
+// the current one (handover.go).
 type outbound struct {
 	endpoint.BaseHandler
 	peer       *peer
 	conn       *endpoint.Conn
-	transport  net.Conn        // the dialed socket or tunnel stream that carries conn
-	cost       uint32          // routing cost; 0 if the connection passes through other routers
+	transport  net.Conn // the dialed socket or tunnel stream that carries conn
+	route      route
 	identified chan struct{}   // closed when the other router has identified itself
 	done       chan struct{}   // closed when the connection has ended and err is set
 	ctx        context.Context // canceled when the connection ends
@@ -38,8 +38,8 @@ type outbound struct {
 }
 
 // startOutbound starts an AMQP connection on nc, on a goroutine of conns.
-func (p *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conns *sync.WaitGroup) *outbound {
-	x := &outbound{peer: p, transport: nc, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
+func (p *peer) startOutbound(ctx context.Context, nc net.Conn, r route, conns *sync.WaitGroup) *outbound {
+	x := &outbound{peer: p, transport: nc, route: r, identified: make(chan struct{}), done: make(chan struct{})}
 	cfg := p.peers.local.PeerConfig()
 	if tunnel.IsStream(nc) {
 		cfg = p.peers.tunneledConfig()
@@ -164,8 +164,9 @@ func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 		neighbor.BulkDetached(l)
 		return
 	}
-	// A tunneled connection has a long idle timeout (tunneledConfig), so its tunnel notices the silence first.
-	out.markDetached(d.IsIdleTimeout() || tunnel.HasTimedOut(out.transport))
+	// A tunneled connection has a long idle timeout (tunneledConfig), so its tunnel notices the silence first. The silence of a
+	// transit router says nothing about the peer, which another path may reach.
+	out.markDetached(d.IsIdleTimeout() || (out.route.isDirect() && tunnel.HasTimedOut(out.transport)))
 	// After a handover, the connection stays open for outcomes and large messages; see closeWhenIdle.
 	handedOver := l.Data() == wire.LinkControl && d.Response
 	if !d.Lost && !handedOver {
@@ -233,7 +234,8 @@ func (p *peer) activate(x *outbound) {
 	}
 	before := p.direct
 	p.direct = x.direct
-	p.cost = x.cost
+	p.route = x.route
+	p.tunneled = tunnel.IsStream(x.transport)
 	p.packets.SetLink(x.waypoint)
 	p.flushLocked(nil)
 	p.mu.Unlock()

@@ -166,7 +166,8 @@ func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
-		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, func(nc net.Conn) net.Conn { return Throttle(nc, 1000) })
+		// The backlog takes 27 s, and so outlasts the hold-down of the link that join restores.
+		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, func(nc net.Conn) net.Conn { return Throttle(nc, 150) })
 		normal, urgent := Receiver(t, d, "news", 10_000), Receiver(t, d, "alarms", 10_000)
 		Reaches(t, a, "news", 1)
 		Reaches(t, a, "alarms", 1)

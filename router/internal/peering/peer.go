@@ -39,7 +39,9 @@ type peer struct {
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 
-	draining *outbound // the last connection that was replaced by a direct one (handover.go); owned by peer.dial
+	// Owned by peer.dial.
+	draining  *outbound // the last connection that was replaced in a handover
+	hasFailed bool      // an outbound connection has ended other than by a handover
 
 	mu      sync.Mutex
 	removed bool // the peer has been forgotten, and never connects again
@@ -49,6 +51,7 @@ type peer struct {
 	next            *outbound // the connection that will replace peer.out
 	control         *endpoint.Sender
 	direct          *neighbor.Link
+	controlPaused   bool                             // updates wait, because a handover is about to detach control
 	sentFull        bool                             // the full state has been sent on control
 	sentMembers     *auth.Members                    // the last control.Members sent
 	servesDirty     bool                             // control.Serve must be sent
@@ -61,7 +64,9 @@ type peer struct {
 	creditRequests  map[string]anycast.CreditRequest // unsent control.CreditRequests
 	creditGrants    map[string]int                   // unsent control.CreditGrants
 	packets         wire.PacketQueue
-	cost            uint32          // routing cost of out; 0 if out passes through other routers
+	route           route           // of out
+	tunneled        bool            // out runs in a tunnel, not on a socket of its own
+	cost            uint32          // the cost of meshLink
 	meshLink        mesh.Link       // 0 unless the peer is a neighbor
 	meshMessages    []*mesh.Message // unsent control.Mesh
 	// The inbound side.
@@ -90,9 +95,10 @@ func (p *peer) dial(ctx context.Context) {
 	defer conns.Wait()
 	refusal := "" // the last refusal that was logged
 	syncutil.Retry(ctx, time.Second, p.wake, func() {
-		nc, cost, err := p.connect(ctx)
+		nc, r, err := p.connect(ctx)
 		if err == nil {
-			err = p.runOutbound(ctx, p.startOutbound(ctx, nc, cost, &conns), &conns)
+			err = p.runOutbound(ctx, p.startOutbound(ctx, nc, r, &conns), &conns)
+			p.hasFailed = true
 		}
 		if ctx.Err() != nil {
 			return
@@ -108,9 +114,8 @@ func (p *peer) dial(ctx context.Context) {
 	})
 }
 
-// connect dials the peer's configured address, and falls back to a tunnel. The returned cost is 0 if the connection passes
-// through other routers.
-func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error) {
+// connect dials the peer's configured address, and falls back to a tunnel.
+func (p *peer) connect(ctx context.Context) (nc net.Conn, r route, err error) {
 	if p.address() != "" {
 		timeout := p.peers.local.IdleTimeout
 		if _, tunneled := p.peers.routing.next(p.name); tunneled {
@@ -118,15 +123,20 @@ func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error
 			timeout /= 3
 		}
 		if nc, err = p.dialAddress(ctx, timeout); err == nil {
-			return nc, 1, nil
+			return nc, p.directRoute(1), nil
 		}
 	}
-	cost = p.peers.tunnels.Cost(p.name)
-	nc, e := p.peers.tunnels.Dial(ctx, p.name)
-	if e != nil {
-		return nil, 0, errors.Join(err, e)
+	r = p.cheapestRoute()
+	if cost := p.peers.tunnels.Cost(p.name); cost > 0 {
+		// The topology may still have the path that has just broken, while an open tunnel is known to work. If there is a cheaper
+		// path, a handover follows.
+		r = p.directRoute(cost)
 	}
-	return nc, cost, nil
+	nc, r, e := p.dialRoute(ctx, r)
+	if e != nil {
+		return nil, r, errors.Join(err, e)
+	}
+	return nc, r, nil
 }
 
 // dialAddress dials the router's configured address.
@@ -136,22 +146,43 @@ func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn
 	return p.peers.cfg.Dial(ctx, Peer{Name: p.name, Address: p.address()})
 }
 
-// redial skips the current backoff if the peer is disconnected, or is connected only through other routers.
+// redial skips the current backoff if the peer is disconnected, and otherwise looks for a cheaper path.
 func (p *peer) redial() { p.wake.Notify() }
 
-// updateNeighbor tells the routing protocol whether the peer is a neighbor. A peer is a neighbor if the outbound connection
-// passes through no other router, and the peer's state has been received.
+// updateNeighbor tells the routing protocol whether the peer is a neighbor, and at which cost. A peer is a neighbor if there is a
+// link to it, and the peer's state has been received.
 func (p *peer) updateNeighbor() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch isNeighbor := p.upLocked() && p.source != nil && p.cost > 0; {
+	cost := p.linkCostLocked()
+	switch isNeighbor := cost > 0 && p.source != nil; {
 	case isNeighbor && p.meshLink == 0:
 		p.meshMessages = nil
-		p.meshLink = p.peers.routing.up(p, p.cost)
+		p.meshLink = p.peers.routing.up(p, cost)
+	case isNeighbor && cost != p.cost:
+		p.peers.routing.setCost(p.meshLink, cost)
 	case !isNeighbor && p.meshLink != 0:
 		p.peers.routing.down(p.meshLink)
 		p.meshLink = 0
 	}
+	p.cost = cost
+}
+
+// linkCostLocked returns the cost of the link to the peer, or 0 if there is no link or no outbound connection.
+func (p *peer) linkCostLocked() uint32 {
+	if !p.upLocked() {
+		return 0
+	}
+	if p.route.isDirect() {
+		return uint32(p.route.cost)
+	}
+	// An open tunnel to the peer is a link although the connection does not use it, so that a fallback stays in the topology.
+	cost := p.peers.tunnels.Cost(p.name)
+	if cost > 0 && uint64(cost) < p.route.cost {
+		// The connection will move to this tunnel if it stays open (peer.holdDown). Until then, no path may rely on it.
+		return p.cost
+	}
+	return cost
 }
 
 func (p *peer) upLocked() bool { return p.control != nil && p.packets.HasLink() && p.direct != nil }
@@ -181,10 +212,10 @@ func (p *peer) traffic() (messages, bytes uint64) {
 	p.mu.Lock()
 	out, control, direct := p.out, p.control, p.direct
 	source := p.source
-	tunneled := p.cost == 0
+	tunneled := p.tunneled
 	p.mu.Unlock()
 	bytes = p.peers.tunnels.Written(p.name)
-	if control != nil && p.address() != "" && !tunneled { // The bytes of a tunneled connection count for the neighbor that relays them.
+	if control != nil && !tunneled { // The bytes of a tunneled connection count for the neighbor that relays them.
 		bytes += control.Conn().Stats().BytesOut
 	}
 	if source != nil && source.expected == nil {

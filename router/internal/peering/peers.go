@@ -342,7 +342,7 @@ func (ps *Peers) Connected() map[string]bool {
 	return up
 }
 
-// Direct reports whether there is a working outbound connection to node that passes through no other router.
+// Direct reports whether there is a working outbound connection to node, and a way to node that passes through no other router.
 func (ps *Peers) Direct(node string) bool {
 	p := ps.find(node)
 	if p == nil {
@@ -350,7 +350,7 @@ func (ps *Peers) Direct(node string) bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.upLocked() && p.cost > 0
+	return p.linkCostLocked() > 0
 }
 
 // Peer is the name and address of another member of the cluster.

@@ -93,6 +93,10 @@ func (r *routing) up(n *peer, cost uint32) mesh.Link {
 	return l
 }
 
+func (r *routing) setCost(l mesh.Link, cost uint32) {
+	r.post(func(m *mesh.Mesh, _ time.Time) { m.SetCost(l, cost) })
+}
+
 func (r *routing) down(l mesh.Link) {
 	r.post(func(m *mesh.Mesh, now time.Time) {
 		delete(r.links, l)

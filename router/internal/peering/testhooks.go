@@ -99,7 +99,7 @@ func (h TestHooks) DialTunnel(ctx context.Context, name string) (accepted bool, 
 	}
 	var conns sync.WaitGroup
 	defer conns.Wait()
-	out := h.m.find(name).startOutbound(ctx, nc, 1, &conns)
+	out := h.m.find(name).startOutbound(ctx, nc, route{}, &conns)
 	select {
 	case <-out.done:
 		return false, nil
@@ -125,7 +125,15 @@ func (out *outbound) TestingBusy() bool { return out.direct.IsBusy() }
 func (out *outbound) TestingClosed() bool { return out.ctx.Err() != nil }
 
 // TestingCost returns the cost of the connection, which is 0 if it passes through other routers.
-func (out *outbound) TestingCost() uint32 { return out.cost }
+func (out *outbound) TestingCost() uint64 {
+	if !out.route.isDirect() {
+		return 0
+	}
+	return out.route.cost
+}
+
+// TestingWillMove reports whether the topology has a better route for the connection.
+func (out *outbound) TestingWillMove() bool { return out.peer.cheapestRoute().replaces(out.route) }
 
 // HasClientID reports whether another router is known to have a connection with the ID.
 func (h TestHooks) HasClientID(node string, id ClientID) bool {

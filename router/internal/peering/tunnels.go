@@ -44,8 +44,12 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			conn := endpoint.Accept(ps.cfg.Secure(nc, from, false), ps.tunneledConfig(), &inbound{peers: ps, expected: ps.findOrAdd(from)})
 			_ = conn.Run(ctx) // the side that dials reports errors
 		},
-		OnChange: func(neighbor string, _ bool) { ps.findOrAdd(neighbor).redial() },
-		Memory:   cfg.Budget.Limit() / 8,
+		OnChange: func(neighbor string) {
+			p := ps.findOrAdd(neighbor)
+			p.updateNeighbor()
+			p.redial()
+		},
+		Memory: cfg.Budget.Limit() / 8,
 		Count: func(bytes int64) {
 			if bytes > 0 {
 				ps.fwd.Budget.Charge(bytes)

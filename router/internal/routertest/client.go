@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -114,6 +115,13 @@ func (w *JobWorker) Count() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.Got)
+}
+
+// Received returns a copy of Got.
+func (w *JobWorker) Received() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.Got)
 }
 
 // StartWorker accepts the messages of a receiver until the test ends. The worker sleeps for the given time before accepting each

@@ -114,7 +114,7 @@ func Run(t testing.TB, routers []*Router) {
 	Eventually(t, "the routers have converged", func() bool { return Converged(routers) })
 }
 
-// Converged reports whether every router has a route to every other router, has received a control message from it, and knows its
+// Converged reports whether every router has its final route to every other router, has received a control message from it, and knows its
 // current neighbors. Router.Connected is not enough, because it covers only the outbound connection, and is true before that
 // connection is in the routing table.
 func Converged(routers []*Router) bool {
@@ -125,7 +125,7 @@ func Converged(routers []*Router) bool {
 			}
 			name := other.Config.Node
 			out, back := RoutedConn(r, name), RoutedConn(other, r.Config.Node)
-			if out == nil || back == nil {
+			if out == nil || back == nil || out.TestingWillMove() {
 				return false
 			}
 			hasInboundState := PeerOf(r, name).HasInboundState

@@ -60,6 +60,7 @@ func (h *bufferAccount) resetLargest() {
 type stream struct {
 	*yamux.Stream
 	tunnel *tunnel
+	cost   uint64 // of the tunnels from this router to the destination; set only at the end that has opened the stream
 
 	// mu guards buffered and untracked. It is held while the bufferAccount is updated, so that a second, concurrent Close cannot
 	// return while the stream's bytes are still counted.

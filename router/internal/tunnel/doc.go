@@ -7,7 +7,7 @@
 // Transit routers do not interpret the bytes. Each stream has its own flow control window, so an unread stream does not block
 // other streams. A transit router buffers at most Config.Memory in total. When a tunnel breaks, all its streams break.
 //
-// The package does no routing. Config.Next provides each next hop.
+// The package does no routing. The caller of Dial gives the route, or else Config.Next provides each next hop.
 //
 // # Terms
 //

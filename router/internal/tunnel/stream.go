@@ -16,20 +16,21 @@ import (
 // maxVia limits the number of transit routers of a stream, because a stream could loop while routes converge.
 const maxVia = 64
 
-// Dial opens a connection to another router within Config.Timeout. It returns ErrNoRoute if this router knows no path.
-func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
+// Dial opens a connection to another router within Config.Timeout. route lists the routers to pass, ending with the
+// destination. Without a route, each router chooses the next hop, and Dial returns ErrNoRoute if this router knows none.
+func (c *Manager) Dial(ctx context.Context, router string, route ...string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.Timeout)
 	defer cancel()
-	return c.open(ctx, request{From: c.cfg.Router, To: router}, "")
+	return c.open(ctx, request{From: c.cfg.Router, To: router, Route: route}, "")
 }
 
 // open opens a stream to the next hop toward q.To, sends q and waits for the reply. A transit router also passes the neighbor
 // that q came from, and gets ErrNoRoute if the route leads back there.
 func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
-	// If the destination is a neighbor with an open tunnel, no route is needed.
-	next := q.To
-	ok := c.cheapestTunnel(q.To) != nil
-	if !ok {
+	next, ok := q.To, true
+	if len(q.Route) > 0 {
+		next, q.Route = q.Route[0], q.Route[1:]
+	} else if c.cheapestTunnel(q.To) == nil {
 		next, ok = c.cfg.Next(q.To)
 	}
 	// While routes converge, the next hop may be a router that the stream has already crossed. Fail instead of forming a loop.
@@ -61,8 +62,13 @@ func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, e
 		s.Close()
 		return nil, fmt.Errorf("via router %s: %w", next, err)
 	}
+	s.cost = uint64(k.cost) + r.Cost
 	return s, nil
 }
+
+// PathCost returns the total cost of the tunnels that carry nc, which must have been returned by Dial. It omits the tunnels beyond
+// a transit router of release 0.1.0.
+func PathCost(nc net.Conn) uint64 { return nc.(*stream).cost }
 
 // IsStream reports whether nc was returned by Dial or passed to Config.Accept.
 func IsStream(nc net.Conn) bool {
@@ -194,7 +200,7 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 		return
 	}
 	defer out.Close()
-	if write(in, &reply{}) == nil {
+	if write(in, &reply{Cost: PathCost(out)}) == nil {
 		join(ctx, in, out)
 	}
 }

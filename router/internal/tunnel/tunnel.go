@@ -39,8 +39,8 @@ type Config struct {
 	Connect func(ctx context.Context, neighbor string) (nc net.Conn, can bool, err error)
 	// Accept serves a stream that ends at this router, until ctx is done. It gets the unverified name of the router that dialed.
 	Accept func(ctx context.Context, nc net.Conn, from string)
-	// OnChange is called when the first tunnel to a neighbor opens and when the last tunnel closes. It must not block.
-	OnChange func(neighbor string, up bool)
+	// OnChange is called when a tunnel to a neighbor has opened or closed. It must not block.
+	OnChange func(neighbor string)
 
 	// MaxStreams limits the streams that a neighbor may open in one tunnel. Each pair of routers that connects through the tunnel
 	// uses two streams. The default is 16384.
@@ -261,14 +261,9 @@ func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 
 func (c *Manager) add(k *tunnel) {
 	c.mu.Lock()
-	// A closed tunnel stays in the list until its streams have ended, so ignore closed tunnels when deciding whether k is the
-	// first.
-	first := !slices.ContainsFunc(c.tunnels[k.neighbor], func(x *tunnel) bool { return !x.session.IsClosed() })
 	c.tunnels[k.neighbor] = append(c.tunnels[k.neighbor], k)
 	c.mu.Unlock()
-	if first {
-		c.cfg.OnChange(k.neighbor, true)
-	}
+	c.cfg.OnChange(k.neighbor)
 }
 
 func (c *Manager) remove(k *tunnel) {
@@ -279,9 +274,7 @@ func (c *Manager) remove(k *tunnel) {
 		delete(c.tunnels, k.neighbor)
 	}
 	c.mu.Unlock()
-	if len(rest) == 0 {
-		c.cfg.OnChange(k.neighbor, false)
-	}
+	c.cfg.OnChange(k.neighbor)
 }
 
 // Evict closes the tunnels for which revoked returns true. It does not block.

@@ -44,7 +44,7 @@ func newWorld(t *testing.T, names ...string) *world {
 	})
 	for _, name := range names {
 		c := New(Config{
-			Router: name, Network: "test", Timeout: time.Second, MaxStreams: 100, OnChange: func(string, bool) {},
+			Router: name, Network: "test", Timeout: time.Second, MaxStreams: 100, OnChange: func(string) {},
 			Next: func(to string) (string, bool) {
 				w.mu.Lock()
 				defer w.mu.Unlock()

@@ -29,11 +29,15 @@ type request struct {
 	From string   `json:"from"`
 	To   string   `json:"to"`
 	Via  []string `json:"via,omitempty"` // the transit routers crossed so far
+	// Route lists the routers that are still ahead, ending with To. Release 0.1.0 neither sends nor forwards it, and each further
+	// router then chooses the next hop itself.
+	Route []string `json:"route,omitempty"`
 }
 
 // reply is the response to a request. It comes from the destination, or from the router at which the request failed.
 type reply struct {
 	Error string `json:"error,omitempty"`
+	Cost  uint64 `json:"cost,omitempty"` // of the tunnels between the sender and the destination; always 0 from release 0.1.0
 }
 
 const maxMessageSize = 64 << 10
