@@ -98,11 +98,7 @@ func (out *outbound) attach(c *endpoint.Conn) error {
 			return err
 		}
 	}
-	version, err := wire.Negotiate(c.Remote())
-	if err != nil {
-		return err
-	}
-	direct, err := n.peers.fwd.Neighbors.Open(s, n.name, version)
+	direct, err := n.peers.fwd.Neighbors.Open(s, n.name)
 	n.mu.Lock()
 	out.direct = direct
 	n.mu.Unlock()

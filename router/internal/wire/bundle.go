@@ -10,9 +10,6 @@ import (
 // delivery. In the payload, each message is preceded by its length as a big-endian uint16. For example, messages of 100 and 300
 // bytes make a bundle of 404 bytes.
 
-// BundlesVersion is the first protocol version in which routers accept bundles.
-const BundlesVersion = 2
-
 // Bounds on a bundle, which are part of the protocol.
 const (
 	MaxBundleMessages   = 64

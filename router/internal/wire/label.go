@@ -56,7 +56,7 @@ type Label struct {
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get the copy
 	OnEnqueue  bool // OnEnqueue accepts the copy as soon as it is queued for a subscriber, whatever the subscriber answers.
 	Presettled bool // the publisher sent the message settled
-	Bundle     bool // Bundle means that several messages follow instead of one (bundle.go). It requires BundlesVersion.
+	Bundle     bool // Bundle means that several messages follow instead of one (bundle.go).
 }
 
 // Offsets in an encoded label. The fixed fields come first, in big-endian order. The address and the path follow, each preceded

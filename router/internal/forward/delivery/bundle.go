@@ -21,7 +21,7 @@ import (
 // messages counts as n.
 //
 // Code that treats messages individually is unaware of bundles, and gets the messages from Split. That applies to selectors,
-// patterns, subscribers that settle, edges, older routers, and the checks on copies from an untrusted router.
+// patterns, subscribers that settle, edges, and the checks on copies from an untrusted router.
 
 // Messages returns the number of messages that a delivery stands for.
 func (e *Envelope) Messages() int { return max(int(e.BundleLen), 1) }

@@ -6,7 +6,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // Neighbor simulates another router, which receives copies on several AMQP links, called lanes. The lanes have no credit until
@@ -18,12 +17,7 @@ type Neighbor struct {
 
 // NewNeighbor connects another router.
 func (r *Router) NewNeighbor(node string) *Neighbor {
-	return r.NewNeighborWithVersion(node, protocol.Version)
-}
-
-// NewNeighborWithVersion is NewNeighbor for a router with another protocol version.
-func (r *Router) NewNeighborWithVersion(node string, version uint8) *Neighbor {
-	h := &neighborHandler{router: r, node: node, version: version}
+	h := &neighborHandler{router: r, node: node}
 	peer := r.connect(h)
 	r.Table.SetPeerLink(node, h.link)
 	return &Neighbor{Peer: peer, Link: h.link}
@@ -64,10 +58,9 @@ func (n *Neighbor) Offer(m *Message) *Message {
 
 type neighborHandler struct {
 	endpoint.BaseHandler
-	router  *Router
-	node    string
-	version uint8
-	link    *neighbor.Link
+	router *Router
+	node   string
+	link   *neighbor.Link
 }
 
 func (h *neighborHandler) Begun(s *endpoint.Session) {
@@ -75,7 +68,7 @@ func (h *neighborHandler) Begun(s *endpoint.Session) {
 		return // Only the first session opens the link. Later sessions are those of the link's lanes.
 	}
 	var err error
-	if h.link, err = h.router.Neighbors.Open(s, h.node, h.version); err != nil {
+	if h.link, err = h.router.Neighbors.Open(s, h.node); err != nil {
 		h.router.t.Error(err)
 	}
 }

@@ -10,12 +10,23 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-func TestOlderRouterGetsTheMessagesOfABundleOneByOne(t *testing.T) {
+// offerSplit offers the messages of a bundle one by one, as the address table does for an edge.
+func offerSplit(n *forwardtest.Neighbor, bundle *forwardtest.Message) *forwardtest.Message {
+	bundle.Split(nil, func(m *delivery.Delivery) {
+		n.Link.Offer(m, wire.NoPath, nil)
+		m.Distributed(nil)
+	})
+	bundle.Distributed(nil)
+	synctest.Wait()
+	return bundle
+}
+
+func TestSplitBundleIsTakenWithItsLastMessage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
-		old := r.NewNeighborWithVersion("b", wire.BundlesVersion-1).Open()
-		bundle := old.Offer(r.NewBundle("1", "2").Paced())
-		copies := old.Want("1", "2")
+		n := r.NewNeighbor("b").Open()
+		bundle := offerSplit(n, r.NewBundle("1", "2").Paced())
+		copies := n.Want("1", "2")
 		copies[0].Settle(amqp.Accepted{})
 		forwardtest.Equal(t, "paced while one message waits", bundle.IsPaced(), true)
 		copies[1].Settle(amqp.Accepted{})
@@ -27,12 +38,12 @@ func TestOlderRouterGetsTheMessagesOfABundleOneByOne(t *testing.T) {
 func TestMessagesOfABundleAreNotPacedOnceThatIsTaken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := forwardtest.New(t)
-		old := r.NewNeighborWithVersion("b", wire.BundlesVersion-1).Open()
-		bundle := old.Offer(r.NewBundle("1", "2").Paced())
-		forwardtest.Equal(t, "has unsettled copies", old.Link.IsBusy(), true)
+		n := r.NewNeighbor("b").Open()
+		bundle := offerSplit(n, r.NewBundle("1", "2").Paced())
+		forwardtest.Equal(t, "has unsettled copies", n.Link.IsBusy(), true)
 		bundle.MarkTaken(nil)
 		synctest.Wait()
-		forwardtest.Equal(t, "has unsettled copies after another subscriber took the run", old.Link.IsBusy(), false)
+		forwardtest.Equal(t, "has unsettled copies after another subscriber took the run", n.Link.IsBusy(), false)
 	})
 }
 

@@ -59,10 +59,9 @@ type Link struct {
 	Node string // the receiving router
 	Edge bool   // the receiver is an edge that is attached to this router
 
-	set          *Set
-	conn         *endpoint.Conn
-	takesBundles bool
-	shared       []*lane // indexed by wire.ClassIndex; a single lane for an edge
+	set    *Set
+	conn   *endpoint.Conn
+	shared []*lane // indexed by wire.ClassIndex; a single lane for an edge
 
 	mu        sync.Mutex
 	bulk      bulkLanes
@@ -108,10 +107,10 @@ func (set *Set) dropMessages(d *delivery.Delivery, messages int, cause delivery.
 	d.Finish(delivery.Released, nil, b)
 }
 
-// Open attaches the shared lanes to another interior router. The lane with normal priority uses the given session. version is the
-// protocol version of the connection. Open must be called on the connection's reader goroutine.
-func (set *Set) Open(session *endpoint.Session, node string, version uint8) (*Link, error) {
-	l := &Link{Node: node, set: set, conn: session.Conn(), takesBundles: version >= wire.BundlesVersion}
+// Open attaches the shared lanes to another interior router. The lane with normal priority uses the given session. Open must be
+// called on the connection's reader goroutine.
+func (set *Set) Open(session *endpoint.Session, node string) (*Link, error) {
+	l := &Link{Node: node, set: set, conn: session.Conn()}
 	for class := endpoint.PriorityLow; class <= endpoint.PriorityHigh; class++ {
 		s := session
 		if class != endpoint.PriorityNormal {
@@ -175,15 +174,8 @@ func (l *Link) lanesLocked(yield func(*lane) bool) {
 }
 
 // Offer sends, buffers or drops a copy. The caller holds a reference to d. path tells the other router where to forward the copy
-// (wire.Label.Path).
+// (wire.Label.Path). An edge must not be offered a bundle.
 func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
-	if d.IsBundle() && !l.takesBundles {
-		d.Split(b, func(m *delivery.Delivery) {
-			l.Offer(m, path, b)
-			m.Distributed(b)
-		})
-		return
-	}
 	l.mu.Lock()
 	if successor := l.successor; successor != nil {
 		// A new connection has replaced this one since the caller obtained l, so pass the copy on.

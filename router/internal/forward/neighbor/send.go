@@ -33,12 +33,6 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 	if x.paused || l.bulk.awaitsFlush[d] {
 		return false, false
 	}
-	if d.IsBundle() && !l.takesBundles {
-		// Offer splits a bundle (several messages in one copy) for a router that cannot take bundles. This bundle was buffered
-		// for an earlier connection, and the other router has since reconnected with an older version, so drop the bundle.
-		l.set.drop(d, delivery.DropNoPath, b)
-		return true, false
-	}
 	head, tail := d.Content.ForClient()
 	out := endpoint.Outgoing{Settled: presettles(d), Format: wire.FormatLabeled, Prefix: l.prefixLocked(d, path, head), Tail: tail}
 	if !out.Settled {
