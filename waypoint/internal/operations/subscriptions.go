@@ -140,6 +140,11 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	} else if guard.Required() && owner != auth.Anonymous && owner != model.BridgeUser && !userExists(owner) {
 		return nil, invalidf("owner: %v", errMissing("user", owner))
 	}
+	if _, err := model.ParseStart(req.Start); err != nil && !strings.HasPrefix(req.Start, "+") {
+		if ago, err := model.ParseStart("-" + req.Start); err == nil {
+			req.Start = ago.String() // as with the flag --start, 2h means -2h
+		}
+	}
 	return &pb.CreateSubscriptionRequest{
 		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(), Shared: req.Shared,
 		Start: req.Start,

@@ -28,6 +28,7 @@ func TestG18PreviewRefusesTheStartsThatCreationRefuses(t *testing.T) {
 		{"orders.new", "999", 0, "does not exist yet"},
 		{"orders.new", "2099-01-31T08:00:00Z", 0, "in the future"},
 		{"orders.new", "-2h", 0, "is older than"},
+		{"orders.new", "2h", 0, "is older than"},
 		{"mail", "earliest", 0, "no policy retains"},
 	} {
 		req := admin.CreateSubscriptionRequest{Name: fmt.Sprint("s", i), Address: test.address, Start: test.start}
