@@ -1100,6 +1100,12 @@ var mutants = []mutant{
 		assertion: `dead letters:`,
 	},
 	{
+		name: "seek-resets-the-losses", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/shard/seek.go", `c.seeks.setEarlierLosses(losses)`, ``}},
+		pkg:   "./waypoint/internal/shard", test: "TestG06SeekKeepsTheLossesFromLevel3",
+		assertion: `level 3: dropped 0/0B`,
+	},
+	{
 		name: "seek-skips-silently", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap.add(ac.result.Index, c.feed.id, r, cause)`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestG06SeekForwardReportsTheSkippedMessages",

@@ -31,6 +31,26 @@ func (c checker) retentionHolds(b *backlog) {
 		c.onlyOldMessagesExpire(i)
 	}
 	c.oldestAreDropped(b)
+	c.seeksKeepTheLosses(b)
+}
+
+// G6: a seek lowers no count of dropped messages.
+func (c checker) seeksKeepTheLosses(b *backlog) {
+	if !c.hasVirtualTime {
+		return // a run among processes may begin with the previous release, whose seeks reset the counts
+	}
+	var before status
+	for _, s := range c.statusesOf[b] {
+		if s.asked < before.at {
+			continue // two overlapping requests may have been served in either order
+		}
+		for cause, count := range before.Causes {
+			if s.ID == before.ID && s.Seeks != before.Seeks && s.Causes[cause] < count {
+				c.violation(fmt.Sprintf("G6: a seek has lowered the drops of %s for %s:\n    %v\n    %v", b.name, cause, before, s))
+			}
+		}
+		before = s
+	}
 }
 
 // interval is two consecutive statuses of a backlog, between which its counters have not been reset.

@@ -25,7 +25,7 @@ type Event struct {
 
 	Messages uint64            `json:"messages,omitempty" doc:"Messages dropped since the previous such event, held back, or tracked in memory."`
 	Causes   map[string]uint64 `json:"causes,omitempty" doc:"In a dropped event, the count in messages by cause."`
-	Dropped  uint64            `json:"dropped,omitempty" doc:"Messages dropped since the creation or the last seek."`
+	Dropped  uint64            `json:"dropped,omitempty" doc:"Messages dropped since the creation."`
 
 	Seq uint64 `json:"seq,omitempty" doc:"The sequence number of the message that holds back others."`
 

@@ -126,8 +126,10 @@ func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 		messages += causes[cause]
 	}
 	// causes counts all drops since g.frontier. The counts fit this report only if the report begins at g.frontier and has the
-	// same number of messages. Otherwise keep the estimates.
-	if report.After == g.frontier && messages == report.Messages {
+	// same number of messages. Otherwise keep the estimates. Keep them too if a seek has marked the report as an upper bound,
+	// which the totals do not show.
+	isMarkedBySeek := report.Causes[model.CauseSeek] > 0 && causes[model.CauseSeek] == 0
+	if report.After == g.frontier && messages == report.Messages && !isMarkedBySeek {
 		report.Causes = causes
 	}
 	g.frontier = report.Version

@@ -218,7 +218,7 @@ func (s *seeker) applied() {
 			continue
 		}
 		s.log.Info("moved a subscription", "subscription", cur.Name, "address", cur.Address, "to", job.To,
-			"backlog", cur.Backlog.Messages, "skipped", cur.Causes[model.CauseSeek].Messages)
+			"backlog", cur.Backlog.Messages, "skipped", cur.LossesSinceSeek(model.CauseSeek).Messages)
 		s.onSought(&cur)
 		job.reply(replay.Result(&cur, job.response), nil)
 	}

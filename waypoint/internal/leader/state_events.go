@@ -44,8 +44,8 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	// The cursor is not deleted. This call only makes the limiter forget that the subscription was suspended (full), which a seek
 	// ends.
 	s.limiter.CursorDeleted(cur.Sub)
-	for cause, dropped := range cur.Causes {
-		s.alarms.CountDropped(cur.Sub, model.Cause(cause), dropped.Messages)
+	for cause := range model.Cause(model.NumCauses) {
+		s.alarms.CountDropped(cur.Sub, cause, cur.LossesSinceSeek(cause).Messages)
 	}
 	s.limitsChanged(cur)
 	s.rates.Restart(cur, s.epoch.Now())

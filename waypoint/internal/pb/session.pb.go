@@ -1505,7 +1505,7 @@ type SubscriptionStatus struct {
 	GapVersion  uint64 `protobuf:"varint,4,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
 	// unreported counts the dropped messages whose gap the consumer has not acknowledged.
 	Unreported uint64 `protobuf:"varint,5,opt,name=unreported,proto3" json:"unreported,omitempty"`
-	// dropped counts the messages dropped since the subscription was created, or since the last seek. A seek restarts the count.
+	// dropped counts the messages dropped since the subscription was created.
 	Dropped uint64 `protobuf:"varint,6,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// limits is an encoded model.Limits.
 	Limits []byte `protobuf:"bytes,7,opt,name=limits,proto3" json:"limits,omitempty"`

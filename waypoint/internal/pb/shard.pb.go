@@ -2414,9 +2414,11 @@ type ShardCursorRecord struct {
 	Priorities []*ShardCursorRecord_Priority `protobuf:"bytes,30,rep,name=priorities,proto3" json:"priorities,omitempty"`
 	// The last ShardRebind.version.
 	BindingVersion uint64 `protobuf:"varint,24,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
-	MinVersion     uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The messages that were dropped before the last seek, by model.Cause. Needs feature level 3.
+	EarlierLosses []*ShardCursorRecord_Loss `protobuf:"bytes,400,rep,name=earlier_losses,json=earlierLosses,proto3" json:"earlier_losses,omitempty"`
+	MinVersion    uint32                    `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
@@ -2622,6 +2624,13 @@ func (x *ShardCursorRecord) GetBindingVersion() uint64 {
 		return x.BindingVersion
 	}
 	return 0
+}
+
+func (x *ShardCursorRecord) GetEarlierLosses() []*ShardCursorRecord_Loss {
+	if x != nil {
+		return x.EarlierLosses
+	}
+	return nil
 }
 
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
@@ -3667,6 +3676,66 @@ func (x *ShardCursorRecord_Coverage) GetTruncatedBy() uint32 {
 	return 0
 }
 
+type ShardCursorRecord_Loss struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cause         uint32                 `protobuf:"varint,1,opt,name=cause,proto3" json:"cause,omitempty"`
+	Messages      uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
+	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardCursorRecord_Loss) Reset() {
+	*x = ShardCursorRecord_Loss{}
+	mi := &file_shard_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardCursorRecord_Loss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardCursorRecord_Loss) ProtoMessage() {}
+
+func (x *ShardCursorRecord_Loss) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardCursorRecord_Loss.ProtoReflect.Descriptor instead.
+func (*ShardCursorRecord_Loss) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{29, 4}
+}
+
+func (x *ShardCursorRecord_Loss) GetCause() uint32 {
+	if x != nil {
+		return x.Cause
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord_Loss) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord_Loss) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
@@ -3903,7 +3972,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12.\n" +
 	"\x05begin\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x05begin\x12\x18\n" +
-	"\athrough\x18\x04 \x01(\x04R\athrough\"\xc0\v\n" +
+	"\athrough\x18\x04 \x01(\x04R\athrough\"\xdb\f\n" +
 	"\x11ShardCursorRecord\x12\x12\n" +
 	"\x04feed\x18\x01 \x01(\x04R\x04feed\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3935,7 +4004,8 @@ const file_shard_proto_rawDesc = "" +
 	"\n" +
 	"priorities\x18\x1e \x03(\v2%.posthouse.ShardCursorRecord.PriorityR\n" +
 	"priorities\x12'\n" +
-	"\x0fbinding_version\x18\x18 \x01(\x04R\x0ebindingVersion\x12\x1f\n" +
+	"\x0fbinding_version\x18\x18 \x01(\x04R\x0ebindingVersion\x12I\n" +
+	"\x0eearlier_losses\x18\x90\x03 \x03(\v2!.posthouse.ShardCursorRecord.LossR\rearlierLosses\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -3953,7 +4023,11 @@ const file_shard_proto_rawDesc = "" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12\x1c\n" +
 	"\ttruncated\x18\x03 \x01(\x03R\ttruncated\x12#\n" +
 	"\rtruncated_age\x18\x04 \x01(\x03R\ftruncatedAge\x12!\n" +
-	"\ftruncated_by\x18\x05 \x01(\rR\vtruncatedBy\"\xdf\x02\n" +
+	"\ftruncated_by\x18\x05 \x01(\rR\vtruncatedBy\x1aN\n" +
+	"\x04Loss\x12\x14\n" +
+	"\x05cause\x18\x01 \x01(\rR\x05cause\x12\x1a\n" +
+	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xdf\x02\n" +
 	"\x0fShardLossRecord\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x03R\x05since\x12#\n" +
 	"\rsuspend_cause\x18\x02 \x01(\rR\fsuspendCause\x12C\n" +
@@ -4013,7 +4087,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardFork)(nil),                      // 1: posthouse.ShardFork
@@ -4059,11 +4133,12 @@ var file_shard_proto_goTypes = []any{
 	(*ShardCursorRecord_Interruption)(nil), // 41: posthouse.ShardCursorRecord.Interruption
 	(*ShardCursorRecord_Priority)(nil),     // 42: posthouse.ShardCursorRecord.Priority
 	(*ShardCursorRecord_Coverage)(nil),     // 43: posthouse.ShardCursorRecord.Coverage
-	(*Refusal)(nil),                        // 44: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 45: posthouse.ShardEndTransaction
+	(*ShardCursorRecord_Loss)(nil),         // 44: posthouse.ShardCursorRecord.Loss
+	(*Refusal)(nil),                        // 45: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 46: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	44, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	45, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	4,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	5,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	6,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -4081,7 +4156,7 @@ var file_shard_proto_depIdxs = []int32{
 	18, // 15: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	19, // 16: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
 	24, // 17: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	45, // 18: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	46, // 18: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	20, // 19: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	21, // 20: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
 	22, // 21: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
@@ -4094,7 +4169,7 @@ var file_shard_proto_depIdxs = []int32{
 	38, // 28: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
 	37, // 29: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
 	3,  // 30: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	44, // 31: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	45, // 31: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
 	3,  // 32: posthouse.ShardFeedRecord.trimmed:type_name -> posthouse.ShardPosition
 	3,  // 33: posthouse.ShardFeedRecord.prepended_at:type_name -> posthouse.ShardPosition
 	39, // 34: posthouse.ShardFeedRecord.fork:type_name -> posthouse.ShardFeedRecord.Fork
@@ -4105,15 +4180,16 @@ var file_shard_proto_depIdxs = []int32{
 	41, // 39: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
 	43, // 40: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
 	42, // 41: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
-	3,  // 42: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	3,  // 43: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	3,  // 44: posthouse.ShardFeedRecord.Fork.begin:type_name -> posthouse.ShardPosition
-	41, // 45: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	44, // 42: posthouse.ShardCursorRecord.earlier_losses:type_name -> posthouse.ShardCursorRecord.Loss
+	3,  // 43: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	3,  // 44: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	3,  // 45: posthouse.ShardFeedRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	41, // 46: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	47, // [47:47] is the sub-list for method output_type
+	47, // [47:47] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -4129,7 +4205,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -894,8 +894,8 @@ type CursorStats struct {
 	LimitDropsSince int64   `protobuf:"varint,22,opt,name=limit_drops_since,json=limitDropsSince,proto3" json:"limit_drops_since,omitempty"`
 	// forecast is absent until the leader has enough samples.
 	Forecast *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
-	// seeks is the number of seeks, which serves as the cursor's generation. A seek restarts enqueued, acknowledged, dropped and
-	// superseded.
+	// seeks is the number of seeks, which serves as the cursor's generation. A seek restarts acknowledged and superseded,
+	// and below feature level 3 also dropped.
 	Seeks uint64 `protobuf:"varint,26,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	// unknown_gap is the name of the model.Cause of an unacknowledged gap of unknown size, or empty.
 	UnknownGap string `protobuf:"bytes,27,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
@@ -2325,9 +2325,8 @@ func (x *DropMessagesRequest) GetSpareInFlight() bool {
 // DropMessagesResponse responds to DropMessagesRequest.
 type DropMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// dropped_by_operator counts all messages that operators have dropped since the subscription was created, or since the last
-	// seek. The response has a running total because, after a retry, the leader cannot tell how many messages this request
-	// dropped.
+	// dropped_by_operator counts all messages that operators have dropped since the subscription was created. The response has
+	// a running total because, after a retry, the leader cannot tell how many messages this request dropped.
 	DroppedByOperator uint64 `protobuf:"varint,1,opt,name=dropped_by_operator,json=droppedByOperator,proto3" json:"dropped_by_operator,omitempty"`
 	// not_found means that seq was not in the backlog.
 	NotFound bool `protobuf:"varint,2,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`

@@ -21,8 +21,7 @@ type Event struct {
 	Overflow  string // the overflow mode; empty for EventLimitCleared and for max-age
 
 	// For EventDropped: Messages counts the drops since the previous event, and Causes splits that count by cause. Both omit
-	// messages that the consumer rejected. TotalDropped includes rejected messages, and counts from the subscription's creation
-	// or last seek. A seek resets the count, and then adds the messages that the seek skipped.
+	// messages that the consumer rejected. TotalDropped includes rejected messages, and counts from the subscription's creation.
 	Messages     uint64
 	Causes       map[string]uint64
 	TotalDropped uint64

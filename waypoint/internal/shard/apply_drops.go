@@ -216,7 +216,7 @@ func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 	return removed.Add(w.forget(between(to, w.c.feed.head)))
 }
 
-// forget removes the messages in a range from the log, and returns their totals.
+// forget removes the messages in a range from the log's extents, and returns their totals.
 func (w dropWriter) forget(returned Range) (removed Totals) {
 	if returned.From > returned.Through {
 		return Totals{}
@@ -227,6 +227,13 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 			w.delete(extent)
 		}
 		removed = removed.Add(part.Totals())
+		if w.ac.seekKeepsLosses() && part.After != part.Before {
+			part.From, part.Through = 0, 0 // see FoldedDrops.IsReplayed
+			if part.State != DropMoved {
+				part.State = DropRedelivered
+			}
+			w.fold(part)
+		}
 	}
 	return removed
 }
@@ -253,16 +260,16 @@ func (w dropWriter) shrink(n uint64) {
 	for i := range w.tiers {
 		for w.len() > target && w.tiers[i].len() > 0 {
 			oldest, _ := w.tiers[i].atOrAfter(0)
+			w.delete(oldest)
 			w.fold(oldest)
 		}
 	}
 }
 
-// fold deletes an extent, and adds its totals to the FoldedDrops of its cause.
+// fold adds the totals of a deleted extent to the FoldedDrops of its cause.
 func (w dropWriter) fold(extent DropExtent) {
-	w.delete(extent)
 	w.ac.touch(w.c, dirtyDropSums)
-	i := slices.IndexFunc(w.Folded, func(f FoldedDrops) bool { return f.Cause == extent.Cause })
+	i := slices.IndexFunc(w.Folded, func(f FoldedDrops) bool { return f.Cause == extent.Cause && f.IsReplayed() == (extent.Through == 0) })
 	if i < 0 {
 		i = len(w.Folded)
 		w.Folded = append(w.Folded, FoldedDrops{Cause: extent.Cause, From: extent.From, First: extent.First})

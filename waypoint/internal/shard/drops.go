@@ -55,7 +55,7 @@ type DropExtent struct {
 }
 
 // FoldedDrops is the sum of the extents of one cause that were removed to shrink a drop log. The folded messages are not
-// recoverable.
+// recoverable. The extents that seeks have returned to the backlog have a sum of their own (IsReplayed).
 type FoldedDrops struct {
 	From, Through      uint64 // the lowest and highest seq of the folded extents
 	First, Last        int64  // the times of the earliest and latest folded drop
@@ -63,6 +63,10 @@ type FoldedDrops struct {
 	Totals             Totals
 	Redelivered, Moved uint64 // how many messages were in DropRedelivered and DropMoved
 }
+
+// IsReplayed reports whether seeks have returned the messages to the backlog. Such a sum has no seqs, because the log describes
+// only what has happened to the messages since.
+func (f *FoldedDrops) IsReplayed() bool { return f.Through == 0 }
 
 // A drop log sorts its extents into tiers, by how important they are to keep. When the log must shrink, the extents of the lowest
 // tier are folded first.
@@ -158,6 +162,18 @@ func (l *DropLog) next(lowestTier int, seq uint64) (first DropExtent, found bool
 		}
 	}
 	return first, found
+}
+
+// reportedBetween counts, by cause, the drops of the kind that enters a gap. It covers the extents from seq on, and of these only
+// the messages whose number in the feed's running count is above after and at most through.
+func (l *DropLog) reportedBetween(seq, after, through uint64) (causes [model.NumCauses]uint64) {
+	for extent, ok := l.Next(seq); ok && extent.Before.Messages < through; extent, ok = l.Next(extent.Through + 1) {
+		begin, end := max(extent.Before.Messages, after), min(extent.After.Messages, through)
+		if extent.Cause.Reported() && begin < end {
+			causes[extent.Cause] += end - begin
+		}
+	}
+	return causes
 }
 
 // Extents yields all extents, in no particular order.

@@ -17,7 +17,7 @@ import (
 // 6..8. Acknowledging version 6 removes the first piece, and leaves 7..8 in the second.
 type gap struct {
 	version uint64 // the last version that was assigned
-	// The number of drops ever added to the gap, by cause. A seek resets the cursor's other counters, but not these.
+	// The number of drops ever added to the gap, by cause. A seek does not reset them.
 	totals [model.NumCauses]uint64
 	// pieces is ordered by version. A piece is extended only by the Raft entry that began it. When there are more than
 	// model.MaxGapRanges pieces, two neighboring pieces are merged.
@@ -165,10 +165,49 @@ func (g *gap) ack(version uint64) bool {
 }
 
 // rewind is called when a seek moves the cursor back to seq. It removes the pieces that lie wholly after seq, because their
-// messages are in the backlog again. Pieces of upstreamFeed stay. A piece that begins at or before seq also stays whole, because
-// a piece does not record how many of its messages lie after seq.
+// messages are in the backlog again. Pieces of upstreamFeed stay. A piece that begins at or before seq is left to cutAt.
 func (g *gap) rewind(seq uint64) {
 	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Feed != upstreamFeed })
+}
+
+// cutAt follows rewind. It removes the messages after the seek's target from the pieces that span the target.
+//
+// A piece does not record which messages it has, so cutAt looks them up in log, which must still have them. That works only if
+// the log has no other drops among the piece's messages. Otherwise the piece keeps its size, and the messages that may have
+// returned get the cause CauseSeek, which marks the report as an upper bound.
+func (g *gap) cutAt(to Position, log *DropLog) {
+	for i := range g.pieces {
+		p := &g.pieces[i]
+		if p.Feed == upstreamFeed || p.Through <= to.Seq || p.After <= to.Totals.Messages {
+			continue
+		}
+		// An extent of the log can begin in an earlier piece, so start counting where the earlier pieces end.
+		var before uint64
+		for _, earlier := range g.pieces {
+			if earlier.Feed != upstreamFeed && earlier.Through < p.From {
+				before = max(before, earlier.After)
+			}
+		}
+		causes := p.causes()
+		if log.reportedBetween(p.From, before, p.After) != causes {
+			mayReturn := min(p.Messages, p.After-to.Totals.Messages)
+			model.SubtractCauses(&causes, mayReturn, p.dominant)
+			causes[model.CauseSeek] += mayReturn
+			p.setCauses(causes)
+			continue
+		}
+		causes = log.reportedBetween(p.From, before, to.Totals.Messages)
+		p.Version = p.previousVersion()
+		p.Messages = 0
+		for _, n := range causes {
+			p.Messages += n
+		}
+		p.Version += p.Messages
+		p.Through = to.Seq
+		p.After = to.Totals.Messages
+		p.setCauses(causes)
+	}
+	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.Messages == 0 })
 }
 
 // describe returns the drops that the subscriber has not acknowledged, including any loss of unknown size. Each range is labeled

@@ -207,7 +207,7 @@ func (c *cursor) describe() Cursor {
 		BoundQueue: c.boundQueue,
 		Gen:        c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark, PriorityMarks: c.priorities.marks(),
 		Start: c.start, Floor: c.floor, Ranges: c.ranges.len(),
-		Backlog: c.backlog(), Acknowledged: c.acknowledged, Causes: c.dropped, LimitDropsSince: c.limitDropsSince, Status: c.status,
+		Backlog: c.backlog(), Acknowledged: c.acknowledged, Causes: c.losses(), LimitDropsSince: c.limitDropsSince, Status: c.status,
 		Gap: c.gap.describe(c.unknownGap), GapTotalByCause: c.gap.totals, AckedAt: c.ackedAt,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		DroppedWhileSuspended: c.droppedWhileSuspended(),
@@ -217,18 +217,28 @@ func (c *cursor) describe() Cursor {
 	d.DiskBytes = c.diskBytes()
 	d.Recoverable = c.recoverable()
 	d.Forwarded = c.forwarder.id != 0
-	// A suspended cursor drops every new message, but adds these drops to c.dropped only when it resumes. The messages are
-	// already lost, so include them here.
-	d.Causes[d.SuspendCause] = d.Causes[d.SuspendCause].Add(d.DroppedWhileSuspended)
-	// Leave out the two causes that are no loss to this subscription. A message with CauseElsewhere was meant for another
-	// subscription. A superseded message was replaced by a newer message, and is reported separately.
-	d.Causes[model.CauseElsewhere] = Totals{}
 	d.Superseded = c.dropped[model.CauseSuperseded].Messages
-	d.Causes[model.CauseSuperseded] = Totals{}
+	d.earlierLosses = c.seeks.earlierLosses
 	for _, t := range d.Causes {
 		d.Dropped = d.Dropped.Add(t)
 	}
 	return d
+}
+
+// losses returns Cursor.Causes.
+func (c *cursor) losses() [model.NumCauses]Totals {
+	losses := c.dropped
+	// A suspended cursor drops every new message, but adds these drops to c.dropped only when it resumes. The messages are
+	// already lost, so include them here.
+	losses[c.suspension.cause] = losses[c.suspension.cause].Add(c.droppedWhileSuspended())
+	// Leave out the two causes that are no loss to this subscription. A message with CauseElsewhere was meant for another
+	// subscription. A superseded message was replaced by a newer message, and is reported separately.
+	losses[model.CauseElsewhere] = Totals{}
+	losses[model.CauseSuperseded] = Totals{}
+	for cause, earlier := range c.seeks.earlierLosses {
+		losses[cause] = losses[cause].Add(earlier)
+	}
+	return losses
 }
 
 // EmptyQueues calls fn with each queue among subs that has neither a backlog nor recoverable messages, and with the seq of the

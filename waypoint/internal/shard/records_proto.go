@@ -88,6 +88,12 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 		})
 	}
 	r.LastSeekAdjusted = c.seeks.adjusted
+	for cause, t := range c.seeks.earlierLosses {
+		if t != (Totals{}) {
+			r.MinVersion = storage.SafeDefaultsLevel
+			r.EarlierLosses = append(r.EarlierLosses, &pb.ShardCursorRecord_Loss{Cause: uint32(cause), Messages: t.Messages, Bytes: t.Bytes})
+		}
+	}
 	r.Forwarder = c.forwarder.id
 	r.Takeover = c.forwarder.takeover
 	r.BindingVersion = c.bindingVersion
@@ -128,6 +134,15 @@ func cursorFromRecord(sub uint64, t *feed, r *pb.ShardCursorRecord) (*cursor, er
 	}
 	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, lastHead: r.LastSeekHead, rewinds: interruptionsFromProto(r.Rewinds)}
 	c.seeks.adjusted = r.LastSeekAdjusted
+	var losses [model.NumCauses]Totals
+	for _, x := range r.EarlierLosses {
+		cause, err := parseCause(uint64(x.Cause))
+		if err != nil {
+			return nil, err
+		}
+		losses[cause] = Totals{Messages: x.Messages, Bytes: x.Bytes}
+	}
+	c.seeks.setEarlierLosses(losses)
 	c.truncation = Truncation{Time: r.Truncated, Age: r.TruncatedAge}
 	if c.truncation.Cause, err = parseCause(uint64(r.TruncatedBy)); err != nil {
 		return nil, err

@@ -12,6 +12,9 @@ import (
 // zero, and any backlog before the target then counts as dropped. The copies of dropped messages that Redeliver has appended to
 // the feed follow their own rules; see copies.go.
 //
+// From storage.SafeDefaultsLevel, a seek lowers no figure for losses. The losses of earlier generations are kept beside the
+// counters (seeks.earlierLosses), and the drop log counts the dropped messages that return to the backlog as redelivered.
+//
 // A delivery is identified by the message's seq (sequence number) and by the number of earlier delivery attempts. A seek adds an
 // attempt to every message that may have been delivered. As a result, every leader ignores outcomes from before the seek, and no
 // router mistakes the new delivery for a duplicate.
@@ -44,6 +47,9 @@ type seeks struct {
 	lastHead uint64        // seq of the feed's head at the last seek
 	adjusted bool          // Seek.Adjusted of the last seek
 	rewinds  interruptions // the delivery attempts that seeks have added
+	// earlierLosses has the losses of earlier generations, indexed by cause. It is nil if there are none, and is never modified,
+	// so that snapshots can share it.
+	earlierLosses []Totals
 }
 
 // PositionAt returns the position in a feed just after the message seq. seq must not lie in the deleted front of the feed (before
@@ -113,6 +119,23 @@ func (c *cursor) skipped(to Position) ([]Range, bool) {
 	return c.subtract(Range{From: c.floor.Seq + 1, Through: to.Seq, Before: c.floor.Totals, After: to.Totals}, nil)
 }
 
+func (s *seeks) setEarlierLosses(losses [model.NumCauses]Totals) {
+	s.earlierLosses = nil
+	if losses != [model.NumCauses]Totals{} {
+		s.earlierLosses = losses[:]
+	}
+}
+
+// LossesSinceSeek returns the part of c.Causes[cause] that the latest seek has skipped, or that was dropped after that seek.
+func (c *Cursor) LossesSinceSeek(cause model.Cause) Totals {
+	if c.earlierLosses == nil {
+		return c.Causes[cause]
+	}
+	return c.Causes[cause].Sub(c.earlierLosses[cause])
+}
+
+func (ac *applyContext) seekKeepsLosses() bool { return ac.m.last.level >= storage.SafeDefaultsLevel }
+
 func (ac *applyContext) seek(item int, x *Seek) {
 	c := ac.m.cursors[x.Sub]
 	if c == nil {
@@ -134,9 +157,13 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)
+	losses := c.losses()
 	var returned Totals
 	if c.drops != nil {
 		ac.logDroppedWhileSuspended(c, c.feed.head)
+		if ac.seekKeepsLosses() {
+			c.gap.cutAt(x.To, c.drops)
+		}
 		returned = ac.dropsOf(c).rewind(x.To, copies)
 	}
 	// The counters restart. The high-water mark (the highest seq that may have been delivered) must not fall, so that the
@@ -161,9 +188,16 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		// target, and enter the backlog otherwise.
 		if whileSuspended := c.droppedWhileSuspendedBefore(x.To, returned); whileSuspended.After != whileSuspended.Before {
 			drop(whileSuspended, s.cause)
+			// These messages now count in the new generation. The range can be an upper bound, and so exceed the earlier count.
+			earlier := &losses[s.cause]
+			earlier.Messages -= min(earlier.Messages, whileSuspended.Totals().Messages)
+			earlier.Bytes -= min(earlier.Bytes, whileSuspended.Totals().Bytes)
 		}
 		c.suspension = suspension{}
 		c.dirty |= dirtyLoss
+	}
+	if ac.seekKeepsLosses() {
+		c.seeks.setEarlierLosses(losses)
 	}
 	ac.rangesOf(c).clear()
 	// Keep the copies that the cursor had finished with (settledCopies) out of the new backlog. They are settled with

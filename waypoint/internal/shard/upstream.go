@@ -87,7 +87,7 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	s := model.Stamp{Subscription: sub, Generation: m.last.recovery + c.seeks.count, Floor: c.floor.Totals.Messages}
 	// A gap omits the messages that the subscriber itself rejected. Count these as drops too, because the subscribers in the
 	// other cluster do not know about the rejections.
-	s.Drops.Own = c.dropped[model.CauseRejected].Messages
+	s.Drops.Own = c.losses()[model.CauseRejected].Messages
 	for cause, n := range &c.gap.totals {
 		switch model.Cause(cause) {
 		case model.CauseUpstream:

@@ -117,8 +117,8 @@ type Cursor struct {
 	Throughput Throughput
 	DiskBytes  uint64 // Backlog.Bytes plus the annotations that the subscriber has added to the backlog's messages
 
-	// Seeks is the number of seeks so far, also called the cursor's generation. Each seek moves Start and resets the counters.
-	// LastSeekID is the ID of the latest seek's request.
+	// Seeks is the number of seeks so far, also called the cursor's generation. Each seek moves Start, and resets Acknowledged,
+	// Superseded and Throughput. LastSeekID is the ID of the latest seek's request.
 	Seeks, LastSeekID uint64
 	StartAdjusted     bool   // the latest seek could not go back as far as requested (Seek.Adjusted)
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
@@ -134,6 +134,8 @@ type Cursor struct {
 	DroppedWhileSuspended Totals
 
 	Forwarded bool // a forwarding rule has attached to the subscription
+
+	earlierLosses []Totals // see LossesSinceSeek
 }
 
 // RuleKey returns the owner and the address to look up in the policy, in order to find the dead-letter queue for a message.

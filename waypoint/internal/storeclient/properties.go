@@ -300,7 +300,7 @@ type subscriptionState struct {
 	Messages, Bytes uint64        // the size of the backlog
 	OldestAge       time.Duration // age of the oldest message in the backlog
 	GapMessages     uint64        // dropped messages whose gap the subscriber has not acknowledged yet
-	// GapTotal counts the dropped messages. A seek restarts the count, beginning with the messages that the seek skips.
+	// GapTotal counts the dropped messages.
 	// currentState adds the partition loss to GapTotal and GapMessages.
 	GapTotal        uint64
 	GapAcknowledged uint64      // the dropped messages whose gaps the subscriber has acknowledged

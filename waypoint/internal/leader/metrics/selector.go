@@ -110,12 +110,11 @@ func (s *seriesSelector) observe(b *backlog) {
 		b.lastLimitDrop = s.clock.Timeline().Wall(b.LimitDropsSince)
 	}
 	before, ok := s.previous[b.Sub]
-	if !ok || before.seeks != b.seeks {
-		// There is no earlier observation, or a seek has invalidated it: a seek resets the drop counters, and may change the
-		// oldest message.
+	if !ok {
 		return
 	}
-	if before.floor == b.floor && b.Backlog.Messages > 0 {
+	// A seek may change the oldest message, even if the floor is the same.
+	if before.seeks == b.seeks && before.floor == b.floor && b.Backlog.Messages > 0 {
 		b.oldest = before.oldest
 	}
 	b.lastLimitDrop = max(b.lastLimitDrop, before.lastLimitDrop)

@@ -79,6 +79,15 @@ func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur 
 	return t
 }
 
+// ReplayableAfter returns the seq after which a seek of cur can replay every message, or math.MaxUint64 if no history retains
+// the cursor's messages. It may be called on any goroutine.
+func ReplayableAfter(m *shard.Machine, cur *shard.Cursor) uint64 {
+	if t := NewTarget(m, nil, nil, cur, false); t.retained {
+		return t.completeAfter()
+	}
+	return math.MaxUint64
+}
+
 // maxClockSkew is how far a requested time may lie in the future and still mean "latest".
 const maxClockSkew = time.Minute
 
@@ -412,7 +421,7 @@ func (t *Target) checkAge(stored int64) error {
 // Result sets the Backlog and Skipped amounts of response from cur, the cursor's state after the seek has been applied.
 func Result(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
 	response.Backlog = amount(cur.Backlog)
-	response.Skipped = amount(cur.Causes[model.CauseSeek])
+	response.Skipped = amount(cur.LossesSinceSeek(model.CauseSeek))
 	return response
 }
 
