@@ -17,7 +17,7 @@ type SearchRequest struct {
 }
 
 // Search returns a page of the subscriptions and queues that match req, in the requested order. The order "risk" starts with the
-// backlogs that are at a limit or will reach a limit within a day, soonest first. The other backlogs follow, fullest first.
+// backlogs that are at a limit or will reach a limit, soonest first. The other backlogs follow, fullest first.
 func (c *Client) Search(ctx context.Context, req SearchRequest) (SearchResult, error) {
 	return call[SearchResult](ctx, c, http.MethodGet, PathSearch, req)
 }
@@ -48,7 +48,7 @@ type SubscriptionSummary struct {
 	TimeToLimitSeconds float64 `json:"timeToLimitSeconds,omitempty" doc:"Time until that limit is reached."`
 	In                 float64 `json:"in" doc:"Messages published per second."`
 	Out                float64 `json:"out" doc:"Messages settled or expired per second."`
-	Dropped            uint64  `json:"dropped" doc:"Messages dropped since the creation or the last seek."`
+	Dropped            uint64  `json:"dropped" doc:"Messages dropped since the creation."`
 	Consumers          uint64  `json:"consumers" doc:"Number of attached consumers."`
 	Blocked            string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
 	// AllBlocked holds the names of all reasons why no messages flow ([BlockedReason]). The node searches this field, and does

@@ -50,6 +50,7 @@ type Subscription struct {
 
 	AttachedNode  string     `json:"attachedNode,omitempty" doc:"The node that its subscriber is attached to."`
 	IdleSince     *time.Time `json:"idleSince,omitempty" doc:"Since when it has had no subscriber."`
+	Expires       *time.Time `json:"expires,omitempty" doc:"If its client has asked for an end: when it expires, unless a subscriber attaches."`
 	Queue         bool       `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
 	Creator       string     `json:"creator,omitempty" doc:"The user whose caps a queue counts against."`
 	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client or an operator created, not the policy."`
@@ -63,10 +64,10 @@ type Subscription struct {
 
 	Enqueued     uint64            `json:"enqueued" doc:"Messages added: acknowledged + dropped + superseded + messages."`
 	Acknowledged uint64            `json:"acknowledged" doc:"Messages acknowledged since the creation or the last seek."`
-	Dropped      uint64            `json:"dropped" doc:"Messages dropped since the creation or the last seek."`
+	Dropped      uint64            `json:"dropped" doc:"Messages dropped since the creation."`
 	Superseded   uint64            `json:"superseded,omitempty" doc:"Messages that last-value has replaced with newer ones."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`
-	Seeks        uint64            `json:"seeks,omitempty" doc:"Number of seeks. Each restarts the counters above."`
+	Seeks        uint64            `json:"seeks,omitempty" doc:"Number of seeks. Each restarts acknowledged and superseded."`
 	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`
 	UnknownGap   string            `json:"unknownGap,omitempty" doc:"Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."` //nolint:lll // a tag cannot be wrapped
 

@@ -38,7 +38,7 @@ func ParsePattern(s string) (string, error) {
 			return "", fmt.Errorf("%q: %q mixes a wildcard with text; * and # must be whole segments", s, word)
 		}
 		if word == "#" && sep != 0 {
-			return "", fmt.Errorf("%q: # must be the last segment", s)
+			return "", fmt.Errorf("%q: # must be the last segment; use * instead, once for each segment that it stands for", s)
 		}
 	}
 	canonical := amqp.CanonicalAddress(s)

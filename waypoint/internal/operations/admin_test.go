@@ -83,6 +83,32 @@ func TestDiagnosisSuspectsTheAddressOnlyAfterAWhile(t *testing.T) {
 	}
 }
 
+func TestDiagnosisExplainsASelectorThatMatchesNothing(t *testing.T) {
+	text := stallText(&pb.SubscriptionInfo{Selector: "subject = 'paid'"}, &pb.Stall{Reason: rpc.StallNoMessagesYet, Count: 3})
+	if !strings.Contains(text, "write amqp.subject") {
+		t.Errorf("got %q, want it to suggest amqp.subject", text)
+	}
+}
+
+func TestExpiryOfAClosedSubscriptionIsAnnounced(t *testing.T) {
+	const week = 7 * 24 * time.Hour
+	info := &pb.SubscriptionInfo{
+		Name: "app/link", State: "active", Terminus: &pb.Terminus{EndRequested: true},
+		DetachedAt: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli(),
+		Limits:     model.Limits{ExpiresAfterMS: uint64(week.Milliseconds())}.Encode(),
+	}
+	s := subscriptionView(info)
+	for _, text := range []string{s.Warning, diagnosisText(&s, nil)} {
+		if !strings.Contains(text, "expires with its backlog at 2030-01-08T00:00:00Z") {
+			t.Errorf("got %q, want the time of the expiry", text)
+		}
+	}
+	info.Router = "a"
+	if s := subscriptionView(info); s.Expires != nil || s.Warning != "" {
+		t.Errorf("with a subscriber: got %+v, want no expiry", s)
+	}
+}
+
 func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 	for address, want := range map[string]bool{"orders#": true, "orders/eu*": true, "orders/#": false, "orders/eu": false} {
 		text := stallText(&pb.SubscriptionInfo{Address: address}, &pb.Stall{Reason: rpc.StallNoMessagesYet})

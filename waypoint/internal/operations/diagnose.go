@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -105,6 +106,9 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 	case len(texts) == 0:
 		texts = append(texts, fmt.Sprintf("not blocked: %d of %s in flight", s.InFlight, countMessages(s.Messages)))
 	}
+	if s.Expires != nil {
+		texts = append(texts, expiryText(s))
+	}
 	if s.IdleNamesakes > 0 {
 		texts = append(texts, fmt.Sprintf("other subscriptions with this link name but another container ID store messages without a "+
 			"subscriber (%d): if the application generates its container ID, it misses what is published between its runs, "+
@@ -118,6 +122,12 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 		texts = append(texts, client)
 	}
 	return strings.Join(texts, "; ")
+}
+
+// expiryText announces s.Expires, which must be set.
+func expiryText(s *admin.Subscription) string {
+	return fmt.Sprintf("its client has closed it, or did not ask to keep it, so it expires with its backlog at %s unless a subscriber "+
+		"attaches; `%s --expires-after none` keeps it", s.Expires.Format(time.RFC3339), s.HintCommand("set"))
 }
 
 // blockedReasons lists the reasons that meta and the shard's leader report for a subscription.
@@ -299,8 +309,8 @@ const emptyGracePeriod = 5 * time.Minute
 // noMessagesYetText describes a subscription that has never had a message.
 func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	if s.Count > 0 { // s.Count is the number of recently published messages that the selector did not match.
-		return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s",
-			countMessages(s.Count), i.Address, i.Selector)
+		return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s; %s",
+			countMessages(s.Count), i.Address, i.Selector, selector.Explain(i.Selector))
 	}
 	advise := func(suspects string) string {
 		if time.Since(time.UnixMilli(i.CreatedAt)) < emptyGracePeriod {
@@ -315,7 +325,7 @@ func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	// If the subscription has a selector, messages may have been published without matching it although s.Count is 0, because
 	// each new leader counts from 0. So the text then claims only that nothing matching was stored.
 	if i.Selector != "" {
-		what, suspects = "nothing that matches "+i.Selector, "the address and the selector"
+		what, suspects = "nothing that matches "+i.Selector, "the address and the selector; "+selector.Explain(i.Selector)
 	}
 	kind := "subscription"
 	if i.Queue {

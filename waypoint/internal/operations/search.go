@@ -3,6 +3,7 @@ package operations
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -118,15 +119,12 @@ var searchOrders = map[string]func(x, y *summary) int{
 	"consumers": func(x, y *summary) int { return cmp.Compare(y.Consumers, x.Consumers) },
 }
 
-// secondsLeft returns the forecast time until a backlog reaches a limit, which is the first sort key of the order "risk". The
-// result is at most a day, and is also a day if there is no forecast, so that all these backlogs tie and are sorted by how full
-// they are. Without the cap, a backlog that reaches max-age in a week would rank above a full backlog with no forecast.
+// secondsLeft returns the forecast time until a backlog reaches a limit, which is infinite if there is no forecast.
 func secondsLeft(s *summary) float64 {
-	const day = 24 * 60 * 60
 	if s.Limit == "" {
-		return day
+		return math.Inf(1)
 	}
-	return min(s.TimeToLimitSeconds, day)
+	return s.TimeToLimitSeconds
 }
 
 const (

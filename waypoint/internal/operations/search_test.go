@@ -18,9 +18,10 @@ func TestRiskOrderPutsTheMostUrgentSubscriptionsFirst(t *testing.T) {
 		{ID: 1, Used: 1, Limit: "max-messages"},
 		{ID: 2, Used: .1, Limit: "max-bytes", TimeToLimitSeconds: 60},
 		{ID: 3, Used: .5, Limit: "max-messages", TimeToLimitSeconds: 3600},
-		{ID: 4, Used: .8},
-		{ID: 5, Used: .01, Limit: "max-age", TimeToLimitSeconds: 6 * 24 * 3600},
-		{ID: 6},
+		{ID: 4, Used: .01, Limit: "max-age", TimeToLimitSeconds: 2 * 24 * 3600},
+		{ID: 5, Used: .05, Limit: "max-age", TimeToLimitSeconds: 25 * 24 * 3600},
+		{ID: 6, Used: .8},
+		{ID: 7},
 	}
 	got := slices.Clone(want)
 	slices.Reverse(got)

@@ -455,6 +455,10 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		s.DurablePattern = i.DurablePattern
 		s.Warning = patternWarning(i.Address, i.DurablePattern)
 	}
+	if after := s.Limits.ExpiresAfter(); s.IdleSince != nil && i.Terminus.GetEndRequested() && after > 0 {
+		s.Expires = optionalTime(s.IdleSince.Add(after).UnixMilli())
+		s.Warning = joinWarnings(s.Warning, expiryText(&s))
+	}
 	for _, lowered := range meta.LoweredRequests(i) {
 		s.Warning = joinWarnings(s.Warning, lowered.String())
 	}
