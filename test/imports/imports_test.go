@@ -151,7 +151,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/leader/priority": leaderImports("message"),
 	"waypoint/internal/leader/move":     leaderImports("message"),
 	"waypoint/internal/leader/metrics":  leaderImports("inspect", "message"),
-	"waypoint/internal/leader/inspect":  leaderImports("message"),
+	"waypoint/internal/leader/inspect":  leaderImports("message", "replay"),
 	"waypoint/internal/leader/batch":    leaderImports("message"),
 	"waypoint/internal/leader/message":  leaderImports(),
 	"waypoint/internal/leader/work":     leaderImports(),

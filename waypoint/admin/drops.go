@@ -40,13 +40,19 @@ type DropGroup struct {
 	Cause   string     `json:"cause,omitempty" doc:"Why the messages were dropped."`
 	First   *time.Time `json:"first,omitempty" doc:"Time of the first drop."`
 	Last    *time.Time `json:"last,omitempty" doc:"Time of the last drop."`
-	From    uint64     `json:"from" doc:"Lower bound of their sequence numbers."`
+	From    uint64     `json:"from" doc:"Lower bound of their sequence numbers, or 0 if seeks have replayed them all."`
 	Through uint64     `json:"through" doc:"Upper bound. The range can include other messages of the shard."`
 	Amount
 	Recoverable Amount `json:"recoverable" doc:"The dropped messages that can still be redelivered."`
-	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered."`
+	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered, or replayed by a seek."`
 	Moved       uint64 `json:"moved,omitempty" doc:"Number of messages that went to or from a dead-letter queue."`
 	TotalsOnly  bool   `json:"totalsOnly,omitempty" doc:"The log has only these totals, and no longer lists the individual messages."`
+	ReplayFrom  uint64 `json:"replayFrom,omitempty" doc:"A history has erased messages, and a seek to this sequence number gets them back."`
+}
+
+// Erased returns the number of messages that cannot be redelivered, and were neither redelivered nor moved before.
+func (g DropGroup) Erased() uint64 {
+	return g.Messages - g.Recoverable.Messages - g.Redelivered - g.Moved
 }
 
 // RedeliverRequest is the request of Client.Redeliver and Client.RedeliverAll.

@@ -396,6 +396,47 @@ components:
         - messages
         - bytes
       type: object
+    BacklogSize:
+      properties:
+        bytes:
+          description: Size of its messages, including the recoverable ones.
+          format: int64
+          minimum: 0
+          type: integer
+        deleted:
+          description: It is deleted, and can still be undeleted.
+          type: boolean
+        id:
+          description: Subscription ID.
+          format: int64
+          minimum: 0
+          type: integer
+        name:
+          description: Subscription name, the address of a queue, or the pattern of a history.
+          type: string
+        owner:
+          description: The user that owns it; $operator for a queue, and $retention for a history.
+          type: string
+        recoverableBytes:
+          description: Size of the dropped messages that can still be redelivered.
+          format: int64
+          minimum: 0
+          type: integer
+        type:
+          description: What it is.
+          enum:
+            - subscription
+            - queue
+            - history
+          type: string
+      required:
+        - bytes
+        - recoverableBytes
+        - id
+        - name
+        - owner
+        - type
+      type: object
     BlockedReason:
       properties:
         command:
@@ -1410,6 +1451,53 @@ components:
         - name
         - text
       type: object
+    DiskUse:
+      properties:
+        backlogBytes:
+          description: The sum of their sizes, in which a shared message counts several times.
+          format: int64
+          minimum: 0
+          type: integer
+        backlogCount:
+          description: Number of all those that keep a message.
+          format: int64
+          minimum: 0
+          type: integer
+        backlogs:
+          description: The largest subscriptions, queues and histories, largest first.
+          items:
+            $ref: "#/components/schemas/BacklogSize"
+          type:
+            - array
+            - "null"
+        incomplete:
+          description: Why some shards are missing from the figures.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        users:
+          description: The users that keep the most bytes, largest first.
+          items:
+            $ref: "#/components/schemas/UserSize"
+          type:
+            - array
+            - "null"
+        volumes:
+          description: The data volume of each member.
+          items:
+            $ref: "#/components/schemas/Volume"
+          type:
+            - array
+            - "null"
+      required:
+        - volumes
+        - backlogs
+        - backlogCount
+        - backlogBytes
+        - users
+      type: object
     DropGroup:
       properties:
         bytes:
@@ -1425,7 +1513,7 @@ components:
           format: date-time
           type: string
         from:
-          description: Lower bound of their sequence numbers.
+          description: Lower bound of their sequence numbers, or 0 if seeks have replayed them all.
           format: int64
           minimum: 0
           type: integer
@@ -1447,7 +1535,12 @@ components:
           $ref: "#/components/schemas/Amount"
           description: The dropped messages that can still be redelivered.
         redelivered:
-          description: Number of messages that were redelivered.
+          description: Number of messages that were redelivered, or replayed by a seek.
+          format: int64
+          minimum: 0
+          type: integer
+        replayFrom:
+          description: A history has erased messages, and a seek to this sequence number gets them back.
           format: int64
           minimum: 0
           type: integer
@@ -1590,7 +1683,7 @@ components:
           description: In a dropped event, the count in messages by cause.
           type: object
         dropped:
-          description: Messages dropped since the creation or the last seek.
+          description: Messages dropped since the creation.
           format: int64
           minimum: 0
           type: integer
@@ -1785,6 +1878,12 @@ components:
           format: int64
           minimum: 0
           type: integer
+        deadLetterReason:
+          description: Why it did so.
+          type: string
+        deadLetterSource:
+          description: "With dead-letters-of: the subscription that dead-lettered the message."
+          type: string
         dropState:
           description: "For a drop: recoverable, erased, redelivered, dead-lettered or requeued."
           type: string
@@ -1803,6 +1902,9 @@ components:
         owner:
           description: The user that owns the subscription; $operator for a queue.
           type: string
+        replayable:
+          description: The message is erased, but a history has it, so a seek to seq gets it back.
+          type: boolean
         seq:
           description: The message's sequence number.
           format: int64
@@ -1820,6 +1922,13 @@ components:
       type: object
     Findings:
       properties:
+        deadLetterQueues:
+          description: "On the last page: further addresses to search, with dead-letters-of."
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         findings:
           description: One entry for each message and subscription.
           items:
@@ -2390,6 +2499,125 @@ components:
         - issuer
         - claim
         - value
+      type: object
+    Loss:
+      properties:
+        bytes:
+          description: Their size.
+          format: int64
+          minimum: 0
+          type: integer
+        cause:
+          description: Why the messages were dropped.
+          type: string
+        deleted:
+          description: It is deleted, and can still be undeleted.
+          type: boolean
+        first:
+          description: Time of the first drop.
+          format: date-time
+          type: string
+        from:
+          description: Lower bound of their sequence numbers, or 0 if seeks have replayed them all.
+          format: int64
+          minimum: 0
+          type: integer
+        id:
+          description: Subscription ID.
+          format: int64
+          minimum: 0
+          type: integer
+        last:
+          description: Time of the last drop.
+          format: date-time
+          type: string
+        messages:
+          description: Number of messages.
+          format: int64
+          minimum: 0
+          type: integer
+        moved:
+          description: Number of messages that went to or from a dead-letter queue.
+          format: int64
+          minimum: 0
+          type: integer
+        name:
+          description: Subscription name, the address of a queue, or the pattern of a history.
+          type: string
+        owner:
+          description: The user that owns it; $operator for a queue, and $retention for a history.
+          type: string
+        recoverable:
+          $ref: "#/components/schemas/Amount"
+          description: The dropped messages that can still be redelivered.
+        redelivered:
+          description: Number of messages that were redelivered, or replayed by a seek.
+          format: int64
+          minimum: 0
+          type: integer
+        replayFrom:
+          description: A history has erased messages, and a seek to this sequence number gets them back.
+          format: int64
+          minimum: 0
+          type: integer
+        through:
+          description: Upper bound. The range can include other messages of the shard.
+          format: int64
+          minimum: 0
+          type: integer
+        totalsOnly:
+          description: The log has only these totals, and no longer lists the individual messages.
+          type: boolean
+        type:
+          description: What it is.
+          enum:
+            - subscription
+            - queue
+            - history
+          type: string
+      required:
+        - id
+        - name
+        - owner
+        - type
+        - from
+        - through
+        - recoverable
+        - redelivered
+        - messages
+        - bytes
+      type: object
+    Losses:
+      properties:
+        causes:
+          description: The sum of all rows, by cause, in the same order as rows. from and through are 0.
+          items:
+            $ref: "#/components/schemas/DropGroup"
+          type:
+            - array
+            - "null"
+        incomplete:
+          description: Why some shards are missing from the figures.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        omitted:
+          description: Number of further rows.
+          format: int64
+          minimum: 0
+          type: integer
+        rows:
+          description: The rows with the most messages that were neither redelivered nor moved come first.
+          items:
+            $ref: "#/components/schemas/Loss"
+          type:
+            - array
+            - "null"
+      required:
+        - causes
+        - rows
       type: object
     Manifest:
       properties:
@@ -4296,7 +4524,7 @@ components:
           minimum: 0
           type: integer
         dropped:
-          description: Messages dropped since the creation or the last seek.
+          description: Messages dropped since the creation.
           format: int64
           minimum: 0
           type: integer
@@ -4323,6 +4551,10 @@ components:
           type: string
         exclusiveNode:
           description: For an exclusive queue, the node of the connection that owns it.
+          type: string
+        expires:
+          description: "If its client has asked for an end: when it expires, unless a subscriber attaches."
+          format: date-time
           type: string
         expiresOnlyIfEmpty:
           description: It is a queue that expires-after does not remove while it has messages.
@@ -4420,7 +4652,7 @@ components:
           format: date-time
           type: string
         seeks:
-          description: Number of seeks. Each restarts the counters above.
+          description: Number of seeks. Each restarts acknowledged and superseded.
           format: int64
           minimum: 0
           type: integer
@@ -4543,7 +4775,7 @@ components:
           minimum: 0
           type: integer
         dropped:
-          description: Messages dropped since the creation or the last seek.
+          description: Messages dropped since the creation.
           format: int64
           minimum: 0
           type: integer
@@ -4835,6 +5067,43 @@ components:
         - roles
         - hasPassword
         - tokens
+      type: object
+    UserSize:
+      properties:
+        bytes:
+          description: An upper bound. Subscriptions with the same address and selector count their backlog once.
+          format: int64
+          minimum: 0
+          type: integer
+        name:
+          description: User name; $operator for the queues that no user has created, and $retention for the histories.
+          type: string
+      required:
+        - name
+        - bytes
+      type: object
+    Volume:
+      properties:
+        free:
+          description: Free bytes.
+          format: int64
+          type: integer
+        node:
+          description: Node name.
+          type: string
+        size:
+          description: Size of the volume, or 0 if the member does not respond.
+          format: int64
+          type: integer
+        stored:
+          description: Disk space of the member's replicas, including deleted messages whose space is not reclaimed yet.
+          format: int64
+          type: integer
+      required:
+        - node
+        - size
+        - free
+        - stored
       type: object
     Zone:
       properties:
@@ -5802,6 +6071,134 @@ paths:
       summary: List the dead-letter queues
       tags:
         - dead-letters
+      x-role: monitor
+  /v1/disk:
+    get:
+      description: A replica stores each message once, but the message counts in full for every backlog and user that keeps it.
+      operationId: get-disk-use
+      parameters:
+        - description: "The most backlogs and users to list. Default: 20."
+          explode: false
+          in: query
+          name: limit
+          schema:
+            description: "The most backlogs and users to list. Default: 20."
+            format: int64
+            maximum: 500
+            minimum: 1
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/DiskUse"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the subscriptions, histories and users that use the most disk space
+      tags:
+        - disk
+      x-role: monitor
+  /v1/drops:
+    get:
+      description: A row has the drops of one subscription with one cause. list-drops has the details. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      operationId: list-losses
+      parameters:
+        - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+          explode: false
+          in: query
+          name: since
+          schema:
+            description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+            type: string
+        - description: Only drops up to this time, in the same form.
+          explode: false
+          in: query
+          name: until
+          schema:
+            description: Only drops up to this time, in the same form.
+            type: string
+        - description: Only drops with one of these causes, separated by commas.
+          explode: false
+          in: query
+          name: cause
+          schema:
+            description: Only drops with one of these causes, separated by commas.
+            type: string
+        - description: Only the subscriptions of this user; $operator for the queues.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Only the subscriptions of this user; $operator for the queues.
+            type: string
+        - description: "The most rows to list. Default: 20."
+          explode: false
+          in: query
+          name: limit
+          schema:
+            description: "The most rows to list. Default: 20."
+            format: int64
+            maximum: 500
+            minimum: 1
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Losses"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the dropped messages of all subscriptions and queues
+      tags:
+        - drops
       x-role: monitor
   /v1/issuers:
     get:
@@ -7026,7 +7423,7 @@ paths:
       x-role: administrator
   /v1/search/messages:
     get:
-      description: It also needs the receive permission on the address. Continue until `next` is absent. Only stored messages are found by `message-id`, so an empty result proves nothing. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      description: It also needs the receive permission on the address. Continue until `next` is absent, and then search the `deadLetterQueues`. Only stored messages are found by `message-id`, so an empty result proves nothing. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: find-message
       parameters:
         - description: The address that the message was published to.
@@ -7058,6 +7455,22 @@ paths:
           name: after
           schema:
             description: For the message at seq, only the subscriptions with a higher ID.
+            format: int64
+            minimum: 0
+            type: integer
+        - description: "If address is a dead-letter queue: only the messages published to this address."
+          explode: false
+          in: query
+          name: dead-letters-of
+          schema:
+            description: "If address is a dead-letter queue: only the messages published to this address."
+            type: string
+        - description: "With dead-letters-of: the message's sequence number before it was dead-lettered."
+          explode: false
+          in: query
+          name: original-seq
+          schema:
+            description: "With dead-letters-of: the message's sequence number before it was dead-lettered."
             format: int64
             minimum: 0
             type: integer

@@ -51,6 +51,11 @@ func TestG17OwnerFindsAMessageOnlyInItsOwnSubscriptions(t *testing.T) {
 			t.Errorf("%s may not receive: got %v, want a denial", user, err)
 		}
 	}
+	for user, want := range map[string]int{reader: 1, nonReader: 0} {
+		if losses := must(apiAs(n, user).Losses(ctx, admin.LossesRequest{}))(t); len(losses.Rows) != want || len(losses.Causes) != want {
+			t.Errorf("%s sees the losses %+v, want %d rows", user, losses, want)
+		}
+	}
 	peek := admin.PeekRequest{Name: foreign, MessageID: order.MessageID}
 	if page := must(n.API().Peek(ctx, peek))(t); len(page.Messages) != 1 {
 		t.Errorf("a peek by ID got %d messages, want 1", len(page.Messages))

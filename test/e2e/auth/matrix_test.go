@@ -42,6 +42,7 @@ var apiOperations = map[string]int{
 	"GET /v1/subscriptions":        wrongUser,
 	"GET /v1/search/subscriptions": wrongUser,
 	"GET /v1/dead-letters":         wrongUser,
+	"GET /v1/drops":                wrongUser,
 
 	"GET /healthz":                         monitor,
 	"GET /readyz":                          monitor,
@@ -62,6 +63,7 @@ var apiOperations = map[string]int{
 	"GET /v1/addresses":                    monitor,
 	"GET /v1/address":                      monitor,
 	"GET /v1/accounts":                     monitor,
+	"GET /v1/disk":                         monitor,
 	"GET /v1/network":                      monitor,
 	"GET /v1/network/paths":                monitor,
 	"GET /v1/network/trace":                monitor,

@@ -95,6 +95,8 @@ func TestAddressBrokerAndUsagePagesShowMarkupAsTextOnANarrowScreen(t *testing.T)
 		{"addresses?q=other" + quoted, "#list", injection},
 		{"address?name=" + quoted, "#unrouted", "onerror=alert(1)"},
 		{"brokers", ".remark", "onerror=alert(1)"},
+		{"disk", "#volumes", "Volumes"},
+		{"drops?cause=" + quoted, ".banner.bad[role=alert]:not([hidden])", "onerror=alert(1)"},
 		{"usage", "#list", "anonymous"},
 		{"usage?q=" + quoted, "#list", "Nothing matches"},
 		{"account?name=anonymous", "main", "In the cluster"},

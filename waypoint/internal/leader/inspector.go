@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
@@ -125,6 +127,14 @@ func (in *inspector) listDrops(req *pb.ListDropsRequest, reply replyFunc) {
 	})
 }
 
+// answer replies with the result of read, which runs off the loop.
+func (in *inspector) answer(reply replyFunc, read func() proto.Message) {
+	in.readVerified(reply, func() error {
+		reply(read(), nil)
+		return nil
+	})
+}
+
 // peek handles pb.PeekRequest.
 func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 	cur, ok := in.machine.Cursor(req.Sub)
@@ -152,6 +162,9 @@ func (in *inspector) find(req *pb.FindRequest, reply replyFunc) {
 		response, err := in.stored.Find(req)
 		if err != nil {
 			return err
+		}
+		if response.Next == 0 && req.DeadLettersOf == "" {
+			response.DeadLetterQueues = in.stored.DeadLetterQueues(req, in.cfg.Mover.DeadLetterAddress)
 		}
 		in.epoch.PostOr(func() {
 			for _, f := range response.Findings {

@@ -39,6 +39,10 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.redeliverer.Redeliver(req, reply)
 	case *pb.ListDropsRequest:
 		s.inspector.listDrops(req, reply)
+	case *pb.DiskUseRequest:
+		s.inspector.answer(reply, func() proto.Message { return s.inspector.stored.DiskUse(req) })
+	case *pb.LossesRequest:
+		s.inspector.answer(reply, func() proto.Message { return s.inspector.stored.Losses(req) })
 	case *pb.FinishTransactionRequest:
 		s.transactions.Finish(req, reply)
 	case *pb.ResolveTransactionRequest:

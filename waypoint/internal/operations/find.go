@@ -39,10 +39,16 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 	if !isValid {
 		return page, invalidf("address: %.200q is not one address; name the one that the message was published to", address)
 	}
-	if req.MessageID == "" && req.Seq == 0 {
-		return page, invalidf("message-id and seq are both missing; give one of them")
+	find := &pb.FindRequest{
+		Address: address, Seq: req.Seq, AfterSub: req.After, Owner: owner,
+		DeadLettersOf: model.CanonicalQueue(req.DeadLettersOf), OriginalSeq: req.OriginalSeq,
 	}
-	find := &pb.FindRequest{Address: address, Seq: req.Seq, AfterSub: req.After, Owner: owner}
+	switch {
+	case req.MessageID == "" && req.Seq == 0 && req.OriginalSeq == 0:
+		return page, invalidf("message-id and seq are both missing; give one of them")
+	case !utf8.ValidString(find.DeadLettersOf), find.DeadLettersOf == "" && req.OriginalSeq != 0:
+		return page, invalidf("dead-letters-of: %.200q is not an address; name the one that the message was published to", req.DeadLettersOf)
+	}
 	if find.Selector, err = searchSelector("", req.MessageID); err != nil {
 		return page, err
 	}
@@ -55,10 +61,16 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 		return page, err
 	}
 	page = admin.Findings{Findings: []admin.Finding{}, Next: resp.Next, NextAfter: resp.NextAfterSub, Searched: resp.Searched}
+	page.DeadLetterQueues = resp.DeadLetterQueues
 	for _, f := range resp.Findings {
+		if f.Message.Seq == 0 {
+			// A leader of release 0.1.0 ignores OriginalSeq, and looks for the message at seq 0 instead.
+			return page, admin.Errorf(admin.ErrConflict, "a search of dead letters by seq needs all members upgraded; search by message-id")
+		}
 		page.Findings = append(page.Findings, admin.Finding{
 			Seq: f.Message.Seq, ID: f.Sub, Name: f.Name, Owner: f.Owner,
 			State: f.Message.State, Conditional: f.Conditional, DropState: f.DropState, DropInfo: dropInfo(f.Message),
+			Replayable: f.Replayable, DeadLetterSource: f.DeadLetterSource, DeadLetterReason: f.DeadLetterReason,
 		})
 	}
 	return page, nil

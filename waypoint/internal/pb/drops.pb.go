@@ -221,7 +221,8 @@ type DropGroup struct {
 	// first and last are the times of the first and the last drop.
 	First int64 `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
 	Last  int64 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
-	// from and through bound the seqs of the dropped messages. Other messages in that range may have been acknowledged.
+	// from and through bound the seqs of the dropped messages. Other messages in that range may have been acknowledged. Both
+	// are 0 if seeks have returned all of the messages to the backlog.
 	From     uint64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
 	Through  uint64 `protobuf:"varint,5,opt,name=through,proto3" json:"through,omitempty"`
 	Messages uint64 `protobuf:"varint,6,opt,name=messages,proto3" json:"messages,omitempty"`
@@ -234,7 +235,9 @@ type DropGroup struct {
 	Moved            uint64 `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
 	RecoverableBytes uint64 `protobuf:"varint,11,opt,name=recoverable_bytes,json=recoverableBytes,proto3" json:"recoverable_bytes,omitempty"`
 	// totals_only means that the drop log has only these sums left, and no longer identifies the individual messages.
-	TotalsOnly    bool `protobuf:"varint,12,opt,name=totals_only,json=totalsOnly,proto3" json:"totals_only,omitempty"`
+	TotalsOnly bool `protobuf:"varint,12,opt,name=totals_only,json=totalsOnly,proto3" json:"totals_only,omitempty"`
+	// replay_from is the seq of the first erased message that a seek can get back from a history, or 0.
+	ReplayFrom    uint64 `protobuf:"varint,400,opt,name=replay_from,json=replayFrom,proto3" json:"replay_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -351,6 +354,13 @@ func (x *DropGroup) GetTotalsOnly() bool {
 		return x.TotalsOnly
 	}
 	return false
+}
+
+func (x *DropGroup) GetReplayFrom() uint64 {
+	if x != nil {
+		return x.ReplayFrom
+	}
+	return 0
 }
 
 // RedeliverRequest appends copies of a page of recoverable messages to the subscription's backlog, in order. The leader
@@ -587,7 +597,7 @@ const file_drops_proto_rawDesc = "" +
 	"\x06groups\x18\x01 \x03(\v2\x14.posthouse.DropGroupR\x06groups\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\x12*\n" +
 	"\x05total\x18\x03 \x01(\v2\x14.posthouse.DropGroupR\x05total\x12\x1a\n" +
-	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xd3\x02\n" +
+	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xf5\x02\n" +
 	"\tDropGroup\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x03R\x05first\x12\x12\n" +
@@ -602,7 +612,9 @@ const file_drops_proto_rawDesc = "" +
 	" \x01(\x04R\x05moved\x12+\n" +
 	"\x11recoverable_bytes\x18\v \x01(\x04R\x10recoverableBytes\x12\x1f\n" +
 	"\vtotals_only\x18\f \x01(\bR\n" +
-	"totalsOnly\"\xa5\x02\n" +
+	"totalsOnly\x12 \n" +
+	"\vreplay_from\x18\x90\x03 \x01(\x04R\n" +
+	"replayFrom\"\xa5\x02\n" +
 	"\x10RedeliverRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +

@@ -34,7 +34,11 @@ type FindRequest struct {
 	// after_sub is for paging. For the message at seq, the response omits the subscriptions with IDs up to after_sub.
 	AfterSub uint64 `protobuf:"varint,4,opt,name=after_sub,json=afterSub,proto3" json:"after_sub,omitempty"`
 	// owner restricts the response to this user's subscriptions and to the address's queue.
-	Owner         *string `protobuf:"bytes,5,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
+	Owner *string `protobuf:"bytes,5,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
+	// dead_letters_of, if set, asks for the first dead letter at or after seq that was published to this address, and that matches
+	// the selector, if any. With original_seq, the dead letter must also have had that seq.
+	DeadLettersOf string `protobuf:"bytes,400,opt,name=dead_letters_of,json=deadLettersOf,proto3" json:"dead_letters_of,omitempty"`
+	OriginalSeq   uint64 `protobuf:"varint,401,opt,name=original_seq,json=originalSeq,proto3" json:"original_seq,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -104,16 +108,32 @@ func (x *FindRequest) GetOwner() string {
 	return ""
 }
 
+func (x *FindRequest) GetDeadLettersOf() string {
+	if x != nil {
+		return x.DeadLettersOf
+	}
+	return ""
+}
+
+func (x *FindRequest) GetOriginalSeq() uint64 {
+	if x != nil {
+		return x.OriginalSeq
+	}
+	return 0
+}
+
 // FindResponse responds to FindRequest.
 type FindResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Findings []*Finding             `protobuf:"bytes,1,rep,name=findings,proto3" json:"findings,omitempty"`
 	// next and next_after_sub are the values of seq and after_sub for the next page. next is 0 at the end.
-	Next          uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
-	NextAfterSub  uint64 `protobuf:"varint,3,opt,name=next_after_sub,json=nextAfterSub,proto3" json:"next_after_sub,omitempty"`
-	Searched      uint64 `protobuf:"varint,4,opt,name=searched,proto3" json:"searched,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Next         uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
+	NextAfterSub uint64 `protobuf:"varint,3,opt,name=next_after_sub,json=nextAfterSub,proto3" json:"next_after_sub,omitempty"`
+	Searched     uint64 `protobuf:"varint,4,opt,name=searched,proto3" json:"searched,omitempty"`
+	// The last page lists the dead-letter queues to which the message may have moved.
+	DeadLetterQueues []string `protobuf:"bytes,400,rep,name=dead_letter_queues,json=deadLetterQueues,proto3" json:"dead_letter_queues,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *FindResponse) Reset() {
@@ -174,6 +194,13 @@ func (x *FindResponse) GetSearched() uint64 {
 	return 0
 }
 
+func (x *FindResponse) GetDeadLetterQueues() []string {
+	if x != nil {
+		return x.DeadLetterQueues
+	}
+	return nil
+}
+
 // Finding is the state of a message in one subscription; see admin.Finding.
 type Finding struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -181,11 +208,15 @@ type Finding struct {
 	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Owner string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
 	// message never has a payload.
-	Message       *PeekedMessage `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	DropState     string         `protobuf:"bytes,5,opt,name=drop_state,json=dropState,proto3" json:"drop_state,omitempty"`
-	Conditional   bool           `protobuf:"varint,6,opt,name=conditional,proto3" json:"conditional,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Message     *PeekedMessage `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	DropState   string         `protobuf:"bytes,5,opt,name=drop_state,json=dropState,proto3" json:"drop_state,omitempty"`
+	Conditional bool           `protobuf:"varint,6,opt,name=conditional,proto3" json:"conditional,omitempty"`
+	Replayable  bool           `protobuf:"varint,400,opt,name=replayable,proto3" json:"replayable,omitempty"`
+	// With FindRequest.dead_letters_of, these fields say which subscription has dead-lettered the message, and why.
+	DeadLetterSource string `protobuf:"bytes,401,opt,name=dead_letter_source,json=deadLetterSource,proto3" json:"dead_letter_source,omitempty"`
+	DeadLetterReason string `protobuf:"bytes,402,opt,name=dead_letter_reason,json=deadLetterReason,proto3" json:"dead_letter_reason,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Finding) Reset() {
@@ -260,24 +291,48 @@ func (x *Finding) GetConditional() bool {
 	return false
 }
 
+func (x *Finding) GetReplayable() bool {
+	if x != nil {
+		return x.Replayable
+	}
+	return false
+}
+
+func (x *Finding) GetDeadLetterSource() string {
+	if x != nil {
+		return x.DeadLetterSource
+	}
+	return ""
+}
+
+func (x *Finding) GetDeadLetterReason() string {
+	if x != nil {
+		return x.DeadLetterReason
+	}
+	return ""
+}
+
 var File_find_proto protoreflect.FileDescriptor
 
 const file_find_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"find.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\"\x97\x01\n" +
+	"find.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\"\xe4\x01\n" +
 	"\vFindRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\tR\bselector\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x1b\n" +
 	"\tafter_sub\x18\x04 \x01(\x04R\bafterSub\x12\x19\n" +
-	"\x05owner\x18\x05 \x01(\tH\x00R\x05owner\x88\x01\x01B\b\n" +
-	"\x06_owner\"\x94\x01\n" +
+	"\x05owner\x18\x05 \x01(\tH\x00R\x05owner\x88\x01\x01\x12'\n" +
+	"\x0fdead_letters_of\x18\x90\x03 \x01(\tR\rdeadLettersOf\x12\"\n" +
+	"\foriginal_seq\x18\x91\x03 \x01(\x04R\voriginalSeqB\b\n" +
+	"\x06_owner\"\xc3\x01\n" +
 	"\fFindResponse\x12.\n" +
 	"\bfindings\x18\x01 \x03(\v2\x12.posthouse.FindingR\bfindings\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12$\n" +
 	"\x0enext_after_sub\x18\x03 \x01(\x04R\fnextAfterSub\x12\x1a\n" +
-	"\bsearched\x18\x04 \x01(\x04R\bsearched\"\xba\x01\n" +
+	"\bsearched\x18\x04 \x01(\x04R\bsearched\x12-\n" +
+	"\x12dead_letter_queues\x18\x90\x03 \x03(\tR\x10deadLetterQueues\"\xb9\x02\n" +
 	"\aFinding\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -285,7 +340,12 @@ const file_find_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\v2\x18.posthouse.PeekedMessageR\amessage\x12\x1d\n" +
 	"\n" +
 	"drop_state\x18\x05 \x01(\tR\tdropState\x12 \n" +
-	"\vconditional\x18\x06 \x01(\bR\vconditionalB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"\vconditional\x18\x06 \x01(\bR\vconditional\x12\x1f\n" +
+	"\n" +
+	"replayable\x18\x90\x03 \x01(\bR\n" +
+	"replayable\x12-\n" +
+	"\x12dead_letter_source\x18\x91\x03 \x01(\tR\x10deadLetterSource\x12-\n" +
+	"\x12dead_letter_reason\x18\x92\x03 \x01(\tR\x10deadLetterReasonB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_find_proto_rawDescOnce sync.Once

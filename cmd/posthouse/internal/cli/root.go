@@ -39,7 +39,7 @@ var tasks = []struct {
 }{
 	{"Basic", []string{"demo", "pub", "serve", "sub"}},
 	{"Queue and subscription", []string{"dlq", "find", "queue", "subscription"}},
-	{"Monitoring", []string{"address", "bench", "connection", "link", "support-bundle", "top"}},
+	{"Monitoring", []string{"address", "bench", "connection", "disk", "link", "support-bundle", "top"}},
 	{"Configuration", []string{"apply", "delete", "diff", "export", "policy", "schema"}},
 	{"Cluster", []string{"backup", "cluster", "config", "health"}},
 	{"Login and permission", []string{"cert", "context", "issuer", "role", "token", "user", "whoami"}},

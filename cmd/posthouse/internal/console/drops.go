@@ -20,6 +20,19 @@ func dropFilter(get func(name string) string) admin.DropFilter {
 	return admin.DropFilter{Since: strings.TrimSpace(get("since")), Until: strings.TrimSpace(get("until")), Cause: get("cause")}
 }
 
+// lossesPage is the data of drops.html. A failure sets Error instead of showing the error page, so that the user can correct the
+// filter.
+type lossesPage struct {
+	admin.Losses
+	Error error
+}
+
+func loadLosses(r *request) (any, error) {
+	r.Title = "Dropped messages"
+	losses, err := r.api.Losses(r.ctx, admin.LossesRequest{DropFilter: dropFilter(r.Query), Owner: r.Query("owner"), Limit: pageSize})
+	return lossesPage{losses, err}, nil
+}
+
 // tryRedeliver redelivers the messages that the form selects, or only counts the messages if dryRun is set. The field "seq"
 // selects a single message.
 func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Redelivery, err error) {

@@ -52,3 +52,10 @@ func loadAccount(r *request) (any, error) {
 	}
 	return p, err
 }
+
+func loadDiskUse(r *request) (any, error) {
+	if err := r.checkQuorum(); err != nil {
+		return nil, err
+	}
+	return r.api.DiskUse(r.ctx, admin.DiskUseRequest{Limit: pageSize})
+}

@@ -210,8 +210,8 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 
 	ownerRoute(api, "GET "+admin.PathFind, auth.Operator, operation{
 		id: "find-message", summary: "Show the state of a message in each subscription", errors: []int{503},
-		description: "It also needs the receive permission on the address. Continue until `next` is absent. Only stored " +
-			"messages are found by `message-id`, so an empty result proves nothing.",
+		description: "It also needs the receive permission on the address. Continue until `next` is absent, and then search " +
+			"the `deadLetterQueues`. Only stored messages are found by `message-id`, so an empty result proves nothing.",
 	}, withCaller(a.Find), waypoint.OwnerView.Find)
 
 	ownerRoute(api, "GET "+admin.PathSubscription+"/export", auth.Operator, operation{

@@ -25,6 +25,18 @@ func addUsageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 		return in.Address(ctx, a, ref)
 	})
 
+	route(api, "GET "+admin.PathDisk, auth.Monitor, operation{
+		id: "get-disk-use", summary: "List the subscriptions, histories and users that use the most disk space", errors: []int{503},
+		description: "A replica stores each message once, but the message counts in full for every backlog and user that keeps it.",
+	}, func(ctx context.Context, req admin.DiskUseRequest) (admin.DiskUse, error) {
+		return in.DiskUse(ctx, a, req)
+	})
+
+	ownerRoute(api, "GET "+admin.PathLosses, auth.Monitor, operation{
+		id: "list-losses", summary: "List the dropped messages of all subscriptions and queues", errors: []int{503},
+		description: "A row has the drops of one subscription with one cause. list-drops has the details.",
+	}, a.Losses, waypoint.OwnerView.Losses)
+
 	route(api, "GET "+admin.PathAccounts, auth.Monitor, operation{
 		id: "list-accounts", summary: "List how close each user is to a cap or a shared bound",
 		description: "It lists the users that have connected to a running node, own a subscription or queue, or have caps " +

@@ -3,13 +3,17 @@ package inspect
 import (
 	"cmp"
 	"errors"
+	"maps"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -24,10 +28,7 @@ import (
 // Find runs outside the leader's event loop, so it cannot see which messages are in flight. Like Peek, it therefore leaves the
 // state empty for a message that is still in a backlog.
 func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
-	feeds, _ := r.machine.FilteredFeeds(req.Address)
-	if t, ok := r.machine.FindFeed(shard.Unfiltered(req.Address)); ok {
-		feeds = append(feeds, t)
-	}
+	feeds := r.feedsOf(req.Address)
 	subs := r.visibleSubs(feeds, req)
 	response := new(pb.FindResponse)
 	if len(subs) == 0 || req.Seq > r.machine.LastSeq() {
@@ -52,10 +53,58 @@ func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 			if err != nil {
 				return nil, err
 			}
+			if origin, isLetter := soughtDeadLetter(req, m); isLetter {
+				f.DeadLetterSource = origin.Subscription
+				f.DeadLetterReason = origin.Reason
+			}
 			response.Findings = append(response.Findings, f)
 		}
 	}
 	return response, nil
+}
+
+func (r *Reader) feedsOf(address string) []shard.Feed {
+	feeds, _ := r.machine.FilteredFeeds(address)
+	if t, ok := r.machine.FindFeed(shard.Unfiltered(address)); ok {
+		feeds = append(feeds, t)
+	}
+	return feeds
+}
+
+// DeadLetterQueues returns the sorted addresses of the dead-letter queues that may have the message that req asks for. lookUp
+// returns the policy's dead-letter address for a message.
+func (r *Reader) DeadLetterQueues(req *pb.FindRequest, lookUp func(address string, cause model.Cause) string) []string {
+	queues := map[string]bool{}
+	// Expired messages can go to another address than failed ones.
+	causes := [...]model.Cause{model.CauseRejected, model.CauseExpired}
+	for _, cause := range causes {
+		// A queue that all subscriptions share may also have the dead letters of a subscription that no longer exists.
+		if to := lookUp(req.Address, cause); to != "" && !strings.HasSuffix(to, model.UserVariable) {
+			queues[to] = true
+		}
+	}
+	for _, sub := range r.visibleSubs(r.feedsOf(req.Address), req) {
+		cur, _ := r.machine.Cursor(sub)
+		// Below feature level 3, a seek resets Dropped.
+		mayHaveDropped := cur.Dropped.Messages > 0 || cur.Seeks > 0
+		owner, source := cur.RuleKey(req.Address)
+		for _, cause := range causes {
+			if to := lookUp(source, cause); to != "" && mayHaveDropped {
+				queues[model.DeadLetterQueue(to, owner, source)] = true
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(queues))
+}
+
+// soughtDeadLetter returns the origin of m, and whether m is a dead letter of the address and seq that req asks for.
+func soughtDeadLetter(req *pb.FindRequest, m *shard.Message) (deadletter.Origin, bool) {
+	if req.DeadLettersOf == "" {
+		return deadletter.Origin{}, false
+	}
+	origin, err := deadletter.Read(m.Payload)
+	hasSeq := req.OriginalSeq == 0 || origin.Sequence == req.OriginalSeq
+	return origin, err == nil && origin.Address == req.DeadLettersOf && hasSeq
 }
 
 // visibleSubs returns the sorted IDs of the subscriptions of feeds that the response may name. Histories and removed
@@ -83,7 +132,7 @@ func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.F
 	if err != nil {
 		return nil, err
 	}
-	bySeq := req.Selector == ""
+	bySeq := req.Selector == "" && req.DeadLettersOf == ""
 	var last uint64
 	err = r.scanFeeds(feeds, req.Seq, func(m shard.Message) bool {
 		switch {
@@ -96,7 +145,9 @@ func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.F
 			// Another feed had the same message, or this feed's pattern has matched another address.
 			search.Skip()
 		case search.Read(&m):
-			found = &m
+			if _, isLetter := soughtDeadLetter(req, &m); isLetter || req.DeadLettersOf == "" {
+				found = &m
+			}
 		}
 		last = m.Seq
 		return !bySeq
@@ -218,6 +269,9 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 		f.Message.Since = r.clock.Timeline().Wall(extent.Last)
 		f.DropState = dropState(drops, &extent, m)
 		f.Conditional = !inFeed
+		// A seek replays neither copies nor messages whose TTL has expired.
+		isReplayed := m.Copy == nil && extent.Cause != model.CauseExpired
+		f.Replayable = f.DropState == "erased" && isReplayed && m.Seq > replay.ReplayableAfter(r.machine, cur)
 	case isSettled && isFolded:
 		f.Message.State = rpc.MessageUnknown
 	case isSettled:

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -37,17 +38,33 @@ const droppedUsage = "read the dropped messages that are recoverable, instead of
 
 func newDrops(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.DropsRequest
+	var limit uint64
 	cmd := &cobra.Command{
-		Use:   "drops NAME",
+		Use:   "drops [NAME]",
 		Short: "List dropped messages: when, why, and whether they are recoverable",
 		Long: `List the messages that a subscription or queue has dropped. Messages that overflowed, failed or were skipped stay
 recoverable within the limits keep-dropped and keep-dropped-bytes, and "redeliver" puts them back into the backlog. Messages
 that expired or were purged are only counted.
 
+Without NAME, the command sums up the drops of every subscription that you may see, by cause. The rows with the most
+recoverable or erased messages come first. The record of drops is erased together with its subscription.
+
 Drops are recorded in runs of messages. If part of a run lies between --since and --until, the whole run is selected.`,
-		Example: "  posthouse subscription drops billing\n  posthouse subscription drops billing --since 2h --cause rejected",
-		Args:    cobra.ExactArgs(1),
+		Example: "  posthouse subscription drops --since 7d\n  posthouse subscription drops billing --since 2h --cause rejected",
+		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			switch {
+			case len(args) == 0 && sel.id != 0:
+				return exit.Usagef("--id selects among subscriptions with the same name; pass the name too")
+			case len(args) == 0:
+				losses, err := env.Admin.Losses(cmd.Context(), admin.LossesRequest{DropFilter: req.DropFilter, Owner: sel.owner, Limit: limit})
+				if err != nil {
+					return err
+				}
+				return output.Print(env.Out, losses, printLosses)
+			case cmd.Flags().Changed("limit"):
+				return exit.Usagef("--limit applies only without a name; narrow the list with --since and --until")
+			}
 			req.SubscriptionRef = sel.ref(args[0])
 			drops, err := env.Admin.Drops(cmd.Context(), req)
 			if err != nil {
@@ -57,7 +74,44 @@ Drops are recorded in runs of messages. If part of a run lies between --since an
 		},
 	}
 	addDropFilter(cmd, &req.DropFilter)
+	cmd.Flags().Uint64Var(&limit, "limit", 20, "without a name, the most rows to list, up to 500")
 	return cmd
+}
+
+func printLosses(w io.Writer, l admin.Losses) {
+	defer printIncomplete(w, l.Incomplete)
+	if len(l.Causes) == 0 {
+		fmt.Fprintln(w, "no drops found")
+		return
+	}
+	t := output.NewTable(w, "NAME", "OWNER", "CAUSE", "DROPPED", "RECOVERABLE", "ERASED", "REDELIVERED", "DEAD-LETTERED")
+	row := func(name, owner string, g admin.DropGroup) {
+		t.Row(name, owner, g.Cause, human.Count(g.Messages), human.Count(g.Recoverable.Messages), human.Count(g.Erased()),
+			human.Count(g.Redelivered), human.Count(g.Moved))
+	}
+	for _, r := range l.Rows {
+		row(nameText(r.BacklogName), r.Owner, r.DropGroup)
+	}
+	for _, sum := range l.Causes {
+		row("(total)", "", sum)
+	}
+	t.Flush()
+	if l.Omitted > 0 {
+		fmt.Fprintf(w, "the totals include %s; see --limit, --owner and --cause\n", human.Plural(l.Omitted, "further row"))
+	}
+	for _, r := range l.Rows {
+		if !r.Deleted {
+			printReplayHint(w, admin.SubscriptionRef{Name: r.Name, Owner: r.Owner}, r.ReplayFrom)
+		}
+	}
+}
+
+// printReplayHint says how to get erased messages back from a history, unless from, the first such message, is 0.
+func printReplayHint(w io.Writer, ref admin.SubscriptionRef, from uint64) {
+	if from != 0 {
+		fmt.Fprintf(w, "the history still has erased messages: `%s --to %d` replays them, and all later messages\n",
+			followUpCommand("seek", ref), from)
+	}
 }
 
 func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
@@ -67,7 +121,11 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 	}
 	t := output.NewTable(w, "FIRST", "LAST", "CAUSE", "SEQ RANGE", "MESSAGES", "RECOVERABLE", "REDELIVERED")
 	for _, g := range d.Groups {
-		t.Row(timeText(g.First), timeText(g.Last), g.Cause, fmt.Sprintf("%d-%d", g.From, g.Through),
+		seqs := fmt.Sprintf("%d-%d", g.From, g.Through)
+		if g.Through == 0 {
+			seqs = "replayed"
+		}
+		t.Row(timeText(g.First), timeText(g.Last), g.Cause, seqs,
 			human.Count(g.Messages), human.Count(g.Recoverable.Messages), human.Count(g.Redelivered))
 	}
 	t.Flush()
@@ -79,9 +137,10 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 	if d.Total.Moved > 0 {
 		fmt.Fprintf(w, "%s went to or from a dead-letter queue\n", human.Plural(d.Total.Moved, "message"))
 	}
-	if erased := d.Total.Messages - d.Total.Recoverable.Messages - d.Total.Redelivered - d.Total.Moved; erased > 0 {
+	if erased := d.Total.Erased(); erased > 0 {
 		fmt.Fprintf(w, "%s erased: too old, purged, beyond keep-dropped-bytes, or for lack of space\n", human.Count(erased))
 	}
+	printReplayHint(w, req.SubscriptionRef, d.Total.ReplayFrom)
 	if slices.ContainsFunc(d.Groups, func(g admin.DropGroup) bool { return g.TotalsOnly }) {
 		fmt.Fprintln(w, "warning: only the number of some drops is left, because the nodes' memory for recording them was full")
 	}

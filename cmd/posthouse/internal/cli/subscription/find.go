@@ -19,7 +19,7 @@ func newFind(env *command.Env) *cobra.Command {
 		Use:   "find ADDRESS",
 		Short: "Show what happened to a message in each subscription",
 		Long: `For each subscription and queue of an address, show whether a message is waiting, is in flight, was acknowledged or was
-dropped. Two other states are possible:
+dropped. The command also searches the address's dead-letter queues. Two other states are possible:
 
   not for it  The message is older than the subscription, or the subscription did not select it.
   unknown     The drop log has only totals left for that message, or a recovery or restore may have lost the message.
@@ -51,9 +51,12 @@ series of numbers, so the answer for a deleted message is valid only if the mess
 }
 
 func printFindings(w io.Writer, found admin.Findings) {
+	for _, queue := range found.DeadLetterQueues {
+		fmt.Fprintf(w, "warning: the dead-letter queue %s was not searched, because you may not receive from it\n", human.Escape(queue))
+	}
 	if len(found.Findings) == 0 {
 		fmt.Fprintf(w, "unknown: not found for any subscription that you may see (searched %s)\n", human.Plural(found.Searched, "message"))
-		fmt.Fprintln(w, "this proves nothing: a message is deleted once every subscription has acknowledged, dead-lettered or erased it")
+		fmt.Fprintln(w, "this proves nothing: a message is deleted once every subscription has acknowledged or erased it")
 		return
 	}
 	t := output.NewTable(w, "SEQ", "SUBSCRIPTION", "OWNER", "STATE")
@@ -69,7 +72,15 @@ func printFindings(w io.Writer, found admin.Findings) {
 		if f.Conditional {
 			state += ", if it was for this subscription"
 		}
+		if f.DeadLetterSource != "" {
+			state += fmt.Sprintf(", as a dead letter from %s (%s)", f.DeadLetterSource, f.DeadLetterReason)
+		}
 		t.Row(seq, f.Name, f.Owner, state)
 	}
 	t.Flush()
+	for _, f := range found.Findings {
+		if f.Replayable {
+			printReplayHint(w, admin.SubscriptionRef{Name: f.Name, Owner: f.Owner}, f.Seq)
+		}
+	}
 }

@@ -25,9 +25,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns the subscription, queue, dlq and find commands.
+// Commands returns the subscription, queue, dlq, find and disk commands.
 func Commands(env *command.Env) []*cobra.Command {
-	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env), newFind(env))
+	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env), newFind(env), newDisk(env))
 }
 
 func newSubscription(env *command.Env) *cobra.Command {
@@ -434,7 +434,7 @@ func addBacklogRows(t *output.Table, s *admin.Subscription, allLimits bool) {
 func addCounterRows(t *output.Table, s *admin.Subscription) {
 	t.Row("  enqueued", enqueuedText(s))
 	if s.Seeks > 0 {
-		t.Row("  seeks", human.Count(s.Seeks)+"; the counters start at the last one")
+		t.Row("  seeks", human.Count(s.Seeks)+"; acknowledged messages are counted from the last one")
 	}
 	t.Row("  dropped", droppedText(s))
 	if s.DroppedThrough != 0 {
