@@ -878,7 +878,7 @@ var mutants = []mutant{
 		name: "stream-ignores-its-route", guarantee: "G18",
 		edits: []edit{{"router/internal/tunnel/stream.go", `Route: route}`, `Route: nil}`}},
 		pkg:   "./router/internal/peering", test: "TestG03ConnectionsMoveToTheCheapestPath",
-		assertion: `every connection takes its cheapest path|but the reported path is`,
+		assertion: `the routers have converged|every connection takes its cheapest path`,
 	},
 	{
 		name: "late-copies-delivered", guarantee: "G3",
