@@ -191,13 +191,16 @@ type RequeueRequest struct {
 	SubscriptionRef
 	At           uint64 `json:"at,omitempty" doc:"The first sequence number. Default: the oldest message."`
 	Through      uint64 `json:"through,omitempty" doc:"The last sequence number. Default: no bound."`
-	Count        int    `json:"count,omitempty" doc:"Maximum number of messages. Default and upper bound: 100."`
+	Count        int    `json:"count,omitempty" doc:"Maximum number of messages. Default: 100. Beyond 100, a batch ends at about 1 MiB."`
 	Subscription string `json:"subscription,omitempty" doc:"Requeue only the dead letters of this subscription."`
 	Selector     string `json:"selector,omitempty" doc:"Requeue only the dead letters that match this JMS selector."`
 	MessageID    string `json:"messageId,omitempty" doc:"Requeue only the dead letters with this message-id."`
 	To           string `json:"to,omitempty" doc:"Publish the messages to this address instead."`
 	DryRun       bool   `json:"-" query:"dry-run" doc:"Check the request, but not each message, and move nothing."`
 }
+
+// MaxRequeueCount is the RequeueRequest.Count that makes each batch as large as the cluster allows.
+const MaxRequeueCount = 10_000
 
 // Requeue moves a batch of dead letters back to their original subscriptions, or to the address req.To. To move the next batch,
 // set req.At to the result's Next.

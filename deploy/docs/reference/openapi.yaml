@@ -4084,7 +4084,7 @@ components:
           minimum: 0
           type: integer
         count:
-          description: "Maximum number of messages. Default and upper bound: 100."
+          description: "Maximum number of messages. Default: 100. Beyond 100, a batch ends at about 1 MiB."
           format: int64
           type: integer
         messageId:
@@ -8912,7 +8912,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/requeue:
     post:
-      description: The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and the send permission on each destination. A user without the role may do this for its own dead letters, without `to`. It needs the send permission only for those of a queue.
+      description: The path names the dead-letter queue. One request moves one batch. A message that cannot be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and the send permission on each destination. A user without the role may do this for its own dead letters, without `to`. It needs the send permission only for those of a queue.
       operationId: requeue-dead-letters
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.

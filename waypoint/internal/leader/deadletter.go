@@ -19,8 +19,6 @@ import (
 )
 
 const (
-	// maxMoveMessages bounds the messages that one move.Job publishes to another address, such as a dead-letter queue.
-	maxMoveMessages = 64
 	// maxMoveJobs bounds the jobs that run at a time.
 	maxMoveJobs = 4
 	// maxExpiring is how many expired messages of a subscription are moved at a time. Further expired messages wait in the
@@ -48,9 +46,9 @@ const (
 // subscription has had. That number never changes during a move, because a seek waits for the moves in progress, and abandons any
 // moves that begin while the seek commits.
 //
-// Each user has one move.Job at a time, so that large or numerous dead letters do not delay other users (G15). For example, 150
-// small dead letters of one subscription take three consecutive jobs, of 64, 64 and 22 messages. While the destination refuses
-// the messages, the move is retried after 0.5, 1, 2, 4 and 8 s, and then every 10 s.
+// Each user has one move.Job at a time, so that large or numerous dead letters do not delay other users (G15). A job has about
+// 1 MiB of messages (move.Step). While the destination refuses the messages, the move is retried after 0.5, 1, 2, 4 and 8 s, and
+// then every 10 s.
 type deadLetters struct {
 	*env
 	dispatcher *dispatcher
@@ -386,13 +384,18 @@ func (d *deadLetters) newJob(s *moveState) *move.Job {
 		return nil
 	}
 	job := &move.Job{Machine: d.machine, Shard: d.cfg.Shard, Cursor: cur, Seeks: c.seeks, Now: clustertime.WallNow(d.cfg.Raft)}
+	var step move.Step
 	s.toMove.Scan(func(seq uint64, pending pendingMove) bool {
 		m := move.Item{Seq: seq, Cause: pending.cause}
 		if pending.request != nil {
 			m.To = pending.request.to
 		}
 		job.Moves = append(job.Moves, m)
-		return len(job.Moves) < maxMoveMessages
+		if s.lastError != "" {
+			return len(job.Moves) < move.MinStepMessages // a retry will probably fail again, so keep it cheap
+		}
+		step.Add(c.find(seq).Range().Totals().Bytes)
+		return !step.IsFull()
 	})
 	return job
 }

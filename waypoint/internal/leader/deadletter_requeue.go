@@ -122,7 +122,7 @@ func (d *deadLetters) requeueResult(r *requeue, seq uint64, err error) {
 	r.moving--
 	if err == nil {
 		r.response.Requeued++
-	} else if len(r.response.Failed) < rpc.MaxPeekMessages {
+	} else {
 		r.response.Failed = append(r.response.Failed, &pb.RequeueFailure{Seq: seq, Error: err.Error()})
 	}
 	switch {

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -58,6 +60,25 @@ func wantResponse(t *testing.T, response <-chan string, want string) {
 	default:
 		t.Error("got no response")
 	}
+}
+
+func TestRequeueMovesAMebibyteAndListsEveryFailure(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("dead", model.Limits{})
+		m := amqp.Message{Data: [][]byte{make([]byte, 440)}} // with all overheads, it counts as 1 KiB
+		ts.connect("r1", 1).publish("dead", slices.Repeat([]string{string(m.Append(nil))}, 1500)...)
+		request := &pb.RequeueRequest{Sub: sub, Count: 10_000, To: "jobs"}
+
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
+		response := new(pb.RequeueResponse)
+		ts.request(request, response)
+		if len(response.Failed) != 1024 {
+			t.Errorf("%d failures are listed, want 1024", len(response.Failed))
+		}
+
+		o.set(func(o *fakeMover) { o.fail = nil })
+		wantResponse(t, ts.requeue(request), "{Requeued:1024 Busy:0 Failed:[] Next:1025} <nil>")
+	})
 }
 
 // A requeue is answered even if its messages are purged while they are being moved.

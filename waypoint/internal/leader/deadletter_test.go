@@ -32,7 +32,8 @@ type fakeMover struct {
 	got     []move.Message
 	seen    map[model.DedupKey]bool
 	sent    int
-	lookups int // calls of DeadLetterAddress
+	steps   []int // the number of messages in each call of Move
+	lookups int   // calls of DeadLetterAddress
 }
 
 func (o *fakeMover) DeadLetterAddress(_ string, cause model.Cause) string {
@@ -54,6 +55,7 @@ func (o *fakeMover) CheckDeadLetter(*shard.Cursor, string, string, model.Cause) 
 func (o *fakeMover) Move(_ context.Context, list []move.Message) []error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	o.steps = append(o.steps, len(list))
 	errs := make([]error, len(list))
 	for i, l := range list {
 		o.sent++
@@ -404,12 +406,30 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 			p.publish("other", "x")
 		}
 		ts.wantPending(other, span(uint64(len(bodies))+1, uint64(len(bodies))+1000))
-		if o.lookups > maxMoveMessages {
+		if o.lookups > move.MinStepMessages {
 			t.Errorf("unrelated publishes caused %d lookups of the dead-letter address", o.lookups)
 		}
 		o.set(func(o *fakeMover) { o.fail = nil })
 		ts.sleep(5 * time.Minute)
 		ts.wantPending(sub, nil)
+	})
+}
+
+func TestDeadLettersMoveInStepsOfAMebibyte(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{MaxInFlight: 2000})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
+		p.publishN("jobs", bodySet{count: 1500, size: 448}) // with all overheads, each counts as 1 KiB
+		a.attach(attachment{sub: sub, gen: 1, credit: 2000})
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, a.deliveries()...)
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(time.Second)
+		ts.wantPending(sub, nil)
+		// The retry after the failure is small.
+		if want := []int{1024, 100, 1024, 376}; !slices.Equal(o.steps, want) {
+			t.Errorf("got steps of %v messages, want %v", o.steps, want)
+		}
 	})
 }
 
@@ -439,16 +459,16 @@ func TestDeadLettersKeepAnnotations(t *testing.T) {
 
 // Deduplication still works if a new leader first moves the dead letters of many other subscriptions.
 func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
-	const subs = 120
+	const subs, messages = 120, 64
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range subs {
 			ts.subscribe("jobs", model.Limits{})
 		}
-		p.publishN("jobs", bodySet{count: maxMoveMessages, size: 10})
+		p.publishN("jobs", bodySet{count: messages, size: 10})
 		for sub := uint64(subs); sub > 0; sub-- { // so the last subscription is moved first
-			a.attach(attachment{sub: sub, gen: 1, credit: maxMoveMessages})
+			a.attach(attachment{sub: sub, gen: 1, credit: messages})
 			a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, a.deliveries()...)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -461,8 +481,8 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		ts.raft.drop(errors.New("lost"))
 		ts.restart()
 		ts.sleep(time.Minute)
-		if n := len(o.got); n != subs*maxMoveMessages {
-			t.Errorf("%d dead letters, want %d", n, subs*maxMoveMessages)
+		if n := len(o.got); n != subs*messages {
+			t.Errorf("%d dead letters, want %d", n, subs*messages)
 		}
 	})
 }

@@ -312,7 +312,7 @@ func completeRequeue(req *admin.RequeueRequest) (err error) {
 	if req.Count < 0 {
 		return invalidf("count: %d is negative", req.Count)
 	}
-	req.Count = min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
+	req.Count = min(cmp.Or(req.Count, 100), admin.MaxRequeueCount)
 	if err := amqp.CheckPlainAddress(req.To); err != nil {
 		return invalidf("to: %v", err)
 	}

@@ -116,7 +116,7 @@ func (v OwnerView) Requeue(ctx context.Context, req admin.RequeueRequest) (resul
 			&pb.RequeueRequest{Sub: queue.ID, From: seqs[0], Through: seqs[len(seqs)-1], Count: uint32(len(seqs)), Seqs: seqs})
 	}
 	result.Own, result.Failed = true, append(result.Failed, denied...)
-	if page.Next <= through {
+	if result.Next == 0 && page.Next <= through { // otherwise the leader has stopped within the page
 		result.Next = page.Next
 	}
 	return result, err

@@ -2879,7 +2879,7 @@ type RequeueRequest struct {
 	// from and through bound the positions. If through is 0 there is no upper bound.
 	From    uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	Through uint64 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
-	// count is at most rpc.MaxPeekMessages.
+	// count bounds the messages. The leader also bounds them by their size; see move.Step.
 	Count uint32 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
 	// If subscription is set, only dead letters from the subscription of that name are requeued.
 	Subscription string `protobuf:"bytes,5,opt,name=subscription,proto3" json:"subscription,omitempty"`

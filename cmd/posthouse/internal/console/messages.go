@@ -205,6 +205,7 @@ func requeue(r *request, s *admin.Subscription) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	req.Count = admin.MaxRequeueCount
 	var total admin.RequeueResult
 	var failed uint64
 	var problems []string

@@ -239,7 +239,7 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 
 	ownerRoute(api, "POST "+admin.PathSubscription+"/requeue", auth.Operator, operation{
 		id: "requeue-dead-letters", summary: "Move dead letters back to their subscriptions", errors: []int{404, 503},
-		description: "The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot " +
+		description: "The path names the dead-letter queue. One request moves one batch. A message that cannot " +
 			"be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and " +
 			"the send permission on each destination.",
 		ownerScope: "for its own dead letters, without `to`. It needs the send permission only for those of a queue",

@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -25,7 +24,8 @@ const MaxRequeueScan = 10_000
 // the next request should continue, or 0 if the scan is complete.
 func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
 	messages []message.Message, denied []*pb.RequeueFailure, next uint64, err error) {
-	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
+	limit := int(min(max(req.Count, 1), MaxRequeueScan))
+	var step Step
 	scanned := 0
 	needsPayload := req.Subscription != "" || req.Selector != "" || req.CheckOrigins
 	search, err := message.NewSearch(m, req.Selector)
@@ -40,7 +40,7 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		if _, isListed := slices.BinarySearch(req.Seqs, stored.Seq); len(req.Seqs) > 0 && !isListed {
 			return true // this does not count as scanned, because the caller has just read the same range in one page
 		}
-		if len(messages)+len(denied) == limit || scanned == MaxRequeueScan || search.Exhausted() {
+		if len(messages)+len(denied) == limit || step.IsFull() || scanned == MaxRequeueScan || search.Exhausted() {
 			next = stored.Seq
 			return false
 		}
@@ -56,9 +56,11 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) {
 				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
 					Error: fmt.Sprintf("requeuing it requires the send permission on %q", origin.Address)})
+				step.Add(uint64(len(stored.Payload)))
 				return true
 			}
 		}
+		step.Add(stored.After.Sub(stored.Before).Bytes)
 		messages = append(messages, message.WithoutPayload(stored))
 		return true
 	})

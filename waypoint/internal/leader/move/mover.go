@@ -11,6 +11,7 @@
 //   - move: the publishing of one message at its destination. It is not the glossary's move of a replica.
 //   - origin: the address and subscription that a dead letter came from, as recorded in the dead-letter annotation.
 //   - requeue: an operator's move of a dead letter back to its origin, or to another address.
+//   - step: the messages of one job, or of one request to requeue (Step). It is not a step of the loop.
 //   - job: several moves of one subscription that run together (Job).
 package move
 

@@ -247,6 +247,7 @@ func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, reques
 	}
 	bar := output.Progress(cmd.ErrOrStderr(), int(s.Messages), "requeuing")
 	defer func() { _ = bar.Finish() }()
+	request.Count = admin.MaxRequeueCount
 	for {
 		part, err := env.Admin.Requeue(cmd.Context(), request)
 		if err != nil {
