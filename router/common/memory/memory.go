@@ -71,7 +71,8 @@ func Divide(total int64, shardCount int) Budgets {
 		Deliveries: scale(6, 42),
 		Windows:    min(scale(5.5, 29), shards*8*mib),
 		Payloads:   min(scale(2.5, 15), shards*8*mib),
-		Uploads:    2 * mib,
+		// One publisher can use half of Uploads. With 4 MiB, the parts for the next command arrive while a command commits.
+		Uploads: clamp(scale(2, 4), 2*mib, 4*mib),
 
 		Subscriptions: scale(26, 102),
 		Dispatch:      scale(22, 118),

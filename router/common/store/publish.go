@@ -75,6 +75,12 @@ type Publish struct {
 	// publisher aborted the message, and Receipt.Done is then not called.
 	Tail    Tail
 	Receipt Receipt
+	// TailRead may be set with Tail. The store may call it once it has read all of Tail, and before Receipt.Done. The caller can
+	// then publish its next large message to the address at once, with the argument as After.
+	TailRead func(Predecessor)
+	// After, if set, is a large message that must be stored before this one. If an outage (IsOutage) keeps the store from
+	// uploading that message, this one is rejected too, so that the publisher can resend both in order (G3).
+	After Predecessor
 	// Key, if set, identifies the message for deduplication.
 	Key *model.DedupKey
 	// Origin is set, instead of Key, for a message that another cluster forwards. That cluster can also send a notice, which has
@@ -106,6 +112,9 @@ type Publish struct {
 	// the receiver decides the outcome. That holds even if a copy was retained for replay.
 	HasReceiver bool
 }
+
+// Predecessor identifies a large message in the store; see Publish.TailRead. Only the store knows its contents.
+type Predecessor any
 
 // BridgeUser is the Publish.User of a message that Posthouse takes from an external broker, as configured by a broker rule. If
 // every backlog that would store such a message is full, the message waits instead of causing a drop, because the broker still

@@ -76,6 +76,42 @@ func TestLargeMessagesAreStored(t *testing.T) {
 	}
 }
 
+// A large message goes to the store as soon as the store has read the previous one. A small message waits for both results.
+func TestG03OnlyALargeMessageOverlapsALargeOne(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		st, kept := ReadingStore()
+		r := Start(t, WithStore(st))[0]
+		pub := DialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.AwaitCredit()
+		wantStored := func(want int) {
+			t.Helper()
+			time.Sleep(time.Second)
+			if n := st.Len(); n != want {
+				t.Fatalf("the store has got %d messages, want %d", n, want)
+			}
+		}
+		pub.Part(pub.SendAllBut(Large(2<<20), 1000), false)
+		first := <-kept
+		first.TailRead("first")
+
+		pub.Part(pub.SendAllBut(Large(2<<20), 1000), false)
+		wantStored(2)
+		second := <-kept
+		if first.After != nil || second.After != "first" {
+			t.Errorf("the messages follow %v and %v, want nothing and the first", first.After, second.After)
+		}
+		second.TailRead("second")
+
+		pub.Part(pub.SendAllBut(Large(200<<10), 1000), false)
+		second.Receipt.Done(store.Result{Kind: store.Committed})
+		wantStored(2)
+		first.Receipt.Done(store.Result{Kind: store.Committed})
+		wantStored(3)
+		(<-kept).Receipt.Done(store.Result{Kind: store.Committed})
+		AwaitIdle(t, r)
+	})
+}
+
 // The client resends from the large message on, or the store may yet get it. Either way it must not have been overtaken.
 func TestG03NoMessageFollowsALargeOneThatEndsItsConnection(t *testing.T) {
 	for name, result := range map[string]store.Result{

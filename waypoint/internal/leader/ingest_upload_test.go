@@ -326,12 +326,11 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		before := ts.raft.count()
 		ts.raft.release()
 		list := ts.raft.all()[before+1:]
-		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 ||
-			len(second.Part) != 1 || first.Part[0].Stream == second.Part[0].Stream {
-			t.Errorf("the first command has %d publishes and %d parts, and the second %d parts; want 1 each, from different uploads",
-				len(first.Publish), len(first.Part), len(second.Part))
+		if first := list[0]; len(first.Publish) != 1 || len(first.Part) != 4 || first.Part[0].Stream == first.Part[1].Stream {
+			t.Errorf("the first command has %d publishes and %d parts; want 1 and 4, the first two from different uploads",
+				len(first.Publish), len(first.Part))
 		}
-		if n := len(list); n > parts+1 {
+		if n := len(list); n > parts/4+1 {
 			t.Errorf("got %d commands for %d parts", n, parts+1)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })

@@ -54,8 +54,8 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 	case m.Offset == uint64(len(have)):
 		sh.parts.uploads[l.deferralBuffer][m.Upload] = append(have, m.Payload...)
 	}
-	if f == keepSilent {
-		l.silent = true
+	if f == keepSilent || f == keepUnanswered {
+		l.silent = f == keepSilent
 		return
 	}
 	l.session.Send(&pb.UploadAck{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})

@@ -164,8 +164,9 @@ const (
 	keep publishAction = iota
 	refuse
 	noView
-	lost       // neither committed nor acknowledged
-	keepSilent // committed, but not acknowledged
+	lost           // neither committed nor acknowledged
+	keepSilent     // committed, but not acknowledged
+	keepUnanswered // only for a part: like keepSilent, but the leader goes on answering other messages
 )
 
 func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -20,6 +21,9 @@ import (
 //
 // Once all parts are committed, the head enters the publish stream (this router's numbered publishes to the shard) like any other
 // publish. Until then the publish has no sequence number, so a failure always means that the message is not stored.
+//
+// A publisher's next large message may begin its upload as soon as this tail is read (store.Publish.TailRead), so that the leader
+// always has parts to fill its commands with. The heads still enter the stream in order; see awaitsPredecessor.
 //
 // For a message in a transaction, the head travels with the transaction instead. The finished upload waits in shard.uploaded
 // until the transaction ends.
@@ -45,6 +49,11 @@ type upload struct {
 	// lastProgress is when the wait for the leader began: at the last commit of a part, or when a part was sent while no other
 	// part was outstanding.
 	lastProgress time.Time
+
+	shard    *shard                  // never changes
+	tailRead func(store.Predecessor) // nil once called; owned by the shard's goroutine
+	after    *upload                 // the upload whose head must enter the stream first, or nil
+	outage   *completion             // the upload's rejection, if an outage caused it
 }
 
 // uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
@@ -65,7 +74,11 @@ const (
 
 // newUpload returns the upload for a publish with a tail.
 func (s *shard) newUpload(p *store.Publish, noLease bool) *upload {
-	u := &upload{entry: newEntry(p, noLease), tail: p.Tail}
+	u := &upload{entry: newEntry(p, noLease), tail: p.Tail, shard: s, tailRead: p.TailRead}
+	// The shards differ only if a router without a lease has chosen the wrong one, which refuses the message.
+	if after, ok := p.After.(*upload); ok && after.shard == s {
+		u.after = after
+	}
 	p.Tail.OnReadable(func() {
 		s.mu.Lock()
 		u.idle = false
@@ -171,7 +184,12 @@ func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 		if s.session == session && !u.ended {
 			more = s.sendParts(u, session) || more
 		}
+		isRead := u.eof && !u.ended
 		s.mu.Unlock()
+		if isRead && u.tailRead != nil {
+			u.tailRead(u)
+			u.tailRead = nil
+		}
 	}
 	return more
 }
@@ -241,9 +259,27 @@ func (p *uploadPart) free(budget *uploadBudget) {
 	budget.release()
 }
 
-// sendParts sends the closed parts. Once the whole tail is committed, sendParts moves the publish to the stream and returns true.
-// The caller holds s.mu.
+// awaitsPredecessor reports whether an earlier message of the publisher has yet to enter the stream. That message's tail is
+// completely read, so only the leader can prolong the wait. If an outage has rejected the earlier message, its rejection is
+// returned too.
+func (u *upload) awaitsPredecessor() (waits bool, outage *completion) {
+	for u.after != nil && u.after.ended && u.after.outage == nil {
+		u.after = u.after.after // a message that was refused for good may have had a predecessor of its own
+	}
+	if u.after == nil {
+		return false, nil
+	}
+	return true, u.after.outage
+}
+
+// sendParts sends the closed parts. Once the whole tail is committed, sendParts moves the publish to the stream. It reports whether
+// the upload has ended. The caller holds s.mu.
 func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
+	waits, outage := u.awaitsPredecessor()
+	if outage != nil {
+		s.refuseUpload(u, outage.result.Err, outage.reason)
+		return true
+	}
 	if n := len(u.parts); n > 0 {
 		p := u.parts[n-1]
 		// Close the last part if it is full or the tail has ended. Otherwise close it early (flush) only if no earlier part is
@@ -266,7 +302,7 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.offset, Address: u.address, User: u.user, Payload: p.b[:p.n]})
 		u.sent++
 	}
-	if !u.eof || len(u.parts) > 0 {
+	if !u.eof || len(u.parts) > 0 || waits {
 		return false
 	}
 	s.removeUpload(u)
@@ -323,8 +359,7 @@ func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	}
 	u := s.uploads[i]
 	if m.Refusal != nil {
-		s.stream.reject(&u.entry, refusalError(s.id, m.Refusal), model.Reason(m.Refusal.Reason))
-		s.abortUpload(u)
+		s.refuseUpload(u, refusalError(s.id, m.Refusal), model.Reason(m.Refusal.Reason))
 		return nil
 	}
 	for u.sent > 0 && u.parts[0].offset+uint64(u.parts[0].n) <= m.Through {
@@ -367,7 +402,15 @@ func (s *shard) resumeUploads() {
 
 // rejectUpload rejects an upload for lack of a leader. The caller holds s.mu.
 func (s *shard) rejectUpload(u *upload) {
-	s.stream.reject(&u.entry, localRefusal(s.id, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
+	s.refuseUpload(u, localRefusal(s.id, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
+}
+
+// refuseUpload rejects an upload with err. The caller holds s.mu.
+func (s *shard) refuseUpload(u *upload, err *amqp.Error, reason model.Reason) {
+	if store.IsOutage(err) {
+		u.outage = &completion{result: store.Result{Err: err}, reason: reason}
+	}
+	s.stream.reject(&u.entry, err, reason)
 	s.abortUpload(u)
 }
 

@@ -16,7 +16,7 @@ var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte)
 
 // uploadBudget bounds the memory that this router uses to upload large messages to the shards. The tail of a large message (all
 // but its first bytes) is uploaded in parts of up to 256 KiB, and the budget counts these parts. A node sets Config.UploadBytes
-// to 2 MiB, which is 8 parts. An upload that cannot get a part stops reading its message, which blocks the publisher.
+// to at most 4 MiB, which is 16 parts. An upload that cannot get a part stops reading its message, which blocks the publisher.
 type uploadBudget struct {
 	used        atomic.Int64
 	total       int64

@@ -12,8 +12,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -218,6 +220,58 @@ func TestLargePublishIsRefusedAtItsFirstPart(t *testing.T) {
 		}
 		w.wantNoUploads()
 	})
+}
+
+// publishInSequence publishes large messages as a router does: each as soon as the store has read the one before. The tails
+// have the given sizes, and the messages are named by their numbers.
+func (w *harness) publishInSequence(r *receipts, sizes ...int) {
+	var after store.Predecessor
+	for i, size := range sizes {
+		name, read := fmt.Sprint(i+1), make(chan store.Predecessor, 1)
+		w.client.Publish(store.Publish{
+			Address: "a", Payload: []byte(name), Tail: &fakeTail{b: pattern(size), err: io.EOF}, Receipt: &receipt{r, name},
+			After: after, TailRead: func(p store.Predecessor) { read <- p },
+		})
+		after = <-read
+	}
+	synctest.Wait()
+}
+
+func TestG03LargePublishesThatOverlapStayInOrder(t *testing.T) {
+	for _, test := range []struct {
+		name  string
+		first *pb.UploadAck
+		want  []string
+	}{
+		{"stored", &pb.UploadAck{Upload: 1, Through: 1000}, []string{"2 rejected", "1 stored", "3 stored"}},
+		{
+			"at a limit", &pb.UploadAck{Upload: 1, Refusal: &pb.Refusal{Subscription: "s", Reason: uint32(model.ReasonLimit)}},
+			[]string{"2 rejected", "1 rejected", "3 stored"},
+		},
+		{
+			"in an outage", &pb.UploadAck{Upload: 1, Refusal: &pb.Refusal{Reason: uint32(model.ReasonMemory)}},
+			[]string{"2 rejected", "1 rejected", "3 rejected"},
+		},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				// The first upload gets no answer for now, the second is refused for good, and the third is complete.
+				l := w.startLeaders()
+				l.parts = func(m *rpc.UploadPart) publishAction {
+					return map[uint64]publishAction{1: keepUnanswered, 2: refuse, 3: keep}[m.Upload]
+				}
+				r := newReceipts()
+				w.publishInSequence(r, 1000, 1000, 1000)
+				want(t, r.names(), "2 rejected")
+
+				l.session.Send(test.first)
+				l.session.Flush()
+				synctest.Wait()
+				want(t, r.names(), test.want...)
+				w.wantNoUploads()
+			})
+		})
+	}
 }
 
 // An aborted message gets no result, and the shard discards its parts.

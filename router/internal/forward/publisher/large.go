@@ -26,7 +26,7 @@ func (m *message) receivedSize() int64 {
 }
 
 // storeLarge passes a large message to the store and gives direct subscribers their copies. To preserve order, later
-// messages on the route wait until the store has returned a result.
+// messages on the route wait; see awaitsLargeLocked.
 func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	head, from := m.Content.SplitForStore()
 	if len(head) > delivery.MaxInline {
@@ -35,9 +35,13 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 		return
 	}
 	r.p.mu.Lock()
-	r.large = m
-	r.largeHead = int64(cap(head))
-	r.p.memory.Charge(r.largeHead)
+	if r.large == nil {
+		r.large = map[*message]int64{}
+	}
+	r.large[m] = int64(cap(head))
+	r.p.memory.Charge(r.large[m])
+	after := r.lastLarge
+	r.lastLarge = nil
 	r.p.mu.Unlock()
 	tail := m.tailFrom(from)
 	// The sender may have aborted the message while the message waited for admission.
@@ -55,6 +59,8 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	publish := r.storePublish(m, head)
 	publish.Tail = tail
 	publish.Receipt = m
+	publish.After = after
+	publish.TailRead = func(read store.Predecessor) { r.largeRead(m, read) }
 	r.distributeStored(m, b)
 	r.p.manager.store.Publish(publish)
 }
@@ -96,15 +102,37 @@ func (t *bufferedTail) Close() {
 	})
 }
 
+// awaitsLargeLocked reports whether m must wait for the large messages that are being stored. A small message waits for their
+// results. A large message waits only until the store has read them, because the store keeps large messages in order.
+func (r *route) awaitsLargeLocked(m *message) bool {
+	return len(r.large) > 0 && (r.lastLarge == nil || !m.IsLarge())
+}
+
+// largeRead lets the next large message follow m, which the store has read completely.
+func (r *route) largeRead(m *message, read store.Predecessor) {
+	r.p.mu.Lock()
+	if _, isStoring := r.large[m]; isStoring {
+		r.lastLarge = read
+	}
+	blocked := len(r.blocked) > 0
+	r.p.mu.Unlock()
+	if blocked {
+		r.p.manager.block(r)
+	}
+}
+
 // largeDone unblocks the messages that wait behind the large message m.
 func (r *route) largeDone(m *message) {
 	p := r.p
 	p.mu.Lock()
 	blocked := false
 	// For an aborted message, both message.aborted and message.Done may call largeDone. Only the first call counts.
-	if r.large == m {
-		r.large = nil
-		p.memory.Release(r.largeHead)
+	if headBytes, isStoring := r.large[m]; isStoring {
+		delete(r.large, m)
+		if len(r.large) == 0 {
+			r.lastLarge = nil
+		}
+		p.memory.Release(headBytes)
 		blocked = len(r.blocked) > 0
 		r.releaseAddressLocked()
 	}

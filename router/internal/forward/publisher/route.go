@@ -45,12 +45,12 @@ type route struct {
 	keepsReading    bool
 	backlogged      bool // the link has been told that messages wait for a busy store
 	addressReleased bool
-	wasQueue        bool     // the link's target has been a queue; see rejectIfQueueRemoved
-	large           *message // a large message that is being stored; later messages wait
-	// largeHead is the memory, in bytes, that is charged to the user for a copy of the head of route.large. largeDone releases
-	// it.
-	largeHead int64
-	share     windowShare // the address's share of an anonymous link's credit window
+	wasQueue        bool // the link's target has been a queue; see rejectIfQueueRemoved
+	// large has the large messages that are being stored, for which later messages wait (see awaitsLargeLocked). The values are
+	// the bytes that are charged to the user for the copies of their heads.
+	large     map[*message]int64
+	lastLarge store.Predecessor // the newest message in large, once the store has read all of it
+	share     windowShare       // the address's share of an anonymous link's credit window
 
 	// lastDirectRead lets the messages from one socket read share an admission; see isAdmitted. It is the previous message's
 	// message.read if that message was admitted as store.Direct, and otherwise 0. Owned by the reader goroutine.
@@ -157,6 +157,7 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 			r.blocked = append(r.blocked, m)
 			r.reportBacklogLocked()
 		}
+		followsLarge := r.lastLarge != nil && m.IsLarge()
 		p.mu.Unlock()
 		switch {
 		case full:
@@ -167,6 +168,8 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 			// large message, largeDone registers the route instead.
 			p.manager.metrics.blocked.Inc()
 			p.manager.block(r)
+		case followsLarge:
+			p.manager.block(r) // m need not wait for largeDone
 		}
 		return
 	}
@@ -333,7 +336,7 @@ func (r *route) retry() (bytes int) {
 	defer p.mu.Unlock()
 	defer r.reportBacklogLocked()
 	for len(r.blocked) > 0 {
-		if r.large != nil || bytes >= turnBytes {
+		if r.awaitsLargeLocked(r.blocked[0]) || bytes >= turnBytes {
 			// The route must wait for the result of a large message, or its turn is over.
 			return bytes
 		}
@@ -480,7 +483,7 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 }
 
 // idleLocked reports whether no earlier message is waiting or being sent, so that a new message may be sent at once.
-func (r *route) idleLocked() bool { return len(r.blocked) == 0 && !r.retrying && r.large == nil }
+func (r *route) idleLocked() bool { return len(r.blocked) == 0 && !r.retrying && len(r.large) == 0 }
 
 // releaseAddressLocked releases the address once the link is gone and the route is idle.
 func (r *route) releaseAddressLocked() {

@@ -121,16 +121,15 @@ func (in *Ingest) completeUpload(s *Stream, item *rpc.PublishItem) bool {
 }
 
 // CollectParts adds parts to the batch, round-robin over the uploads. At least one part is added if any is ready, so that
-// publishes cannot starve uploads. CollectParts stops when the parts fill a quarter of a command, or the command is full.
+// publishes cannot starve uploads. Further parts take only the room that the publishes have left, so uploads cannot displace
+// publishes either (G15).
 func (in *Ingest) CollectParts(b *batch.Batch) {
 	if in.uploads.Len() == 0 {
 		return
 	}
 	in.backpressure.Poll()
 	in.uploadLimiter.Measure()
-	limit := in.cfg.CommandBytes
-	added := 0
-	for in.uploads.Len() > 0 && (added == 0 || (added < limit/4 && b.Size < limit)) {
+	for in.uploads.Len() > 0 && (len(b.Cmd.Part) == 0 || b.Size < in.cfg.CommandBytes) {
 		u := in.uploads.Pop()
 		if len(u.parts) == 0 {
 			continue // the upload was discarded
@@ -141,7 +140,6 @@ func (in *Ingest) CollectParts(b *batch.Batch) {
 		u.parts = u.parts[1:]
 		stream.queuedBytes.Add(-partBytes(part))
 		if in.collectPart(b, u, part) {
-			added += int(partBytes(part))
 			b.Size += int(partBytes(part))
 		}
 		if len(u.parts) > 0 {
