@@ -55,6 +55,18 @@ var mutants = []mutant{
 		assertion: `a temporary queue has accepted`,
 	},
 	{
+		name: "held-acknowledgement-has-no-timer", guarantee: "G04",
+		edits: []edit{{"waypoint/internal/leader/state.go", `return min(sleep, hold.Remaining(now))`, `return sleep`}},
+		pkg:   "./test/sim", test: "TestAcknowledgementIsPutOffOnlyBrieflyAndIfNobodyWaits",
+		assertion: `an acknowledgement was committed after`,
+	},
+	{
+		name: "system-held-acknowledgement-is-forgotten", guarantee: "G04",
+		edits: []edit{{"waypoint/internal/leader/state.go", `if !hold.IsHolding() {`, `if true {`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `has not marked a redelivery|has repeated a message that was accepted`,
+	},
+	{
 		name: "lost-wake-up", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

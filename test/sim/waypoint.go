@@ -197,7 +197,7 @@ func (l *link) join(a store.Store) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.sub = a.Subscribe(store.SubscribeRequest{
-		Owner: "o", ContainerID: "c", LinkName: l.load.name,
+		Owner: "o", ContainerID: "c", LinkName: l.load.name, SettlesFirst: l.number%2 == 0,
 		Source: &amqp.Source{Address: l.load.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 	}, l)
 	l.sub.Credit(0, linkCredit, false)

@@ -42,6 +42,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 		c.failuresAreBounded(b)
 		c.acceptedMessagesStayGone(b)
 		c.confirmedOutcomesAreFinal(b)
+		c.acknowledgementsAreCommitted(b)
 		c.groupsHaveOneHolder(b)
 		c.retriesGoFirst(b)
 		c.higherPrioritiesGoFirst(b)

@@ -63,6 +63,30 @@ func (c checker) confirmedOutcomesAreFinal(b *backlog) {
 	}
 }
 
+// maxAckDelay is how long an acknowledgement that nobody waits for may be put off.
+const maxAckDelay = 25 * time.Millisecond
+
+// G4: an acknowledgement that nobody waits for is committed soon. From then on, no link gets the message again, whatever fails.
+func (c checker) acknowledgementsAreCommitted(b *backlog) {
+	committed := map[uint64]*delivery{} // by sequence number
+	committing := func(d *delivery) period { return period{d.at, d.settled}.extended(maxAckDelay + c.propagationTime()) }
+	for _, d := range c.deliveriesAt[b] {
+		first := committed[d.sequence]
+		if first != nil && d.at > committing(first).ended && !c.allows(c.turnException(d, period{d.at, d.at})) {
+			c.violation(fmt.Sprintf("G4: %s has repeated a message that was accepted well before", b.name), d.message)
+		}
+		if d.outcome != accepted || d.txn != nil {
+			continue
+		}
+		// Only a later delivery shows that the link was still attached.
+		within := committing(d)
+		staysAttached := c.arrivals[d.link].ended > within.ended
+		if staysAttached && !c.isDisturbed(within) && !c.mayHaveElected(within) && !c.mayHaveTimedOut(d, within) {
+			committed[d.sequence] = d
+		}
+	}
+}
+
 // G3: only one consumer at a time has unsettled messages of a group.
 func (c checker) groupsHaveOneHolder(b *backlog) {
 	unsettled := map[string][]*delivery{} // by group

@@ -39,6 +39,9 @@ type SubscribeRequest struct {
 	// WaitsInOutage is set if the link waits for an outage to end instead of failing. The store need not time the request out,
 	// because the router would only retry it.
 	WaitsInOutage bool
+	// SettlesFirst is set if the client does not wait for Consumer.Settled, because its receiver settle mode is first. The store
+	// may then commit an accepted outcome a little later, together with other work.
+	SettlesFirst bool
 	// ReportedGaps holds the gaps (dropped messages) that were already reported on the client's link, and applies only with
 	// Reattach.
 	ReportedGaps ReportedGaps

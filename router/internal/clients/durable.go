@@ -94,6 +94,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		d.lookup = &lookup{client: h, link: d}
 	}
 	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
+	d.request.SettlesFirst = remote.RcvSettleMode == amqp.ReceiverFirst
 	h.edge.RewriteRequest(&d.request)
 	d.request.Audit = func(ctx context.Context, message string, attrs ...any) {
 		// For a client of an edge, the connection identifies only the edge, so take the user and the network address from the

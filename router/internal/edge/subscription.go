@@ -113,6 +113,7 @@ func (sub *subscription) attach() {
 	properties[wire.PropEdgeReattach] = sub.attached
 	properties[wire.PropEdgeGaps] = wire.EncodeReportedGaps(&sub.gaps.reported)
 	properties[wire.PropEdgeEarlierLink] = sub.earlierLink
+	properties[wire.PropEdgeSettlesFirst] = sub.request.SettlesFirst
 	attach := amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
 		// With ReceiverSecond, the interior router settles a delivery only once the outcome is committed.

@@ -428,6 +428,19 @@ func TestPendingUnsubscribeOutlivesLaterLinks(t *testing.T) {
 	})
 }
 
+func TestEdgePassesOnItsClientsSettleMode(t *testing.T) {
+	for _, mode := range []goamqp.ReceiverSettleMode{goamqp.ReceiverSettleModeFirst, goamqp.ReceiverSettleModeSecond} {
+		SimulateSubtest(t, mode.String(), func(t *testing.T) {
+			_, e, _, joins := StartSubscriptionTest(t)
+			var sub PendingSub
+			sub.Attach(t, Session(t, e), joins, goamqp.ReceiverOptions{SettlementMode: &mode})
+			if got, want := sub.Request.SettlesFirst, mode == goamqp.ReceiverSettleModeFirst; got != want {
+				t.Errorf("SettlesFirst is %t, want %t", got, want)
+			}
+		})
+	}
+}
+
 // After a failover an edge asks for the subscription that its client has. If that is gone, the client's link ends.
 func TestG02EdgeDoesNotRecreateASubscription(t *testing.T) {
 	Simulate(t, func(t *testing.T) {

@@ -26,6 +26,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
+	r.SettlesFirst, _ = r.Properties[wire.PropEdgeSettlesFirst].(bool)
 	// Only a client that is still connected may take over a subscription from another link, and only the edge knows whether the
 	// client is connected. So report that the client has left, which makes the store refuse a takeover. If the client is still
 	// connected, the edge responds to the refusal by attaching again, and names the link to displace in EarlierLink.
@@ -35,7 +36,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.Properties = maps.Clone(r.Properties)
 	for _, p := range []amqp.Symbol{
 		wire.PropEdgeOwner, wire.PropEdgeRemote, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps,
-		wire.PropEdgeEarlierLink,
+		wire.PropEdgeEarlierLink, wire.PropEdgeSettlesFirst,
 	} {
 		delete(r.Properties, p)
 	}

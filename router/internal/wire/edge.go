@@ -70,6 +70,9 @@ const (
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
 	// PropEdgeGaps lists the gaps (reports of dropped messages) that the client has already been sent. See EncodeReportedGaps.
 	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
+	// PropEdgeSettlesFirst is the client's store.SubscribeRequest.SettlesFirst, because the edge's own link always has the settle
+	// mode second. The name lacks the usual prefix, with which release 0.1.0 would refuse the link.
+	PropEdgeSettlesFirst amqp.Symbol = "posthouse-edge-settles-first"
 	// PropEdgeLateOutcome, in a flow frame, shows that a slow client is still making progress: it has finished a delivery that
 	// was already taken back. The value is true, and the outcome itself is not sent. See store.Subscription.LateOutcome.
 	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"

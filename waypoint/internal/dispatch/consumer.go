@@ -134,6 +134,8 @@ type consumerSet struct {
 	served  uint64       // counts deliveries
 	unacked int          // the number of Sent and Settling entries
 
+	wantsCommit bool // see Cursor.TakeWantsCommit
+
 	draining []*Consumer
 	notices  []Action // the Drained and RoleChanged actions that Step has yet to return
 }
@@ -159,6 +161,12 @@ func (s *consumerSet) next() *Consumer {
 // update brings the heap s.ready up to date for x, by adding, removing or repositioning x. It also ends a drain of x that cannot
 // continue. Call update after changing any field that update or consumerHeap.Less reads.
 func (s *consumerSet) update(x *Consumer) {
+	// Settling entries take no room in the window, but are sent again if the router fails. Counting them here keeps the number of
+	// such duplicates close to max-in-flight.
+	isWindowNearlyFull := 4*x.deliveries.len >= 3*s.window
+	if x.Settling() > 0 && (x.draining || isWindowNearlyFull) {
+		s.wantsCommit = true
+	}
 	hasRoom := !x.standby && x.unsettled < s.window && !x.isBlockedByIsolation()
 	if x.draining && x.connected && (!hasRoom || x.credit == 0) {
 		// x can be sent nothing more, so end the drain now. Waiting for room in the window could deadlock, because the client may

@@ -61,6 +61,11 @@ func (g *group) isWithOther(x *Consumer) bool {
 	return g != nil && slices.ContainsFunc(g.holders, func(h groupHolder) bool { return h.consumer != x })
 }
 
+// mayAwaitCommit reports whether a consumer that holds messages of the group has outcomes that are not committed yet.
+func (g *group) mayAwaitCommit() bool {
+	return slices.ContainsFunc(g.holders, func(h groupHolder) bool { return h.consumer.Settling() > 0 })
+}
+
 // countHeld adds n to the number of the group's entries that x holds.
 func (g *group) countHeld(x *Consumer, n int) {
 	i := slices.IndexFunc(g.holders, func(h groupHolder) bool { return h.consumer == x })

@@ -23,7 +23,8 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	if !c.groups.isGrouped(&e.Message) {
 		return c.wants(x, e, loaded)
 	}
-	if c.groups.find(&e.Message).isWithOther(x) {
+	if g := c.groups.find(&e.Message); g.isWithOther(x) {
+		c.consumers.wantsCommit = c.consumers.wantsCommit || g.mayAwaitCommit()
 		return verdictSkip // Another consumer holds messages of the group, and two consumers could process the group out of order.
 	}
 	if v := c.checkPrecedence(x, e, loaded); v != verdictTake {

@@ -90,6 +90,9 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 			// messages of the group, so that they do not overtake it (G3).
 			g.undecided++
 		}
+		if g.waiting > 0 && len(c.consumers.all) > 1 {
+			c.consumers.wantsCommit = true // another consumer may take over the group, but only after the commit
+		}
 		c.refresh(g)
 	}
 	return true
@@ -175,6 +178,14 @@ func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
 
 // Queued returns how many outcomes wait for [Cursor.Propose].
 func (c *Cursor) Queued() int { return len(c.outcomes.queued) }
+
+// TakeWantsCommit reports whether, since the last call, something has begun to wait for the commit of an outcome: a drain, a
+// nearly full window, or a message group that another consumer may be about to take over.
+func (c *Cursor) TakeWantsCommit() bool {
+	wantsCommit := c.consumers.wantsCommit
+	c.consumers.wantsCommit = false
+	return wantsCommit
+}
 
 // Propose passes the entries with queued outcomes to the callback, in order of seq. If the callback returns false, that entry and
 // all later ones stay queued. The callback must not change the cursor.

@@ -182,13 +182,17 @@ func (d *dispatcher) timelineChanged() {
 }
 
 // collectClock keeps the state machine's time moving on an idle shard. Only commands advance that time, and a cursor with a
-// delayed message may be waiting for it. In that case, collectClock adds a no-op to the batch if the batch is empty.
+// delayed message may be waiting for it. In that case, collectClock adds a no-op to the batch if the batch is empty, and keeps any
+// other batch from being held.
 //
 // Call collectClock after the other collect methods. The no-op is an empty element of Cmd.RaiseHighWaterMark, and markWriter
 // finds its own elements of that list by index, so those must come first.
 func (d *dispatcher) collectClock(b *batch.Batch) {
-	waitsForClock := len(d.needClock) > 0 || b.NeedsClock
-	if waitsForClock && b.Cmd.Empty() {
+	if waitsForClock := len(d.needClock) > 0 || b.NeedsClock; !waitsForClock {
+		return
+	}
+	d.hold.Release()
+	if b.Cmd.Empty() {
 		b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
 	}
 }

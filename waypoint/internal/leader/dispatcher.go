@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
@@ -29,6 +30,7 @@ type dispatcher struct {
 	notifier *statusNotifier
 	marks    *markWriter
 	timers   wakeTimers
+	hold     batch.Hold
 
 	// maybeResume makes the next batch check whether a suspended (full) subscription can take new messages again.
 	maybeResume func(sub uint64)
@@ -210,6 +212,10 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	l.creditLimit = m.Limit
 	l.deferred = m.Deferred
 	l.drain = m.Drain
+	if l.acksMayWait && !m.AcksMayWait {
+		d.hold.Release()
+	}
+	l.acksMayWait = m.AcksMayWait
 	if l.state == linkAttached {
 		d.passCredit(l)
 	}
@@ -296,6 +302,9 @@ func (d *dispatcher) run() bool {
 		// c has left the queue, but c.ready stays set until serve returns. Otherwise readAhead.makeRoom, which discards the
 		// buffers of cursors that are not ready, could discard the messages that c is about to send.
 		quantum, more := d.serve(c)
+		if c.core.TakeWantsCommit() || c.waitsFor == dispatch.WaitMemory {
+			d.hold.Release() // the commit frees the entries of the acknowledged messages
+		}
 		d.reads.cancelAdmission(c)
 		sent = sent.Add(quantum)
 		c.ready = more

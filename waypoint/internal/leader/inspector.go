@@ -295,7 +295,8 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 		stalls = slices.Insert(stalls, 0, s)
 	}
 	counted, _ := in.limiter.Counted(cur)
-	admission := inspect.Admission{IsRefusing: in.backpressure.IsRefusing(cur), RoomNeeded: in.backpressure.RoomNeeded(cur.Sub)}
+	isRefusing := in.backpressure.IsRefusing(cur.Sub, cur.Feed)
+	admission := inspect.Admission{IsRefusing: isRefusing, RoomNeeded: in.backpressure.RoomNeeded(cur.Sub)}
 	limitStalls := inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission)
 	if len(limitStalls) > 0 {
 		// StallNoMessagesYet advises the operator to check the address. That would mislead here, because a limit is the reason

@@ -104,6 +104,7 @@ type link struct {
 	deferred           uint64
 	sent               uint64 // the total number of deliveries sent or drained
 	drain              bool   // the drain flag that the router last sent
+	acksMayWait        bool   // pb.Credit.AcksMayWait, as the router last sent it
 	stalled            bool   // in sessionLinks.stalled
 	lastOutcomeOverdue bool   // the latest outcome had rpc.FlagOverdue (ack-timeout); only for diagnosis
 
@@ -481,6 +482,7 @@ func (lm *linkManager) tryDetach(b *batch.Batch, l *link) bool {
 	case c.shared:
 		// A shared link detaches without a command, and so has to wait here until its outcomes are applied.
 		if l.member.consumer.Settling() > 0 {
+			lm.dispatcher.hold.Release()
 			return false
 		}
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})

@@ -21,10 +21,12 @@ import (
 //  2. outcomeQueue.collect adds the outcome to the next batch, which the leader proposes to Raft as one command.
 //  3. outcomeQueue.applied acknowledges the outcome to the router, after that command has been applied.
 //
-// An outcome that changes no replicated state is acknowledged at once, in step 1.
+// An outcome that changes no replicated state is acknowledged at once, in step 1. A batch with only accepted outcomes that nobody
+// waits for is held for a while after step 2; see batch.Hold.
 type outcomeQueue struct {
 	*env
 	dispatcher *dispatcher
+	isRefusing func(sub, feed uint64) bool // see pressure.Backpressure.IsRefusing
 
 	queue           []*cursor // cursors with outcomes to propose
 	annotationBytes int64     // the size of the message annotations that the queued outcomes carry
@@ -39,6 +41,7 @@ type outcomeQueue struct {
 // cursorOutcomes is a cursor's state in the outcomeQueue.
 type cursorOutcomes struct {
 	queued      bool              // in outcomeQueue.queue
+	proposed    bool              // in outcomeQueue.proposed
 	annotations map[uint64][]byte // by seq, the encoded annotations of the outcomes that are not proposed yet
 }
 
@@ -105,6 +108,10 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	}
 	if core.Queued() > 0 {
 		q.schedule(c)
+	}
+	// While a backlog is full, new messages are refused or dropped until committed outcomes have made room.
+	if isFull := c.end != noEnd || q.isRefusing(c.sub, c.feed.id); isFull || !l.acksMayWait {
+		q.dispatcher.hold.Release()
 	}
 	q.dispatcher.wake(c)
 }
@@ -250,6 +257,9 @@ func (q *outcomeQueue) collect(b *batch.Batch) {
 		q.discardAnnotations(c)
 	}
 	q.queue = slices.Delete(q.queue, 0, done)
+	if len(q.queue) > 0 {
+		q.dispatcher.hold.Release() // the remaining outcomes need the next batch
+	}
 }
 
 func (q *outcomeQueue) hasRoom(b *batch.Batch) bool { return b.Size < q.cfg.CommandBytes/2 }
@@ -259,7 +269,7 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 	if c.core.Queued() == 0 && !c.gaps.HasAck() {
 		return
 	}
-	var acked, rejected, exhausted []shard.Range
+	var rejected, exhausted []shard.Range
 	change := b.Change(c.sub)
 	settle := func(ranges *[]shard.Range, e *dispatch.Entry) {
 		before := len(*ranges)
@@ -274,7 +284,7 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 		}
 		switch result := e.Outcome.Result; {
 		case result == dispatch.Accepted:
-			settle(&acked, e)
+			b.Ack(c.sub, e.Range())
 			c.gaps.Accepted(&e.GapTicket)
 		case result == dispatch.Returned:
 			q.collectReturn(b, c, e)
@@ -289,9 +299,6 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 		}
 		return true
 	})
-	if len(acked) > 0 {
-		b.Cmd.Ack = append(b.Cmd.Ack, shard.Ack{Sub: c.sub, Ranges: acked})
-	}
 	if len(rejected) > 0 {
 		b.Discard(c.sub, model.CauseRejected, rejected)
 	}
@@ -301,8 +308,11 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 	if c.gaps.HasAck() {
 		b.Cmd.AckGap = append(b.Cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: c.gaps.TakeAck()})
 	}
-	b.Size += batch.RangesBytes(0)
-	q.proposed = append(q.proposed, c)
+	if !c.outcomes.proposed {
+		c.outcomes.proposed = true
+		b.Size += batch.RangesBytes(0)
+		q.proposed = append(q.proposed, c)
+	}
 }
 
 // causeOf returns the cause for a result that is Rejected or Exhausted.
@@ -366,6 +376,7 @@ func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64)
 // each message that the command has flagged as a dead letter.
 func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
 	for _, c := range q.proposed {
+		c.outcomes.proposed = false
 		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
 			q.queueAck(e)
 			if e.Outcome.Result == dispatch.Returned {

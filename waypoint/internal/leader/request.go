@@ -20,6 +20,7 @@ func (l *Leader) Handle(_ string, req proto.Message, reply replyFunc) {
 }
 
 func (s *leaderState) serve(req proto.Message, reply replyFunc) {
+	s.dispatcher.hold.Release() // so that an operator does not see messages that consumers have already acknowledged
 	switch req := req.(type) {
 	case *pb.UpdateCursorsRequest:
 		s.control.updateCursors(req, reply)

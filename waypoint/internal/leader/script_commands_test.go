@@ -288,7 +288,9 @@ func (s *script) sendAttach(x *scriptConsumer, attach *pb.Attach) {
 
 func (s *script) credit(c *command) {
 	x := s.consumer(c)
-	s.router(x.router).send(&pb.Credit{Sub: x.sub, Gen: x.gen, Limit: c.number("limit", 0), Drain: c.flag("drain")})
+	s.router(x.router).send(&pb.Credit{
+		Sub: x.sub, Gen: x.gen, Limit: c.number("limit", 0), Drain: c.flag("drain"), AcksMayWait: c.flag("acks-may-wait"),
+	})
 }
 
 func (s *script) detach(c *command) {

@@ -40,7 +40,7 @@ import (
 //	publish [address=news] [count=N] [key=(K,...)] [size=BYTES | ttl=(D,...) | delay=(D,...) | group=(G,...) | only-for=(SUB,...)]
 //	attach consumer=NAME [sub=NAME] [router=NAME] [gen=N] [credit=N]      the router defaults to the consumer's name
 //	reattach consumer=NAME [credit=N] [holds=SEQS] [parked=SEQS] [active] [gaps-omitted]
-//	credit consumer=NAME limit=N [drain]      limit counts from the attach on
+//	credit consumer=NAME limit=N [drain] [acks-may-wait]      limit counts from the attach on
 //	detach consumer=NAME
 //	ack | reject | release | modify | fail | time-out consumer=NAME seq=SEQS [attempts=N] [undeliverable] [uncounted] [delay-ms=N]
 //	omit-gap consumer=NAME seq=SEQS       the router has sent these messages without their gap reports

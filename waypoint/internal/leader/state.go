@@ -130,6 +130,7 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 		Log: s.log, Unindexed: s.metrics.Unindexed, IsFree: cursors.isFree, OnLoaded: s.keysLoaded,
 	})
 	s.dispatcher.lastValues = s.lastValues
+	s.outcomes.isRefusing = s.backpressure.IsRefusing
 	s.limiter = limiter.New(limiter.Config{
 		Machine: s.machine, Raft: cfg.Raft, Clock: cfg.Clock, Now: s.epoch.Now, Started: s.epoch.Started(),
 		CommandBytes: cfg.CommandBytes, Log: s.log, LastValues: s.lastValues,
@@ -250,7 +251,11 @@ func (s *leaderState) Step() time.Duration {
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
 		return 0 // These components need a batch, and no incoming event would wake the loop for them, so do not sleep.
 	}
-	return min(s.nextTick.Sub(now), s.limiter.UntilNextExpiry(), s.dispatcher.timers.untilNext())
+	sleep := min(s.nextTick.Sub(now), s.limiter.UntilNextExpiry(), s.dispatcher.timers.untilNext())
+	if hold := &s.dispatcher.hold; hold.IsHolding() {
+		return min(sleep, hold.Remaining(now))
+	}
+	return sleep
 }
 
 // buildBatch lets each component add operations to the next command. No command is in flight, so the components see exactly the
@@ -337,13 +342,16 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.backpressure.Update()
 }
 
-// propose builds a batch, and proposes the batch unless it is empty.
+// propose builds a batch or extends the held one, and proposes the batch unless it is empty or is still held.
 func (s *leaderState) propose() {
 	b := &s.batch
-	b.Reset()
+	hold := &s.dispatcher.hold
+	if !hold.IsHolding() {
+		b.Reset()
+	}
 	s.buildBatch(b)
-	if b.Cmd.Empty() {
-		// buildBatch may have taken requests that turned out to need no operation. No command will be applied, so answer these
+	if hold.Keeps(b, s.epoch.Now()) || b.Cmd.Empty() {
+		// buildBatch may have taken requests that turned out to need no operation. No command is proposed, so answer these
 		// requests now.
 		s.links.refusalsApplied()
 		s.deadLetters.applied()

@@ -1746,7 +1746,10 @@ type Credit struct {
 	Drain bool `protobuf:"varint,4,opt,name=drain,proto3" json:"drain,omitempty"`
 	// deferred is the consumer's credit beyond limit, which the router withholds until it has room for the deliveries. The leader
 	// takes this credit into account when enforcing max-messages.
-	Deferred      uint64 `protobuf:"varint,6,opt,name=deferred,proto3" json:"deferred,omitempty"`
+	Deferred uint64 `protobuf:"varint,6,opt,name=deferred,proto3" json:"deferred,omitempty"`
+	// acks_may_wait means that nothing at the router waits for the commit of the link's accepted outcomes, so the leader may hold
+	// them briefly. Clearing the field also asks the leader to commit those that it holds.
+	AcksMayWait   bool `protobuf:"varint,520,opt,name=acks_may_wait,json=acksMayWait,proto3" json:"acks_may_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1814,6 +1817,13 @@ func (x *Credit) GetDeferred() uint64 {
 		return x.Deferred
 	}
 	return 0
+}
+
+func (x *Credit) GetAcksMayWait() bool {
+	if x != nil {
+		return x.AcksMayWait
+	}
+	return false
 }
 
 // Drained responds to a draining Credit when no message is left (leader to client). The credit up to limit counts as
@@ -2591,13 +2601,14 @@ const file_session_proto_rawDesc = "" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"t\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x99\x01\n" +
 	"\x06Credit\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x04R\x05limit\x12\x14\n" +
 	"\x05drain\x18\x04 \x01(\bR\x05drain\x12\x1a\n" +
-	"\bdeferred\x18\x06 \x01(\x04R\bdeferred\"C\n" +
+	"\bdeferred\x18\x06 \x01(\x04R\bdeferred\x12#\n" +
+	"\racks_may_wait\x18\x88\x04 \x01(\bR\vacksMayWait\"C\n" +
 	"\aDrained\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +

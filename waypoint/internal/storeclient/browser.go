@@ -341,7 +341,7 @@ func (b *browser) awaitOutcomes() {
 	var pending []*delivery
 	for _, shard := range b.client.shardList() {
 		for _, link := range shard.linksOf(b.sub, math.MaxUint64) {
-			pending = append(pending, link.uncommittedOutcomes()...)
+			pending = append(pending, link.requestCommit()...)
 		}
 	}
 	for _, d := range pending {

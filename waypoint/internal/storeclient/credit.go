@@ -52,9 +52,8 @@ func (s *subscription) capacity() uint64 {
 	switch {
 	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isThrottled():
 		return 0
-	case s.creditThrottle.shortOfRecords, s.ackTimeout.probation:
-		// A link that is short of records or on probation may have only one delivery at a time. It has none now, or isThrottled
-		// would have been true above.
+	case s.isLimitedToOneDelivery():
+		// The link has no delivery now, or isThrottled would have been true above.
 		return 1
 	case !s.memory.scarce():
 		// Credit counts messages rather than bytes, so estimate from the average size how many messages fit. Allow at least one,
@@ -65,6 +64,12 @@ func (s *subscription) capacity() uint64 {
 		return 0
 	}
 	return 1
+}
+
+// isLimitedToOneDelivery reports whether the link may have only one delivery at a time, because it is short of records or on
+// probation.
+func (s *subscription) isLimitedToOneDelivery() bool {
+	return s.creditThrottle.shortOfRecords || s.ackTimeout.probation
 }
 
 // isThrottled reports whether the link must receive no deliveries for now. That is so in these cases:

@@ -160,14 +160,19 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	return true
 }
 
-// uncommittedOutcomes returns the deliveries that have an outcome which the leader has not answered yet.
-func (s *subscription) uncommittedOutcomes() (list []*delivery) {
+// requestCommit returns the deliveries that have an outcome which the leader has not answered yet, and asks the leader to commit
+// these outcomes without delay.
+func (s *subscription) requestCommit() (list []*delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, d := range s.deliveries.unacked {
 		if d.outcome != nil {
 			list = append(list, d)
 		}
+	}
+	if len(list) > 0 {
+		s.leader.wantsCommit = true
+		s.shard.markDirty(s)
 	}
 	return list
 }

@@ -89,8 +89,7 @@ func (s *subscription) countRecords() {
 // leader credit for the next delivery. The deliveries in heldCopies do not count, because the consumer never sees them.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
-	oneAtATime := s.creditThrottle.shortOfRecords || s.ackTimeout.probation
-	if oneAtATime && len(s.deliveries.unacked) == len(s.ackTimeout.heldCopies) {
+	if s.isLimitedToOneDelivery() && len(s.deliveries.unacked) == len(s.ackTimeout.heldCopies) {
 		s.refill()
 	}
 }

@@ -25,6 +25,9 @@ type leaderSession struct {
 	draining   bool   // the last drain flag sent to the leader
 	detachSent bool
 
+	acksMayWait bool // the last pb.Credit.AcksMayWait sent to the leader
+	wantsCommit bool // the next send must ask the leader to commit the outcomes that it holds
+
 	unsent     []*delivery       // deliveries whose outcome has not been sent in this session
 	unsentLate []rpc.OutcomeItem // outcomes that arrived after the ack-timeout; see rpc.FlagLate
 
@@ -36,6 +39,7 @@ func (l *leaderSession) restart(session *rpc.Session) {
 	l.session = session
 	l.used = 0
 	l.announced = 0
+	l.acksMayWait = false
 	l.detachSent = false
 }
 
@@ -44,8 +48,9 @@ func (l *leaderSession) unusedCredit() uint64 { return l.allowed - min(l.used, l
 
 // updateCredit records the values for the next pb.Credit message. It reports whether they differ from the values that were last
 // sent to the leader, in which case the caller must send the message.
-func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasChanged bool) {
-	hasChanged = limit != l.allowed || deferred != l.announced || drain != l.draining
+func (l *leaderSession) updateCredit(limit, deferred uint64, drain, acksMayWait bool) (hasChanged bool) {
+	hasChanged = limit != l.allowed || deferred != l.announced || drain != l.draining || acksMayWait != l.acksMayWait
+	l.acksMayWait = acksMayWait
 	l.allowed = limit
 	l.announced = deferred
 	l.draining = drain
@@ -84,6 +89,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		// credit to immediately redeliver the messages that the outcomes give back.
 		s.leader.allowed = s.leader.used
 		s.leader.draining = false
+		s.leader.acksMayWait = false
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.leader.allowed, Deferred: s.leader.announced})
 	}
 	s.sendOutcomes(session)
@@ -104,8 +110,13 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	credit := s.creditForLeader()
 	limit := s.leader.used + credit // the limit is cumulative, counted from the attach in this session
 	drain := s.credit.drain && credit > 0
-	if s.leader.updateCredit(limit, s.credit.deferred, drain) {
-		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Deferred: s.credit.deferred, Drain: drain})
+	// A link that is limited to one delivery at a time gets the next only after the commit of the previous outcome.
+	acksMayWait := s.req.SettlesFirst && !s.isLimitedToOneDelivery() && !s.leader.wantsCommit
+	s.leader.wantsCommit = false
+	if s.leader.updateCredit(limit, s.credit.deferred, drain, acksMayWait) {
+		session.Send(&pb.Credit{
+			Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Deferred: s.credit.deferred, Drain: drain, AcksMayWait: acksMayWait,
+		})
 	}
 }
 

@@ -89,6 +89,44 @@ func TestSubscribeAttachesAndDeliversWithinCredit(t *testing.T) {
 	})
 }
 
+func TestLeaderLearnsWhenAcknowledgementsAreAwaited(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders().noOutcomeAcks = true
+		wantMayWait := func(when string, want bool) {
+			t.Helper()
+			synctest.Wait()
+			w.shard.mu.Lock()
+			defer w.shard.mu.Unlock()
+			var last *pb.Credit
+			for _, m := range w.shard.seen {
+				if credit, ok := m.(*pb.Credit); ok {
+					last = credit
+				}
+			}
+			if last.GetAcksMayWait() != want {
+				t.Errorf("%s, the last credit is %v, want AcksMayWait %t", when, last, want)
+			}
+		}
+		req := request()
+		req.SettlesFirst = true
+		req.UnsettledBound = &store.UnsettledBound{Max: 2}
+		s, c := w.subscribe(req)
+		w.shard.fill(100, 2)
+		c.allow(s, 1, false)
+		want(t, c.take(), "attached", "deliver 1")
+		accept(s, c.got...)
+		wantMayWait("at first", true)
+
+		s.requestCommit()
+		wantMayWait("while a browser waits", false)
+		c.allow(s, 0, false)
+		wantMayWait("afterwards", true)
+
+		c.allow(s, 1, false)
+		wantMayWait("while the link is short of records", false)
+	})
+}
+
 func TestRefusedSubscribeReportsTheReason(t *testing.T) {
 	for _, test := range []struct {
 		name  string

@@ -13,6 +13,7 @@
 //     command is in flight from its proposal until it is applied; the glossary uses "in flight" for messages.
 //   - change: what the batch removes from one subscription's backlog (Change).
 //   - scan: a pass over many subscriptions that adds operations, within a ScanBudget. It is not a cursor's scan of its backlog.
+//   - hold: to keep a batch open because it has only acknowledgements that nobody waits for (Hold).
 //   - linger: to delay the next batch briefly, so that the publishers that were just acknowledged can join that batch (Linger).
 package batch
 
@@ -56,6 +57,7 @@ type Batch struct {
 type Change struct {
 	Settled  shard.Totals  // acknowledged, rejected or dropped
 	Outcomes uint64        // how many of the messages in Settled are removed by a consumer's outcome
+	ack      int           // the index of the subscription's operation in Cmd.Ack, plus 1
 	Dropped  []shard.Range // dropped without an outcome, plus the ranges passed to Exclude
 	unsorted bool          // Dropped may be out of order
 	Evicts   bool          // Dropped includes messages that could still be sent, so dispatch must pause
@@ -159,6 +161,21 @@ func (b *Batch) EditStatus(cur *shard.Cursor) *shard.SubscriptionStatus {
 		b.Size += OpBytes
 	}
 	return &b.Cmd.SetStatus[i].Status
+}
+
+// Ack adds the acknowledgement of x. A held batch gets many of these for one subscription, which share one operation.
+func (b *Batch) Ack(sub uint64, x shard.Range) {
+	c := b.Change(sub)
+	if c.ack == 0 {
+		b.Cmd.Ack = append(b.Cmd.Ack, shard.Ack{Sub: sub})
+		c.ack = len(b.Cmd.Ack)
+	}
+	op := &b.Cmd.Ack[c.ack-1]
+	before := len(op.Ranges)
+	op.Ranges = shard.AppendRange(op.Ranges, x)
+	b.Size += (len(op.Ranges) - before) * RangeBytes
+	c.Settled = c.Settled.Add(x.Totals())
+	c.Outcomes++
 }
 
 // Discard adds an operation that removes ranges from a backlog for the given cause.

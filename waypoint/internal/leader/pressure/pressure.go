@@ -366,10 +366,10 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 }
 
 // IsRefusing reports whether a subscription makes its feed refuse publishes, or has rejected a publish and still has no room.
-func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
-	t := p.byFeed[cur.Feed]
-	_, hasRejected := p.rejections[cur.Sub]
-	return hasRejected || (t != nil && t.refusals[cur.Sub] != nil)
+func (p *Backpressure) IsRefusing(sub, feed uint64) bool {
+	t := p.byFeed[feed]
+	_, hasRejected := p.rejections[sub]
+	return hasRejected || (t != nil && t.refusals[sub] != nil)
 }
 
 // RoomNeeded returns the size of the largest publish that a subscription has recently rejected, or zero if it has room again.
