@@ -152,6 +152,14 @@ func allRows() []row {
 			floors: []floor{{rate, kindNATSFsync, 2.00, wideSpread}},
 		},
 		{
+			name: "steady/100", title: "Publish and consume 1 KiB, 100 per second",
+			size: kib, bodies: json, kinds: withBothNATS, run: steady(100),
+		},
+		{
+			name: "steady/1000", title: "Publish and consume 1 KiB, 1,000 per second",
+			size: kib, bodies: json, kinds: withBothNATS, run: steady(1000),
+		},
+		{
 			name: "replay/128B", title: "Replay a backlog of 128 B messages",
 			size: 128, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
 			floors: []floor{{rate, kindNATS, 1.50, wideSpread}},
@@ -284,6 +292,19 @@ func consume(subscriptions int) func(*load, time.Duration) (sample, error) {
 			return s, err
 		}
 		return s, l.verifyAll(subscriptions, l.published)
+	}
+}
+
+// steady publishes at a fixed rate to one subscriber. Its results are the nodes' CPU time and the latency.
+func steady(perSecond int) func(*load, time.Duration) (sample, error) {
+	return func(l *load, length time.Duration) (sample, error) {
+		if p, ok := l.cluster.(*posthouse); ok {
+			if err := p.awaitBalance(); err != nil {
+				return sample{}, err
+			}
+		}
+		l.interval = time.Second / time.Duration(perSecond)
+		return consume(1)(l, length)
 	}
 }
 

@@ -100,11 +100,12 @@ func (r *reader) receive(message []byte) {
 // load drives one cluster. Every system runs the same loops; only the methods of cluster differ.
 type load struct {
 	cluster
-	ctx     context.Context // canceled by the first failure
-	fail    context.CancelCauseFunc
-	bodies  [][]byte // published in a cycle
-	window  int      // unconfirmed messages
-	profile func() (wait func())
+	ctx      context.Context // canceled by the first failure
+	fail     context.CancelCauseFunc
+	bodies   [][]byte      // published in a cycle
+	window   int           // unconfirmed messages
+	interval time.Duration // between two messages; 0 for full speed
+	profile  func() (wait func())
 
 	published int
 	readers   []*reader // the publisher stays within maxLead of these
@@ -142,8 +143,11 @@ func (l *load) publishWith(connect connectFunc, limit int, length time.Duration)
 		confirmed.Add(1)
 		<-slots
 	})
-	n := 0
+	n, connected := 0, time.Now()
 	for ; err == nil && n < limit && time.Since(start) < length; n++ {
+		if l.interval > 0 {
+			time.Sleep(time.Until(connected.Add(time.Duration(n) * l.interval)))
+		}
 		if err = put(l.ctx, slots); err == nil {
 			sentAt[n%l.window].Store(int64(time.Since(start)))
 			err = l.sendNext(send)
