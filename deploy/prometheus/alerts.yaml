@@ -189,12 +189,16 @@ groups:
           summary: "Node {{ $labels.instance }} throttles publishers for lack of memory."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousememorypressure
 
+      # Nodes of release 0.1.0 export only the expiry.
       - alert: PosthouseCertificateExpiring
-        expr: min without (use) (posthouse_tls_certificate_expiry_seconds) - time() < 14 * 86400
+        expr: |
+          min without (use) (
+            posthouse_tls_certificate_warning_seconds or posthouse_tls_certificate_expiry_seconds - 14 * 86400
+          ) < time()
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires within 14 days, or has expired."
+          summary: "A certificate of {{ $labels.instance }} or its CA expires soon, or has expired."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
 
       - alert: PosthouseCRLStale

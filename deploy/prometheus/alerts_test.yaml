@@ -346,7 +346,22 @@ tests:
               summary: Node a throttles publishers for lack of memory.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousememorypressure
 
-  - name: one certificate expires 14 days after minute 20, and the other much later
+  - name: a certificate of 24 hours enters its last quarter at minute 20
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_tls_certificate_expiry_seconds{job="posthouse", instance="a", use="amqp"}', values: 22800x40}
+      - {series: 'posthouse_tls_certificate_warning_seconds{job="posthouse", instance="a", use="amqp"}', values: 1200x40}
+    alert_rule_test:
+      - {alertname: PosthouseCertificateExpiring, eval_time: 25m, exp_alerts: []}
+      - alertname: PosthouseCertificateExpiring
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: A certificate of a or its CA expires soon, or has expired.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
+
+  - name: at a node of release 0.1.0, one certificate expires 14 days after minute 20, and the other much later
     interval: 1m
     input_series:
       - {series: 'posthouse_tls_certificate_expiry_seconds{job="posthouse", instance="a", use="amqp"}', values: 1210800x40}
@@ -359,7 +374,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: posthouse, instance: a}
             exp_annotations:
-              summary: A certificate of a expires within 14 days, or has expired.
+              summary: A certificate of a or its CA expires soon, or has expired.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
 
   - name: the clocks jump forward at minute 3, and are corrected at minute 6

@@ -34,10 +34,11 @@ type Set struct {
 }
 
 type loaded struct {
-	certs    []tls.Certificate // in the order of Set.pairs
-	ca       *x509.CertPool    // nil if Files.CA is empty
-	nodeErr  error             // why other nodes would refuse the certificate, as of load time
-	contents []string          // contents holds the text of the files, to detect changes. Modification times are too coarse for that.
+	certs    []tls.Certificate     // in the order of Set.pairs
+	chains   [][]*x509.Certificate // each of certs with its issuers; see chainOf
+	ca       *x509.CertPool        // nil if Files.CA is empty
+	nodeErr  error                 // why other nodes would refuse the certificate, as of load time
+	contents []string              // contents holds the text of the files, to detect changes. Modification times are too coarse for that.
 }
 
 // Load reads the main certificate and any extra ones. A server presents an extra certificate only if the requested server name
@@ -132,6 +133,7 @@ func (s *Set) load(files []string) (*loaded, error) {
 			return nil, err
 		}
 		l.certs = append(l.certs, c)
+		l.chains = append(l.chains, chainOf(c.Leaf, files[2*i], string(l.caFile())))
 	}
 	if s.ca != "" {
 		l.ca = x509.NewCertPool()
@@ -181,12 +183,6 @@ func (l *loaded) verifyNode(node string) error {
 		}
 	}
 	return nil
-}
-
-// Expires returns the earliest expiry among the certificates in use.
-func (s *Set) Expires() time.Time {
-	byExpiry := func(a, b tls.Certificate) int { return a.Leaf.NotAfter.Compare(b.Leaf.NotAfter) }
-	return slices.MinFunc(s.current.Load().certs, byExpiry).Leaf.NotAfter
 }
 
 // Server returns a configuration for accepting clients. If there is a CA, a client certificate is optional, but must be

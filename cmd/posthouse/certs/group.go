@@ -8,9 +8,6 @@ import (
 	"time"
 )
 
-// ExpiryWarning is the remaining validity below which a certificate causes a warning.
-const ExpiryWarning = 14 * 24 * time.Hour
-
 // Group reloads the certificates (Sets) and revocation lists of one node, and logs each change once, even if several Sets name
 // the same file. It is safe for concurrent use.
 type Group struct {
@@ -133,7 +130,7 @@ func (g *Group) logCertificates(now time.Time) {
 	for _, s := range g.sets {
 		l := s.current.Load()
 		for i, c := range l.certs {
-			g.logCertificate(s.pairs[i].Cert, c.Leaf, now)
+			g.logCertificate(s.pairs[i].Cert, c.Leaf, firstExpiring(l.chains[i], now), now)
 		}
 		if l.nodeErr != nil {
 			g.logOnce(slog.LevelError, "the certificate in cluster.tls.cert fails its check", string(l.certs[0].Leaf.Signature),
@@ -142,20 +139,22 @@ func (g *Group) logCertificates(now time.Time) {
 	}
 }
 
-func (g *Group) logCertificate(file string, leaf *x509.Certificate, now time.Time) {
+// logCertificate logs the certificate in a file. expiring is the result of firstExpiring for its chain.
+func (g *Group) logCertificate(file string, leaf, expiring *x509.Certificate, now time.Time) {
 	log := func(level slog.Level, message string, args ...any) {
 		g.logOnce(level, message, file+string(leaf.Signature), append([]any{"file", file}, args...)...)
 	}
 	expires := leaf.NotAfter.Format(time.RFC3339)
 	log(slog.LevelInfo, "loaded a certificate", "subject", leaf.Subject.String(), "names", leaf.DNSNames, "expires", expires)
-	switch left := leaf.NotAfter.Sub(now); {
+	switch {
 	case now.Before(leaf.NotBefore):
 		log(slog.LevelWarn, "certificate is not valid yet; check this machine's clock", "valid-from", leaf.NotBefore)
-	case left < 0:
+	case expiring == nil:
+	case now.After(expiring.NotAfter):
 		log(slog.LevelError, "certificate has expired, so new connections fail; replace the file, see `posthouse cert renew --help`",
-			"expired", expires)
-	case left < ExpiryWarning:
+			"subject", expiring.Subject.String(), "expired", expiring.NotAfter.Format(time.RFC3339))
+	default:
 		log(slog.LevelWarn, "certificate expires soon; replace the file, which is reloaded without a restart",
-			"left", left.Round(time.Minute))
+			"subject", expiring.Subject.String(), "left", expiring.NotAfter.Sub(now).Round(time.Minute))
 	}
 }

@@ -49,8 +49,8 @@ func TestFaultsRaiseTheirAlertsAndDashboardsHaveData(t *testing.T) {
 	// Stay healthy for longer than the `for` clause of any alert below. The test's certificates are valid for an hour.
 	p.await(`count(count_over_time(posthouse_node_info[1h]) > %d) == 5`, 12*60/speedup)
 	p.await(`rate(posthouse_leader_subscription_acknowledged_messages_total{subscription="billing"}[10s]) > 0`)
-	p.awaitFiring("CertificateExpiring")
-	p.wantNeverFired(`alertname!="PosthouseCertificateExpiring"`)
+	p.await(`posthouse_tls_certificate_warning_seconds < posthouse_tls_certificate_expiry_seconds`)
+	p.wantNeverFired(`alertname=~".+"`)
 
 	// A subscription without a consumer fills up.
 	const audit = `subscription="audit", owner="alice", address="orders"`

@@ -118,21 +118,30 @@ func (n *Node) certSets() map[string]*certs.Set {
 
 // certConditions describes the certificates in use that have expired or soon will, and the CRLs that are stale.
 func (n *Node) certConditions() (conditions []admin.Condition) {
-	byExpiry := map[int64][]string{} // grouped by expiry, because one file often serves all sections
+	now := time.Now()
+	expiring, sections := map[string]*x509.Certificate{}, map[string][]string{} // by signature, because one file often serves all sections
 	for section, set := range n.certSets() {
-		byExpiry[set.Expires().Unix()] = append(byExpiry[set.Expires().Unix()], section+".tls")
-	}
-	for _, unix := range slices.Sorted(maps.Keys(byExpiry)) {
-		expiry := time.Unix(unix, 0).UTC()
-		slices.Sort(byExpiry[unix])
-		subject := fmt.Sprintf("the certificate of node %s (%s)", n.cfg.Node, strings.Join(byExpiry[unix], ", "))
-		switch left := time.Until(expiry); {
-		case left < 0:
-			conditions = append(conditions, admin.CertificateExpired.Newf("%s expired at %s, so new connections fail",
-				subject, expiry.Format(time.RFC3339)))
-		case left < certs.ExpiryWarning:
-			conditions = append(conditions, admin.CertificateExpiring.Newf("%s expires at %s", subject, expiry.Format(time.RFC3339)))
+		if c := set.Expiring(now); c != nil {
+			key := string(c.Signature)
+			expiring[key], sections[key] = c, append(sections[key], section+".tls")
 		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(expiring)) {
+		c := expiring[key]
+		slices.Sort(sections[key])
+		subject := fmt.Sprintf("the certificate of node %s (%s)", n.cfg.Node, strings.Join(sections[key], ", "))
+		if c.IsCA {
+			subject = fmt.Sprintf("the CA %q of %s", c.Subject, subject)
+		}
+		expiry := c.NotAfter.UTC().Format(time.RFC3339)
+		condition := admin.CertificateExpiring.Newf("%s expires at %s", subject, expiry)
+		if now.After(c.NotAfter) {
+			condition = admin.CertificateExpired.Newf("%s expired at %s, so new connections fail", subject, expiry)
+		}
+		if c.IsCA {
+			condition = condition.WithRemedy("replace the CA and the certificates that it has signed; the files are reloaded without a restart")
+		}
+		conditions = append(conditions, condition)
 	}
 	if n.clientCRLs != nil {
 		for _, expired := range n.clientCRLs.Expired(time.Now()) {
@@ -263,14 +272,22 @@ func (l abruptListener) Accept() (net.Conn, error) {
 type certExpiry struct{ n *Node }
 
 var certExpiryDesc = prometheus.NewDesc("posthouse_tls_certificate_expiry_seconds",
-	"Expiry time of the certificate in use, in seconds since the Unix epoch.", []string{"use"}, nil)
+	"Earliest expiry of the certificate in use and its CAs, in seconds since the Unix epoch.", []string{"use"}, nil)
+
+var certWarningDesc = prometheus.NewDesc("posthouse_tls_certificate_warning_seconds",
+	"Start of the warning about that expiry, in seconds since the Unix epoch.", []string{"use"}, nil)
 
 // Describe implements prometheus.Collector.
-func (c certExpiry) Describe(ch chan<- *prometheus.Desc) { ch <- certExpiryDesc }
+func (c certExpiry) Describe(ch chan<- *prometheus.Desc) {
+	ch <- certExpiryDesc
+	ch <- certWarningDesc
+}
 
 // Collect implements prometheus.Collector.
 func (c certExpiry) Collect(ch chan<- prometheus.Metric) {
 	for use, set := range c.n.certSets() {
-		ch <- prometheus.MustNewConstMetric(certExpiryDesc, prometheus.GaugeValue, float64(set.Expires().Unix()), use)
+		expiry, warning := set.Expires()
+		ch <- prometheus.MustNewConstMetric(certExpiryDesc, prometheus.GaugeValue, float64(expiry.Unix()), use)
+		ch <- prometheus.MustNewConstMetric(certWarningDesc, prometheus.GaugeValue, float64(warning.Unix()), use)
 	}
 }
