@@ -87,6 +87,8 @@ func (s *Store) closeDirectory() (err error) {
 func (s *Store) releaseAll() {
 	s.closing.Store(true)
 	s.metrics.unregister(s.cfg.Registerer)
+	s.cancel()
+	s.wg.Wait() // the presence check uses the database
 	err := s.closeDatabase()
 	if s.watermarks != nil {
 		err = errors.Join(err, s.watermarks.close())

@@ -11,7 +11,12 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-const manifestPrefix = "MANIFEST-"
+// Prefixes of the names of Pebble's files. A marker is an empty file whose name holds a value.
+const (
+	manifestPrefix = "MANIFEST-"
+	manifestMarker = "marker.manifest."
+	formatMarker   = "marker.format-version."
+)
 
 func isManifest(base string) bool { return strings.HasPrefix(base, manifestPrefix) }
 
@@ -66,10 +71,17 @@ func currentManifest(fs vfs.FS, dir string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	var current string
+	if current := markedManifest(names); current != "" {
+		return current, nil
+	}
+	return "", fmt.Errorf("%s: the manifest marker file is missing", dir)
+}
+
+// markedManifest is like currentManifest for the names in a directory. It returns "" if there is no marker.
+func markedManifest(names []string) (current string) {
 	var newest uint64
 	for _, name := range names {
-		suffix, ok := strings.CutPrefix(name, "marker.manifest.")
+		suffix, ok := strings.CutPrefix(name, manifestMarker)
 		if !ok {
 			continue
 		}
@@ -78,10 +90,7 @@ func currentManifest(fs vfs.FS, dir string) (string, error) {
 			current, newest = value, n
 		}
 	}
-	if current == "" {
-		return "", fmt.Errorf("%s: the manifest marker file is missing", dir)
-	}
-	return current, nil
+	return current
 }
 
 func manifestNumber(name string) uint64 {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	iofs "io/fs"
 	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -37,7 +38,7 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 // is no longer at its path.
 func (s *Store) watchPresence() error {
 	// The Store never replaces these paths, so a different inode means outside interference. The files stay open, so their inodes
-	// cannot be reused. Pebble's tables are not watched here, but left to the scrub (the background check of stored data).
+	// cannot be reused. The other files come and go, so only their existence is checked.
 	known := map[string]fileID{}
 	stateLock := s.fs.PathJoin(disk.StateDir, lockFile)
 	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir, stateLock, disk.Votes, disk.Watermarks} {
@@ -55,10 +56,44 @@ func (s *Store) watchPresence() error {
 				s.failMissing(path)
 			}
 		}
+		if _, err := s.space.fs.Stat(s.path(disk.Identity)); isNotExist(err) {
+			s.failMissing(s.path(disk.Identity))
+		}
+		// Look twice, because Pebble may have replaced the file during the first look. It never reuses a name.
+		if name := s.missingStateFile(); name != "" && name == s.missingStateFile() {
+			s.failMissing(s.fs.PathJoin(s.path(disk.StateDir), name))
+		}
 		s.checkLogFiles()
 	}
 	s.wg.Go(func() { s.every(s.cfg.SpaceInterval, check) })
 	return nil
+}
+
+// missingStateFile returns the name of a file that Pebble needs to open the state database and that its directory lacks, or "".
+func (s *Store) missingStateFile() string {
+	levels, tablesErr := s.stateDB.SSTables()
+	names, err := s.space.fs.List(s.path(disk.StateDir))
+	if tablesErr != nil || err != nil {
+		return "" // the error says nothing about the files
+	}
+	manifest := markedManifest(names)
+	if manifest == "" {
+		return manifestMarker + "*"
+	}
+	if !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, formatMarker) }) {
+		return formatMarker + "*"
+	}
+	needed := []string{manifest}
+	for _, table := range slices.Concat(levels...) {
+		needed = append(needed, table.BackingSSTNum.String()+".sst")
+	}
+	slices.Sort(names)
+	for _, name := range needed {
+		if _, found := slices.BinarySearch(names, name); !found {
+			return name
+		}
+	}
+	return ""
 }
 
 // checkLogFiles terminates the process if a non-empty segment file of a Raft log, or the file that lists the log's segments, has

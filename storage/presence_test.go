@@ -35,13 +35,18 @@ func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 			}
 			return os.Rename(dir+".lock", filepath.Join(dir, "LOCK"))
 		},
-		"log emptied":            removeMatches("log/*"),
-		"open segment deleted":   removeMatches("log/*2.seg"),
-		"sealed segment deleted": removeMatches("log/*1.seg"),
-		"segment list deleted":   removeMatches("log/*.list"),
-		"state emptied":          removeMatches("state/*"),
-		"votes deleted":          removeMatches("votes"),
-		"watermarks deleted":     removeMatches("watermarks"),
+		"log emptied":             removeMatches("log/*"),
+		"open segment deleted":    removeMatches("log/*2.seg"),
+		"sealed segment deleted":  removeMatches("log/*1.seg"),
+		"segment list deleted":    removeMatches("log/*.list"),
+		"state emptied":           removeMatches("state/*"),
+		"identity deleted":        removeMatches("identity"),
+		"table deleted":           removeMatches("state/*.sst"),
+		"manifest deleted":        removeMatches("state/MANIFEST-*"),
+		"manifest marker deleted": removeMatches("state/marker.manifest.*"),
+		"format marker deleted":   removeMatches("state/marker.format-version.*"),
+		"votes deleted":           removeMatches("votes"),
+		"watermarks deleted":      removeMatches("watermarks"),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -53,6 +58,15 @@ func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 			})
 			// Probe starts a second segment.
 			if err := errors.Join(s.Log(1).Append(entry(1)), s.Log(1).Probe(), s.Log(1).Append(entry(2))); err != nil {
+				t.Fatal(err)
+			}
+			state, err := s.State(1)
+			if err != nil {
+				t.Fatal(err)
+			}
+			batch := state.NewBatch()
+			batch.Set([]byte("key"), []byte("value"))
+			if err := errors.Join(batch.Commit(1), state.Flush(t.Context())); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(100 * time.Millisecond)

@@ -84,6 +84,7 @@ func TestScrubFindsMissingTable(t *testing.T) {
 	populate(t, fs, "data")
 	cfg, fatal, clean := scrubConfig(t, fs)
 	cfg.ScrubInterval = time.Millisecond
+	cfg.SpaceInterval = time.Hour // or the check for missing files could come first
 	s := open(t, cfg)
 	await(t, "a scrub", clean)
 	fs.Delete(t, fs.Files(t, "data", storagetest.StateTable)[0])
@@ -175,6 +176,7 @@ func TestDamageIsFatalWithoutRecord(t *testing.T) {
 	populate(t, fs, "data")
 	cfg, fatal, clean := scrubConfig(t, fs)
 	cfg.ScrubInterval = time.Millisecond
+	cfg.SpaceInterval = time.Hour // or the check for missing files could come first
 	open(t, cfg)
 	await(t, "a scrub", clean)
 	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Write, Err: syscall.ENOSPC})
