@@ -104,7 +104,7 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 		conditions = append(conditions, c.WithRemedy("check whether the disks are slow, or raise the setting memory"))
 	}
 	if len(dropping) > 0 {
-		conditions = append(conditions, subscriptionsCondition(admin.Dropping, dropping, "dropped messages at a limit within the last minute"))
+		conditions = append(conditions, subscriptionsCondition(admin.Dropping, dropping, "dropped messages within the last minute"))
 	}
 	if len(suspended) > 0 {
 		c := subscriptionsCondition(admin.Dropping, suspended, "reached a limit, and new messages are dropped")

@@ -141,6 +141,9 @@ func (b *backlogModel) compare(step *probeStep) (differences []string) {
 
 // limitStateOf returns the first blocked reason of a backlog, if that is about its limits, and otherwise "none".
 func limitStateOf(s admin.Subscription) string {
+	if s.Summary().Blocked == "dropping" && strings.Contains(s.BlockedReasons[0].Text, "dead-letter address") {
+		return "none" // messages were rejected or have expired, which is reported only if no limit applies
+	}
 	if first := s.Summary().Blocked; slices.Contains([]string{"suspended", "rejecting", "dropping", "full"}, first) {
 		return first
 	}

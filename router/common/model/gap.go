@@ -62,6 +62,9 @@ func (c Cause) Reported() bool { return c != CauseRejected && c.IsLoss() }
 // never meant for this subscription. CauseSuperseded is not a loss, because a newer message replaces the dropped message.
 func (c Cause) IsLoss() bool { return c != CauseElsewhere && c != CauseSuperseded }
 
+// IsOrdered reports whether an operator's command has dropped the message.
+func (c Cause) IsOrdered() bool { return c == CauseOperator || c == CauseRequeued || c == CauseSeek }
+
 // IsLimit reports whether the cause is a limit on the backlog.
 func (c Cause) IsLimit() bool {
 	switch c {

@@ -134,7 +134,8 @@ func TestG14OneOpenMessageStopsNothing(t *testing.T) {
 			}
 		}
 		rounds()
-		if s := ts.stats(sub); peak != 1 || s.Messages != 1 || stalledBy(s) != rpc.StallUnacked {
+		// The rejected messages are lost, which is the first stall.
+		if s := ts.stats(sub); peak != 1 || s.Messages != 1 || stalledBy(s) != rpc.StallDropping || s.Stalls[1].Reason != rpc.StallUnacked {
 			t.Fatalf("got %d ranges and stats %+v", peak, s)
 		}
 		// A new leader knows the ranges but no deliveries. It must still dispatch the first message.

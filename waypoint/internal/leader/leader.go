@@ -83,7 +83,7 @@ func NameOf(cur *shard.Cursor) NamedSubscription {
 	return named
 }
 
-// Dropping returns the subscriptions that lose messages because they have reached a limit. suspended lists those that are full
+// Dropping returns the subscriptions that lose messages (see shard.LimitDropTime). suspended lists those that are full
 // and drop every new message. recent lists the others that have dropped a message within inspect.DropPeriod, even if that was
 // under an earlier leader.
 func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {

@@ -375,7 +375,9 @@ func (s *script) stats(c *command) {
 	for _, h := range cur.Holders {
 		holders = append(holders, h.Router)
 	}
+	dropping, _ := s.ts.leader.Dropping()
 	fields := map[string]any{
+		"dropping": namesOf(dropping),
 		"messages": stats.Messages, "bytes": stats.Bytes, "stored": stats.Enqueued, "acked": stats.Acknowledged, "dropped": stats.Dropped,
 		"unreported": stats.Unreported, "in-flight": stats.InFlight, "parked": stats.Parked, "floor": stats.Floor,
 		"links": stats.Consumers, "router": stats.Router, "active": stats.ActiveNodes, "standby": stats.Standby,

@@ -3,6 +3,7 @@ package rpc
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -13,7 +14,7 @@ const (
 	StallPaused        = "paused"          // an operator has paused delivery until Until
 	StallSuspended     = "suspended"       // a limit has suspended the subscription; Count messages were dropped while suspended
 	StallRefusing      = "rejecting"       // publishes are rejected at a limit (Limit); Count is the backlog's size
-	StallDropping      = "dropping"        // a limit is dropping messages, or has done so in the last minute
+	StallDropping      = "dropping"        // messages are being lost, or were in the last minute
 	StallFull          = "full"            // the backlog's size (Count) is so near Limit that an average message does not fit
 	StallPoison        = "poison"          // message Seq has failed Count times
 	StallEmpty         = "empty"           // there is nothing to deliver
@@ -74,9 +75,16 @@ func IsLimitStall(reason string) bool {
 	return reason == StallSuspended || reason == StallRefusing || reason == StallDropping || reason == StallFull
 }
 
+// IsFailureStall reports whether s is a StallDropping for messages that have failed or expired. That is the only limit stall whose
+// Detail names no limit of the backlog.
+func IsFailureStall(s *pb.Stall) bool {
+	causes := []string{model.CauseRejected.String(), model.CauseMaxDeliveries.String(), model.CauseExpired.String()}
+	return s.Reason == StallDropping && slices.Contains(causes, s.Detail)
+}
+
 // ReachedLimit returns the name of the limit that a backlog with these stalls has reached, or "".
 func ReachedLimit(stalls []*pb.Stall) string {
-	if len(stalls) == 0 || !IsLimitStall(stalls[0].Reason) {
+	if len(stalls) == 0 || !IsLimitStall(stalls[0].Reason) || IsFailureStall(stalls[0]) {
 		return ""
 	}
 	return stalls[0].Detail

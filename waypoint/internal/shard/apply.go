@@ -32,6 +32,7 @@ type applyContext struct {
 	// partTails lists the tails (the separately uploaded remainders of large messages) of the transaction part that is being
 	// committed. A tail leaves the list when its message is stored.
 	partTails partsList
+	moves     []EditDrops // the entries of Command.EditDrops that have Moved set
 
 	// Scratch space.
 	key, upper, value []byte
@@ -54,6 +55,7 @@ func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
 // run applies the operations of c in the order of Command's fields. The leader relies on each operation seeing the effects of the
 // earlier operations. For example, Command.Evict can drop a message that Command.Publish has just stored.
 func (ac *applyContext) run(c *Command) {
+	ac.moves = slices.DeleteFunc(slices.Clone(c.EditDrops), func(x EditDrops) bool { return !x.Moved })
 	for i, x := range c.Fork {
 		ac.extendFork(i, x)
 	}

@@ -81,7 +81,9 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 		return
 	}
 	ac.dropsOf(c).add(c.newExtent(r, cause, ac.m.time))
-	c.noteDrop(cause, ac.m.time)
+	if !ac.isMoved(c.sub, r) {
+		c.noteDrop(cause, ac.m.time)
+	}
 }
 
 // logDroppedWhileSuspended logs the messages that a suspended cursor has dropped, up to the position through. A suspended cursor

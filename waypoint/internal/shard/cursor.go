@@ -40,14 +40,12 @@ type cursor struct {
 	annotationBytes uint64 // The total size of the annotations of the messages in cursor.failed.
 	gap             gap
 	drops           *DropLog // nil until the first drop or suspension
-	// The time of the latest drop that was caused by a backlog limit or by max-deliveries. It is derived from the drop log, and
-	// not stored.
-	limitDropAt int64
-	// The cause and time of the latest drop that was caused by a backlog limit. Unlike limitDropAt, it ignores max-deliveries. It
-	// is also derived from the drop log.
-	lastLimitDrop timedCause
-	unknownGap    unknownGap
-	status        SubscriptionStatus
+	// The latest loss that no operator ordered and no dead-letter queue took, and the latest such loss at a backlog limit. Both are
+	// derived from the drop log, and not stored.
+	lastLoss, lastLimitDrop timedCause
+
+	unknownGap unknownGap
+	status     SubscriptionStatus
 
 	interruptions interruptions
 	priorities    priorityRecords

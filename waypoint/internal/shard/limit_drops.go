@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// LimitDropTime says when a subscription last dropped a message at a backlog limit, such as max-messages, or at max-deliveries.
+// LimitDropTime says when a subscription last lost a message that no operator discarded and no dead-letter queue took.
 type LimitDropTime struct {
 	Sub uint64
 	// At is the time of the drop in elapsed milliseconds (the Raft group's monotonic time). It is 0 if the subscription is
@@ -15,15 +15,21 @@ type LimitDropTime struct {
 	Suspended bool // every new message is dropped, under the overflow mode drop-newest or suspend
 }
 
-// noteDrop records a drop in c.limitDropAt, which covers the backlog limits and max-deliveries, and in c.lastLimitDrop, which
-// covers only the backlog limits.
+// noteDrop records a loss that no dead-letter queue took, unless an operator has ordered it.
 func (c *cursor) noteDrop(cause model.Cause, time int64) {
-	if cause.IsLimit() || cause == model.CauseMaxDeliveries {
-		c.limitDropAt = max(c.limitDropAt, time)
+	if !cause.IsOrdered() && time >= c.lastLoss.at {
+		c.lastLoss = timedCause{cause, time}
 	}
 	if cause.IsLimit() && time >= c.lastLimitDrop.at {
 		c.lastLimitDrop = timedCause{cause, time}
 	}
+}
+
+// isMoved reports whether the command marks all of r as moved to a dead-letter queue. A leader does that in the command that
+// drops the messages.
+func (ac *applyContext) isMoved(sub uint64, r Range) bool {
+	covers := func(moved Range) bool { return moved.From <= r.From && r.Through <= moved.Through }
+	return slices.ContainsFunc(ac.moves, func(x EditDrops) bool { return x.Sub == sub && slices.ContainsFunc(x.Ranges, covers) })
 }
 
 // timedCause is the cause and the elapsed time of a drop, in milliseconds.
@@ -43,7 +49,17 @@ func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
 	return 0, 0
 }
 
-// LimitDropTimes returns an entry for each subscription that has dropped messages at a limit, or is suspended. Commands may be
+// LastLoss is like LastLimitDrop for every loss that LimitDropTime covers.
+func (m *Machine) LastLoss(sub uint64) (cause model.Cause, at int64) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if c := m.cursors[sub]; c != nil {
+		return c.lastLoss.cause, c.lastLoss.at
+	}
+	return 0, 0
+}
+
+// LimitDropTimes returns an entry for each subscription that has lost messages, or is suspended. Commands may be
 // applied during the call, so the result is not a consistent snapshot.
 func (m *Machine) LimitDropTimes() (list []LimitDropTime) {
 	m.mu.RLock()
@@ -52,8 +68,8 @@ func (m *Machine) LimitDropTimes() (list []LimitDropTime) {
 	inChunks(m, feeds, func(t *feed) {
 		for _, c := range t.dropping {
 			suspended := c.suspension.cause != 0 && !c.isHistory()
-			if suspended || c.limitDropAt != 0 {
-				list = append(list, LimitDropTime{Sub: c.sub, At: c.limitDropAt, Suspended: suspended})
+			if suspended || c.lastLoss.at != 0 {
+				list = append(list, LimitDropTime{Sub: c.sub, At: c.lastLoss.at, Suspended: suspended})
 			}
 		}
 	})

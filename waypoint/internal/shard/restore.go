@@ -282,14 +282,18 @@ func (r *restorer) dropExtent(c *cursor, from uint64, value []byte) error {
 	extent := DropExtent{From: from}
 	err := extent.decode(value)
 	r.m.ensureDropLog(c).insert(extent)
-	c.noteDrop(extent.Cause, extent.Last)
+	if extent.State != DropMoved {
+		c.noteDrop(extent.Cause, extent.Last)
+	}
 	return err
 }
 
 func (r *restorer) dropSums(c *cursor, _ uint64, value []byte) error {
 	err := r.m.ensureDropLog(c).decodeSums(value)
 	for _, folded := range c.drops.Folded {
-		c.noteDrop(folded.Cause, folded.Last)
+		if folded.Moved < folded.Totals.Messages {
+			c.noteDrop(folded.Cause, folded.Last)
+		}
 	}
 	return err
 }

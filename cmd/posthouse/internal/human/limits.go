@@ -59,6 +59,6 @@ func LimitState(reason string) string {
 var limitStates = map[string]string{
 	"suspended": "suspended by a limit",
 	"rejecting": "rejecting publishes at a limit",
-	"dropping":  "dropping messages at a limit (now or in the last minute)",
+	"dropping":  "dropping messages (now or in the last minute)",
 	"full":      "full",
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// DropPeriod is how long a subscription is still reported as dropping after a limit last made it drop a message.
+// DropPeriod is how long a subscription is still reported as dropping after it last lost a message.
 const DropPeriod = time.Minute
 
 // Admission says whether a subscription is rejecting publishes, according to pressure.Backpressure.
@@ -22,7 +22,7 @@ type Admission struct {
 	RoomNeeded shard.Totals // the size of the rejected publish, or zero
 }
 
-// LimitStalls reports whether a subscription is suspended, rejecting publishes, dropping messages or full because of its limits.
+// LimitStalls reports whether a subscription is suspended, rejecting publishes, dropping messages or full.
 // It returns one stall (a reason, shown to operators, why messages do not flow), or nil if none of these applies. Every report on
 // a subscription uses LimitStalls for these four states, and shows the result before any other stall.
 //
@@ -54,6 +54,10 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: limitName(dropCause, nearest)}}
 	case !cur.HasRoom(counted):
 		return []*pb.Stall{{Reason: rpc.StallFull, Detail: nearest.String(), Count: used, Limit: bound}}
+	}
+	if cause, at := m.LastLoss(cur.Sub); cause != 0 && clustertime.Age(clock, at) < DropPeriod.Milliseconds() {
+		// The backlog is within its limits, but has lost messages that failed or expired.
+		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: cause.String()}}
 	}
 	return nil
 }

@@ -26,14 +26,14 @@ func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
 		return s
 	}
 	for want, s := range map[string]admin.Subscription{
-		"audit on (no bindings)\n":                                               {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
-		"  suspended by a limit\n":                                               blockedBy("suspended"),
-		"active, but rejecting publishes at a limit\n":                           blockedBy("rejecting"),
-		"active, but dropping messages at a limit (now or in the last minute)\n": blockedBy("dropping"),
-		"active, but full\n":                                                     blockedBy("full"),
-		"paused\n":                                                               blockedBy("paused"),
-		"paused, and suspended by a limit\n":                                     blockedBy("suspended", "paused"),
-		"active\n":                                                               blockedBy("no-consumer"),
+		"audit on (no bindings)\n":                                    {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
+		"  suspended by a limit\n":                                    blockedBy("suspended"),
+		"active, but rejecting publishes at a limit\n":                blockedBy("rejecting"),
+		"active, but dropping messages (now or in the last minute)\n": blockedBy("dropping"),
+		"active, but full\n":                                          blockedBy("full"),
+		"paused\n":                                                    blockedBy("paused"),
+		"paused, and suspended by a limit\n":                          blockedBy("suspended", "paused"),
+		"active\n":                                                    blockedBy("no-consumer"),
 	} {
 		var got strings.Builder
 		printSubscription(&got, s)
