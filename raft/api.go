@@ -72,8 +72,9 @@ type Report struct {
 	Transfer   Transfer
 	Comparison ComparisonStatus
 
-	// In the Report of this node's own replica, CaughtUp, Problem and Size are set only if the Report comes from Group.Survey.
-	CaughtUp bool   // the replica can stand in for any other; see Group.CaughtUp
+	// In the Report of this node's own replica, the next four fields are set only if the Report comes from Group.Survey.
+	CaughtUp bool   // Group.CaughtUp is true, the replica lags by at most a few seconds, and Crashing is false
+	Crashing bool   // the member keeps crashing; see Config.CrashingUntil
 	Problem  string // the damage, or why the replica has stopped; otherwise ""
 	Size     int64  // disk space of the replica in bytes, or 0 if unknown
 

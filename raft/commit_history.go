@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"context"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -55,10 +56,11 @@ func (inst *instance) caughtUpIndex() uint64 {
 	return inst.commits.minIndex(time.Now(), inst.raft.CommitIndex())
 }
 
-// catchUpState records how far a replica has caught up with the leader. The fields are atomic and independent of each other.
+// catchUpState records how far a replica has caught up with the leader. The fields need no lock, and are independent of each other.
 type catchUpState struct {
 	reached        atomic.Bool   // the replica has caught up, and has not fallen behind since
 	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex; written by instance.manageMembers
+	committed      commitHistory // of Group.knownCommit; sampled by each status report
 }
 
 // CaughtUp reports whether this replica can stand in for any other, so that a rolling restart or replacement may proceed to the
@@ -89,6 +91,47 @@ func (g *Group) CaughtUp() bool {
 		g.catchUp.reached.Store(true)
 	}
 	return reached
+}
+
+// maxVoterLag is how long a voter may lack a committed entry and still be reported as caught up. When a quorum comes to need a
+// voter, nothing is committed until that voter has made up its lag.
+const maxVoterLag = 2500 * time.Millisecond
+
+// knownCommit returns the highest commit index of this replica and the live peers.
+func (g *Group) knownCommit() (commit uint64) {
+	if inst := g.instance(); inst != nil {
+		commit = inst.raft.CommitIndex()
+	}
+	for _, gs := range g.peerReplicas() {
+		commit = max(commit, gs.Commit)
+	}
+	return commit
+}
+
+// isDependable reports whether the other members may count on this replica, whose log ends at last (G18). That is stricter than
+// CaughtUp, which decides readiness: a node that lags or keeps crashing can still serve its clients.
+func (g *Group) isDependable(last uint64) bool {
+	keepsUp := last >= g.catchUp.committed.minIndex(time.Now(), g.knownCommit())
+	return keepsUp && g.CaughtUp() && !g.node.isCrashing()
+}
+
+func (n *Node) isCrashing() bool { return time.Now().Before(n.cfg.CrashingUntil) }
+
+// AwaitVoters waits until each live voter either has all that is committed now, or no longer reports that it has caught up.
+// Without the wait, a slow voter would look healthy for maxVoterLag after a burst of publishes. A node of an earlier release never
+// reports its lag, so the wait ends after a few seconds in any case.
+func (n *Node) AwaitVoters(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, maxVoterLag+5*reportInterval)
+	defer cancel()
+	commits := map[*Group]uint64{}
+	for _, g := range n.allGroups() {
+		commits[g] = g.knownCommit()
+	}
+	n.peers.PollAll()
+	for g, commit := range commits {
+		isInDoubt := func(r Report) bool { return r.Voter && r.Live && r.CaughtUp && max(r.LastIndex, r.Applied) < commit }
+		n.peers.Await(ctx, func() bool { return !slices.ContainsFunc(g.Survey(), isInDoubt) })
+	}
 }
 
 // isKnownVoter reports whether this replica is a committed voter, and every live voter knows that.

@@ -242,7 +242,7 @@ func (n *Node) status() *membership.NodeStatus {
 	s := &membership.NodeStatus{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(), SyncTime: n.syncTime(),
-		Features: n.cfg.Store.FeatureLevel(), Links: n.links(),
+		Features: n.cfg.Store.FeatureLevel(), Links: n.links(), Crashing: n.isCrashing(),
 		Excluded: n.excluded.Err() != nil, Zone: n.cfg.Zone, Replicas: n.cfg.Replicas, Shards: n.cfg.Shards,
 	}
 	s.LowSpace, _ = n.cfg.Store.WarnRange()

@@ -82,6 +82,8 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		status:    replicaStatus{replica: membership.ServerID(n.self, log.Generation()), watchers: map[*watcher]struct{}{}},
 		reopening: reopenSignals{requests: make(chan string, 1)},
 		leading:   leaderSignals{epochChanged: make(chan struct{}, 1), transferring: make(chan struct{}, 1)},
+		// The zero sample requires nothing of the replica until the history spans the lag.
+		catchUp: catchUpState{committed: commitHistory{lag: maxVoterLag, samples: []sample{{}}}},
 	}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	g.snapshots = snapshot.NewStore(g.ctx, state)

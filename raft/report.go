@@ -61,7 +61,7 @@ func (g *Group) report() membership.GroupStatus {
 	}
 	s := g.Status()
 	r := membership.GroupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
-		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp()}
+		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.isDependable(max(s.LastIndex, s.Applied))}
 	if g.instance() != nil {
 		for _, m := range g.Members() {
 			if m.Voter {
@@ -143,6 +143,7 @@ func (g *Group) Survey() []Report {
 			reports[i].Problem = own.Problem
 			reports[i].Transfer = own.Transfer
 			reports[i].Size = own.Size
+			reports[i].Crashing = g.node.isCrashing()
 			reports[i].Links = g.node.links()
 		}
 	}
@@ -197,4 +198,5 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.Problem = gs.Problem
 	r.FeatureLevel = p.Last.Features
 	r.Links = p.Last.Links
+	r.Crashing = p.Last.Crashing
 }

@@ -50,6 +50,10 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	}
 }
 
+// AwaitVoters waits until DescribeCluster can tell which members keep up with the latest publishes. That takes a round trip, or a
+// few seconds if a member has just fallen behind.
+func (w *Waypoint) AwaitVoters(ctx context.Context) { w.cfg.Raft.AwaitVoters(ctx) }
+
 // minReportedJump is the smallest clock jump that is reported as a condition. Time servers routinely make smaller corrections.
 const minReportedJump = 10 * time.Second
 
@@ -128,6 +132,10 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 		m.State, problems = memberState(p, m.Live, refusals[p.Name], own)
 		if m.State == admin.MemberBehind && hasFullDisk(m) {
 			problems[0] = problems[0].WithRemedy("its disk is full; %s", remedyOneFullDisk)
+		}
+		isCrashing := slices.ContainsFunc(groups[MetaGroup].Reports, func(r raft.Report) bool { return r.Node == p.Name && r.Crashing })
+		if m.State == admin.MemberBehind && isCrashing {
+			problems[0] = admin.NodeCrashing.Newf("node %s has crashed at least three times in the last minutes", p.Name)
 		}
 		c.Nodes = append(c.Nodes, m)
 		if p.Drained && !p.Leaving {

@@ -87,6 +87,7 @@ type pipe struct {
 	blocked       bool
 	delay         time.Duration
 	mtu           int
+	rate          int  // bytes per second; 0 for no limit
 	writeClosed   bool // reads return EOF after the buffered parts
 	readClosed    bool
 	err           error
@@ -160,7 +161,7 @@ func (p *pipe) write(b []byte) (int, error) {
 			return done, nil
 		case p.size < pipeSize:
 			n := min(len(b)-done, pipeSize-p.size)
-			p.parts = append(p.parts, part{append([]byte(nil), b[done:done+n]...), p.due()})
+			p.parts = append(p.parts, part{append([]byte(nil), b[done:done+n]...), p.due(n)})
 			p.size += n
 			done += n
 			p.changed.Broadcast()
@@ -170,11 +171,14 @@ func (p *pipe) write(b []byte) (int, error) {
 	}
 }
 
-// due returns the arrival time of bytes that are written now. They never overtake earlier bytes, even if the delay was lowered.
-func (p *pipe) due() time.Time {
+// due returns the arrival time of size bytes that are written now. They never overtake earlier bytes, even if the delay was lowered.
+func (p *pipe) due(size int) time.Time {
 	t := time.Now().Add(p.delay)
 	if n := len(p.parts); n > 0 && p.parts[n-1].due.After(t) {
-		return p.parts[n-1].due
+		t = p.parts[n-1].due
+	}
+	if p.rate > 0 {
+		t = t.Add(time.Duration(size) * time.Second / time.Duration(p.rate))
 	}
 	return t
 }

@@ -19,6 +19,7 @@ type Network struct {
 	conns        map[*conn]struct{}
 	unplugged    map[string]bool
 	blockedPorts map[route]bool
+	rates        map[string]int // by dialed address; see SetRate
 	delay        time.Duration
 }
 
@@ -38,7 +39,7 @@ type link struct {
 // NewNetwork returns a network with all links up.
 func NewNetwork() *Network {
 	return &Network{links: map[[2]string]*link{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{},
-		unplugged: map[string]bool{}, blockedPorts: map[route]bool{}}
+		unplugged: map[string]bool{}, rates: map[string]int{}, blockedPorts: map[route]bool{}}
 }
 
 // blockedLocked reports whether the link is blocked or either host is unplugged.
@@ -100,6 +101,7 @@ func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, err
 	there, here := newPipe(n, from, to), newPipe(n, to, from)
 	there.route = route{from, address}
 	here.route = there.route
+	there.rate = n.rates[address]
 	a := &conn{net: n, local: from, remote: to, localAddr: addr(source), remoteAddr: addr(address), in: here, out: there}
 	b := &conn{net: n, local: to, remote: from, localAddr: addr(address), remoteAddr: addr(source), in: there, out: here}
 	a.peer, b.peer = b, a
@@ -198,6 +200,18 @@ func (n *Network) Reset(host string) {
 	for c := range n.conns {
 		if c.local == host || c.remote == host {
 			c.reset()
+		}
+	}
+}
+
+// SetRate limits the bytes per second that each connection can send to a listener's address. A rate of 0 removes the limit.
+func (n *Network) SetRate(address string, rate int) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.rates[address] = rate
+	for c := range n.conns {
+		if c.remoteAddr == addr(address) {
+			c.out.update(func() { c.out.rate = rate })
 		}
 	}
 }

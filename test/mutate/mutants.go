@@ -329,6 +329,12 @@ var mutants = []mutant{
 		assertion: `a b c:down: tolerates 1 failures, want 0`,
 	},
 	{
+		name: "status-counts-slow-voters", guarantee: "G18",
+		edits: []edit{{"raft/commit_history.go", `return keepsUp && g.CaughtUp()`, `return (keepsUp || true) && g.CaughtUp()`}},
+		pkg:   "./test/system", test: "TestG18StatusCountsNoSlowMember",
+		assertion: `a member promises too much`,
+	},
+	{
 		name: "fewer-replicas-without-confirmation", guarantee: "G12",
 		edits: []edit{{"cmd/posthouse/internal/cli/cluster/effect.go", `if after < before {`, `if false {`}},
 		pkg:   "./cmd/posthouse/internal/cli/cluster", test: "TestG12FewerReplicasNeedConfirmation",

@@ -18,7 +18,7 @@ func (c checker) statusIsTrue(a *audit) {
 	}
 	faults := slices.DeleteFunc(slices.Clone(c.faults), func(f *fault) bool { return !f.overlaps(a.period) })
 	for _, r := range a.reports {
-		if wrong := c.misstatement(a.reality, faults, r); wrong != "" {
+		if wrong := c.misstatement(a, faults, r); wrong != "" {
 			c.violation(fmt.Sprintf("G18: at %.3f, %s:\n    %v\n    faults: %v", a.began.Seconds(), wrong, r, faults))
 			return
 		}
@@ -26,8 +26,9 @@ func (c checker) statusIsTrue(a *audit) {
 }
 
 // misstatement returns what is wrong with the report of a member, or "". faults are those that are active.
-func (c checker) misstatement(reality Reality, faults []*fault, r memberReport) string {
-	tolerated, hasQuorum, canStore := reality.judge(r.view.Groups)
+func (c checker) misstatement(a *audit, faults []*fault, r memberReport) string {
+	reality := a.reality
+	tolerated, hasQuorum, canStore := reality.judge(r.view.Groups, a.lagging)
 	reported := []int{r.view.FailuresTolerated, int(r.metrics[toleratedMetric])}
 	onlyUpOrDown := !slices.ContainsFunc(faults, func(f *fault) bool {
 		return f.isAtMember() && !slices.Contains([]FaultKind{Kill, Stop, PowerLoss, Freeze}, f.kind)
@@ -46,7 +47,7 @@ func (c checker) misstatement(reality Reality, faults []*fault, r memberReport) 
 		return "a member does not report that it has no quorum"
 	case hasQuorum && !isCutOff && !canStore && !r.shows(admin.CannotStore) && !r.shows(admin.NoQuorum):
 		return "a member does not report that the disks are full"
-	case (reality.hasBrokenLink() || hasStoppedMember || hasUnneededFullDisk) && !r.isDegraded():
+	case (reality.hasBrokenLink() || hasStoppedMember || hasUnneededFullDisk || len(a.lagging) > 0) && !r.isDegraded():
 		return "a member does not report that the cluster is degraded"
 	case len(faults) == 0 && slices.ContainsFunc(r.view.Conditions, c.isFalseAlarm):
 		return "a member reports a condition although nothing is wrong"
@@ -93,13 +94,14 @@ func (r memberReport) countConditions(label string) (count float64) {
 }
 
 // judge returns how many more failures all groups tolerate, whether each can elect a leader, and whether each can store messages.
-func (r Reality) judge(groups []admin.Group) (tolerated int, hasQuorum, canStore bool) {
+func (r Reality) judge(groups []admin.Group, lagging map[uint32][]string) (tolerated int, hasQuorum, canStore bool) {
 	tolerated, hasQuorum, canStore = len(r.Running), true, true
 	for _, g := range groups {
 		quorum := len(g.Voters)/2 + 1
 		running := slices.DeleteFunc(slices.Clone(g.Voters), func(voter string) bool { return !slices.Contains(r.Running, voter) })
 		withSpace := slices.DeleteFunc(slices.Clone(running), func(voter string) bool { return slices.Contains(r.FullDisks, voter) })
-		tolerated = min(tolerated, max(r.largestClique(withSpace)-quorum, 0))
+		healthy := slices.DeleteFunc(slices.Clone(withSpace), func(voter string) bool { return slices.Contains(lagging[g.ID], voter) })
+		tolerated = min(tolerated, max(r.largestClique(healthy)-quorum, 0))
 		// A leader needs links to its followers, but they need none to each other.
 		hasQuorum = hasQuorum && slices.ContainsFunc(running, func(leader string) bool {
 			return count(running, func(voter string) bool { return r.areLinked(leader, voter) }) >= quorum

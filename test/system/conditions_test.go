@@ -40,6 +40,7 @@ var conditionCases = []conditionCase{
 			s.machine("c").start()
 		}
 	}},
+	{admin.NodeCrashing, admin.Degraded, crashRepeatedly},
 	{admin.DiskLow, admin.Healthy, func(_ *testing.T, s *simulation) func() {
 		s.machine("c").disk.SetFree(60 << 20)
 		return func() { s.machine("c").disk.SetFree(diskSize) }
@@ -150,6 +151,63 @@ func must[Request, Response any](t *testing.T, s *simulation, call func(*admin.C
 	if _, err := call(s.Admin(FirstMember), t.Context(), req); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// crashRepeatedly kills member c every 15 seconds. As many orderly restarts must not raise the condition.
+func crashRepeatedly(t *testing.T, s *simulation) (repair func()) {
+	c := s.machine("c")
+	isCrashing := func(c admin.Condition) bool { return c.Kind == admin.NodeCrashing }
+	for range 4 {
+		c.terminate()
+		c.start()
+		awaitView(t, s, "a restart", func(view admin.Cluster) bool {
+			if slices.ContainsFunc(view.Conditions, isCrashing) {
+				t.Errorf("after an orderly restart: %v", view.Conditions)
+			}
+			return !view.Degraded
+		})
+	}
+	for crashes := 1; crashes <= 5; crashes++ {
+		c.kill()
+		c.start()
+		for range 5 {
+			time.Sleep(3 * time.Second)
+			for _, member := range s.Members() {
+				view, err := s.Admin(member).Cluster(t.Context())
+				if crashes >= 3 && (err != nil || view.FailuresTolerated > 0 || !slices.ContainsFunc(view.Conditions, isCrashing)) {
+					t.Errorf("after %d crashes, %s tolerates %d failures, and reports %v (error: %v)",
+						crashes, member, view.FailuresTolerated, view.Conditions, err)
+				}
+			}
+		}
+	}
+	return func() {}
+}
+
+// A burst of publishes has just ended, so member c does not know yet how long it will take to catch up.
+func TestG18StatusNoticesAMemberThatHasJustFallenBehind(t *testing.T) {
+	t.Parallel()
+	var log logBuffer
+	inVirtualTime(t, &log, func(t *testing.T) {
+		s := startSimulation(t, 1, &log)
+		defer s.close()
+		isHealthy := func(view admin.Cluster) bool { return view.Health == admin.Healthy && view.FailuresTolerated == 1 }
+		awaitView(t, s, "the start", isHealthy)
+		must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Drain: []string{"c"}}) // so that c leads nothing
+		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{Name: "billing", Owner: "admin", Address: "orders"})
+		awaitView(t, s, "the drain", func(view admin.Cluster) bool { return isHealthy(view) && view.Nodes[2].LeaderCount == 0 })
+
+		_, repair := s.Inject(SlowLink, "c", nil)
+		for range 20 {
+			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders", Text: strings.Repeat("x", 10_000)})
+		}
+		view := awaitView(t, s, "the burst", func(admin.Cluster) bool { return true })
+		if !view.Degraded || view.FailuresTolerated != 0 || view.Nodes[2].State != admin.MemberBehind {
+			t.Errorf("c is %s, and the cluster tolerates %d failures: %v", view.Nodes[2].State, view.FailuresTolerated, view.Conditions)
+		}
+		repair()
+		awaitView(t, s, "the repair", isHealthy)
+	})
 }
 
 // overflow returns a fault in which a subscription without a consumer gets more messages than it may keep.

@@ -243,7 +243,7 @@ func (h *history) propagationTime() time.Duration {
 // mayHoldUp reports whether a fault can have kept a delivery or an outcome on its way within a period.
 func (f *facts) mayHoldUp(within period) bool {
 	return slices.ContainsFunc(f.faults, func(fault *fault) bool {
-		holds := slices.Contains([]FaultKind{Freeze, Partition, OneWayPartition, BrokenLink, Latency}, fault.kind)
+		holds := slices.Contains([]FaultKind{Freeze, Partition, OneWayPartition, BrokenLink, Latency, SlowLink}, fault.kind)
 		return holds && fault.node != Site && fault.extended(transitTime).overlaps(within)
 	})
 }

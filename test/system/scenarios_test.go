@@ -1,9 +1,12 @@
 package system
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -164,6 +167,58 @@ func TestG18StatusCountsOnlyMembersThatReachEachOther(t *testing.T) {
 				t.Errorf("the run has only %d audits", audits)
 			}
 		})
+	}
+}
+
+// TestG18StatusCountsNoSlowMember audits a member that falls behind the publishers, and then the same workload without a fault.
+func TestG18StatusCountsNoSlowMember(t *testing.T) {
+	t.Parallel()
+	p := &plan{prefix: "slow"}
+	p.flows = []*flow{{namespace: p.prefix + "work", isQueue: true}}
+	p.addPlainQueue(p.flows[0].addresses()[0], p.owners()[0], p.flows[0]).consumers = 3
+	seed := testenv.Seed()
+	report := simulate(t, seed, func(s System) *Report {
+		hold := func(m Maintenance) {
+			ctx, stop := context.WithCancel(m.actor.ctx)
+			var publishing sync.WaitGroup
+			defer publishing.Wait()
+			defer stop()
+			publisher := m.actor.fork()
+			publishing.Go(func() { publishSteadily(ctx, publisher, p.flows[0]) })
+			time.Sleep(settleTime)
+			view, err := s.Admin(FirstMember).Cluster(ctx)
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			busiest := slices.MaxFunc(view.Groups, func(a, b admin.Group) int { return cmp.Compare(a.Commit, b.Commit) })
+			m.actor.holdFaults(SlowLink, slices.DeleteFunc(s.Members(), func(name string) bool { return name == busiest.Leader })[0])
+			time.Sleep(auditDelay + 2*settleTime)
+		}
+		return runPlan(s, p, random{rand.New(rand.NewPCG(seed, 0))}, Options{Seed: seed, HasVirtualTime: true, Maintain: hold})
+	})
+	if !slices.ContainsFunc(report.history.audits, func(a *audit) bool { return len(a.lagging) > 0 }) {
+		t.Error("no audit has found a member that lags")
+	}
+}
+
+// publishSteadily sends more to a flow than a SlowLink carries, until ctx ends.
+func publishSteadily(ctx context.Context, a actor, f *flow) {
+	c, err := a.connect(a.ctx, a.plan.sender(), FirstMember, nil)
+	if err != nil {
+		return
+	}
+	defer c.Close()
+	address, link := f.addresses()[0], a.history.newLink()
+	s, err := c.Sender(a.ctx, address)
+	for err == nil && sleep(ctx, 250*time.Millisecond) {
+		var burst []*message
+		for range 20 {
+			m := plainMessage(f, address)
+			m.isPatient = true
+			burst = append(burst, m)
+		}
+		err = c.sendAll(a.ctx, s, link, burst)
 	}
 }
 

@@ -303,6 +303,10 @@ func (s *simulation) cause(kind FaultKind, node string, r random) (details strin
 		latency := r.between(5*time.Millisecond, oneOf(r, 50*time.Millisecond, 400*time.Millisecond))
 		s.setLatency(m, latency)
 		return latency.String(), func() { s.setLatency(m, linkDelay) }
+	case SlowLink:
+		const rate = 8 << 10 // enough for the members' status messages
+		s.network.SetRate(m.host+raftPort, rate)
+		return "", func() { s.network.SetRate(m.host+raftPort, 0) }
 	case WrongClock:
 		offset := oneOf(r, -24*time.Hour, -time.Minute, -2*time.Second, 2*time.Second, time.Minute, 24*time.Hour)
 		m.clock.Set(offset)

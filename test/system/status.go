@@ -20,6 +20,8 @@ const (
 	auditDelay = 30 * time.Second
 	// holdTime is how long the faults last that are injected for the sake of audits.
 	holdTime = time.Minute
+	// crashHold is how long a member that has crashed three times may not count after its start.
+	crashHold = time.Minute + settleTime
 )
 
 // Oracle is implemented by a System that knows its own state. Only such a system is audited.
@@ -48,6 +50,27 @@ type audit struct {
 	reports []memberReport
 	// failures holds, by name, the error of each running member that has given no report.
 	failures map[string]error
+	// lagging lists, by group, the voters that had not learned of the entries that were committed at the previous audit. That
+	// audit was at least five seconds earlier, with the same faults.
+	lagging map[uint32][]string
+}
+
+// findLagging fills in a.lagging. Each member's own commit index is a fact that does not depend on its verdict.
+func (a *audit) findLagging(previous *audit) {
+	committed := map[uint32]uint64{}
+	for _, r := range previous.reports {
+		for _, g := range r.view.Groups {
+			committed[g.ID] = max(committed[g.ID], g.Commit)
+		}
+	}
+	a.lagging = map[uint32][]string{}
+	for _, r := range a.reports {
+		for _, g := range r.view.Groups {
+			if slices.Contains(g.Voters, r.member) && g.Commit < committed[g.ID] {
+				a.lagging[g.ID] = append(a.lagging[g.ID], r.member)
+			}
+		}
+	}
 }
 
 // metaLacksLeader reports whether at least one member has responded, and none of those members knows a leader of meta.
@@ -88,11 +111,26 @@ func (h *history) lastFaultChange() (last moment) {
 	return last
 }
 
+// hasCrashedRepeatedly reports whether a member may still count as crashing.
+func (h *history) hasCrashedRepeatedly() (found bool) {
+	h.record(func() {
+		crashes := map[string]int{}
+		for _, f := range h.faults {
+			if f.kind == Kill || f.kind == PowerLoss {
+				crashes[f.node]++
+				found = found || (crashes[f.node] >= 3 && f.ended != never && h.now() < f.ended+crashHold)
+			}
+		}
+	})
+	return found
+}
+
 // auditStatus makes an audit from time to time, until the faults end.
 func (a actor) auditStatus(oracle Oracle) {
+	var previous *audit
 	for sleep(a.calm, 5*time.Second) {
 		unchangedSince := a.history.lastFaultChange()
-		if a.history.now() < unchangedSince+auditDelay {
+		if a.history.now() < unchangedSince+auditDelay || a.history.hasCrashedRepeatedly() {
 			continue
 		}
 		record := &audit{began: a.history.now(), reality: oracle.Reality(), failures: map[string]error{}}
@@ -108,6 +146,10 @@ func (a actor) auditStatus(oracle Oracle) {
 		if a.history.lastFaultChange() != unchangedSince || !record.reality.equals(oracle.Reality()) {
 			continue
 		}
+		if previous != nil && previous.began > unchangedSince {
+			record.findLagging(previous)
+		}
+		previous = record
 		a.history.record(func() { a.history.audits = append(a.history.audits, record) })
 	}
 }
@@ -138,7 +180,7 @@ func (a actor) askMember(member string) (report memberReport, err error) {
 }
 
 // heldKinds are the faults that the status has to notice.
-var heldKinds = []FaultKind{Kill, PowerLoss, Freeze, Partition, OneWayPartition, BrokenLink, BrokenLink, BrokenLink, ShortDisk}
+var heldKinds = []FaultKind{Kill, PowerLoss, Freeze, Partition, OneWayPartition, BrokenLink, BrokenLink, BrokenLink, ShortDisk, SlowDisk, SlowLink}
 
 // holdRandomFaults holds one kind of fault at one or more members. No other fault may be active.
 func (a actor) holdRandomFaults() {

@@ -62,6 +62,8 @@ const (
 	// BrokenLink separates a member from one other member: completely, in one direction, or on one port.
 	BrokenLink FaultKind = "broken-link"
 	Latency    FaultKind = "latency" // of its connections, below a second
+	// SlowLink lets a member receive Raft's entries only slowly, so that it falls behind. It is only held for audits.
+	SlowLink   FaultKind = "slow-link"
 	WrongClock FaultKind = "wrong-clock"
 	ShortDisk  FaultKind = "short-disk"
 	SlowDisk   FaultKind = "slow-disk"

@@ -132,7 +132,7 @@ const (
 	MemberDown    MemberState = "down"    // the member's replicas have not reported recently
 	MemberDamaged MemberState = "damaged" // a replica is damaged, has stopped, or differs from the majority
 	MemberJoining MemberState = "joining" // a replica is not a voter yet
-	MemberBehind  MemberState = "behind"  // a replica is a voter, but has not caught up
+	MemberBehind  MemberState = "behind"  // a replica is a voter, but has not caught up, or the member keeps crashing
 	MemberDrained MemberState = "drained" // the member votes, but accepts no clients and avoids leading
 	MemberVoter   MemberState = "voter"
 )
@@ -215,7 +215,7 @@ type Replica struct {
 	Lag     uint64 `json:"lag" doc:"Number of log entries that it is behind the leader."`
 	Bytes   int64  `json:"bytes,omitempty" doc:"Disk space that it takes. Absent unless live."`
 
-	CatchingUp bool   `json:"catchingUp,omitempty" doc:"It has not caught up or become a voter yet, so its node is not ready."`
+	CatchingUp bool   `json:"catchingUp,omitempty" doc:"It is behind or not a voter yet, or its node keeps crashing."`
 	Replaced   bool   `json:"replaced,omitempty" doc:"Its node now has another replica, and this one has not been removed yet."`
 	Damaged    bool   `json:"damaged,omitempty" doc:"It has lost data, and does not serve until it is copied from the others."`
 	Problem    string `json:"problem,omitempty" doc:"Describes the damage, or why the replica has stopped."`

@@ -62,6 +62,7 @@ const (
 
 	LinkBroken     ConditionKind = "link-broken"
 	NodeDown       ConditionKind = "node-down"
+	NodeCrashing   ConditionKind = "node-crashing"
 	ReplicaDamaged ConditionKind = "replica-damaged"
 	NotReady       ConditionKind = "not-ready"
 
@@ -99,6 +100,7 @@ var ConditionKinds = []Condition{
 
 	{Kind: LinkBroken, Severity: SeverityDegraded, Remedy: "check the firewalls and the network between the two nodes"},
 	{Kind: NodeDown, Severity: SeverityDegraded, Remedy: "check the node and its network, or see `posthouse cluster replace --help`"},
+	{Kind: NodeCrashing, Severity: SeverityDegraded, Remedy: "see the node's log, and check whether it runs out of memory"},
 	{Kind: ReplicaDamaged, Severity: SeverityDegraded, Remedy: remedyLog},
 	{Kind: NotReady, Severity: SeverityDegraded, Remedy: "wait with `posthouse cluster status --wait 10m`; if it lasts, see the node's log"},
 
@@ -108,7 +110,7 @@ var ConditionKinds = []Condition{
 	{Kind: MemoryLow, Severity: SeverityWarning, Remedy: "look for stalled clients with `posthouse link ls --stalled`, or raise the setting memory"},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
-	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check the consumers and limits; `posthouse top` lists the fullest backlogs"},
+	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check the consumers and limits; `posthouse subscription ls` shows which backlogs are dropping"},
 	{Kind: Rejecting, Severity: SeverityWarning, Remedy: "consume the backlog or raise the limits; see `posthouse subscription ls --risk`"},
 	{Kind: Orphaned, Severity: SeverityWarning, Remedy: "give the application a fixed container ID or the link property " +
 		"posthouse:subscription, and remove the old subscriptions; if their clients will return, set expires-after to end this warning"},

@@ -3980,7 +3980,7 @@ components:
           format: int64
           type: integer
         catchingUp:
-          description: It has not caught up or become a voter yet, so its node is not ready.
+          description: It is behind or not a voter yet, or its node keeps crashing.
           type: boolean
         compared:
           description: When the group's replicas were last compared.
@@ -5231,7 +5231,7 @@ info:
     |---|---|
     | `suspended` | The overflow mode `suspend` has suspended the subscription. The subscription stores no new messages until it is resumed. |
     | `rejecting` | Published messages are rejected, because the backlog is at its limit. |
-    | `dropping` | A limit has dropped messages in the last minute, or the overflow mode `drop-newest` is dropping new messages. Deliveries continue. |
+    | `dropping` | Messages were lost in the last minute, at a limit or because they failed or expired, or the overflow mode `drop-newest` is dropping new messages. Deliveries continue. |
     | `full` | The backlog has no room for another message of average size, but is not dropping or rejecting messages yet. Deliveries continue. |
     | `broker` | A broker rule that reads from the subscription, or that publishes to it, is down, blocked or disabled. Only members report this reason. |
     | `paused` | An operator has paused the subscription. |

@@ -400,6 +400,8 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 		return "is damaged"
 	case gs.Problem != "":
 		return "has stopped its replica"
+	case slices.Contains(voters, gs.Replica) && s.Crashing:
+		return "keeps crashing"
 	case slices.Contains(voters, gs.Replica) && !gs.CaughtUp:
 		return "has not caught up"
 	}

@@ -32,6 +32,7 @@ type NodeStatus struct {
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
 	Excluded    bool    `json:",omitempty"` // the data directory must never serve again; see Node.Excluded
 	Serving     bool    `json:",omitempty"` // at least one of the node's groups has a leader
+	Crashing    bool    `json:",omitempty"` // the node has crashed repeatedly; see raft.Config.CrashingUntil
 	Disowns     bool    `json:",omitempty"` // in a response: the responder rejects the requester's formation; see lineage.go
 	// In a request: the sender is not running (see raft.Assess and raft.OccupiedPeers), so the request must have no effect.
 	Probe bool `json:",omitempty"`
@@ -74,7 +75,7 @@ type GroupStatus struct {
 	Nonvoters []string `json:",omitempty"`
 	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
 	Voters   []string `json:",omitempty"`
-	CaughtUp bool     `json:",omitempty"` // the replica is intact, and has reached the leader's commit index as a voter
+	CaughtUp bool     `json:",omitempty"` // the replica is an intact voter that keeps up; see raft.Report.CaughtUp
 	Damaged  bool     `json:",omitempty"` // the replica has lost data, and does not serve
 	Problem  string   `json:",omitempty"` // describes the damage, or why the replica has stopped
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.

@@ -144,6 +144,9 @@ func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Clu
 }
 
 func (s *Service) localCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
+	if q.Details {
+		s.cfg.Waypoint.AwaitVoters(ctx)
+	}
 	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
 	connected := s.router.Connected()
 	s.cfg.Waypoint.DescribeClusterWithRouters(&c, connected)

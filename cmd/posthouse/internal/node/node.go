@@ -247,7 +247,7 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
 		Authenticated: n.nodeCerts != nil,
 		VerifyName:    n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone,
-		HeartbeatTimeout: cfg.ElectionTimeout, CompareInterval: cfg.Disk.Scrub})
+		HeartbeatTimeout: cfg.ElectionTimeout, CompareInterval: cfg.Disk.Scrub, CrashingUntil: n.recordStart()})
 	if err != nil {
 		return fmt.Errorf("start Raft: %w", WithRemedy(err))
 	}
@@ -395,6 +395,7 @@ func (n *Node) Close() error {
 		errs = append(errs, n.raft.Close(ctx))
 	}
 	if n.store != nil {
+		n.recordStop()
 		errs = append(errs, n.store.Close())
 	}
 	if n.auditFile != nil {

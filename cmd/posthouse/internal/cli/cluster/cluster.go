@@ -46,7 +46,7 @@ func newClusterStatus(env *command.Env) *cobra.Command {
   voter    it has the data of its groups, and counts towards their quorums
   drained  it is a voter, but accepts no clients and avoids being a leader
   joining  it is receiving the data, and does not vote in all of its groups yet
-  behind   it votes, but has not caught up yet
+  behind   it votes, but lags by several seconds, or keeps crashing
   damaged  one of its replicas is damaged, has stopped, or differs from the others
   down     it is not running, or is unreachable
   refused  it is running, but cannot take part, usually because its settings, certificate or data do not match the cluster
@@ -55,7 +55,7 @@ func newClusterStatus(env *command.Env) *cobra.Command {
 The output starts with the cluster's health and its conditions, each with its severity and remedy. The exit code is:
 
   0  the cluster is healthy; there may be warnings
-  1  do not stop a node now: a member is down, is not ready or cannot reach another member, a group has no leader,
+  1  do not stop a node now: a member is down, behind or not ready, or cannot reach another member, a group has no leader,
      or another condition is critical
   5  messages cannot be stored, usually because the disks are full; you may stop a node, for example to enlarge its volume
 
