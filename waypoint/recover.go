@@ -183,7 +183,7 @@ func (r *recovery) repair(apply func(group uint32, command []byte) (any, error))
 		for c := range s.Cursors() {
 			cursors[s.id] = append(cursors[s.id], meta.Cursor{
 				Sub: c.Sub, Owner: c.Owner, Name: c.Name, Address: c.Address, Selector: c.Selector, Definition: c.Definition,
-				Limits: c.Limits, Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes, Seeks: c.Seeks,
+				Limits: c.Limits, Messages: c.ListedBacklog().Messages, Bytes: c.ListedBacklog().Bytes, Seeks: c.Seeks,
 				Shared: c.Shared, History: c.IsHistory(), Removed: c.Status.Removed, BindingVersion: c.BindingVersion,
 			})
 		}

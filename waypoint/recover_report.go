@@ -61,6 +61,7 @@ func (o *offlineState) summarize() Summary {
 			if c.IsHistory() || c.Status.Removed {
 				continue
 			}
+			c.Backlog = c.ListedBacklog()
 			sum.Messages += c.Backlog.Messages
 			sum.Bytes += c.Backlog.Bytes
 			sum.Backlogs = append(sum.Backlogs, Backlog{

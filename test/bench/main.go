@@ -36,6 +36,7 @@ var benchmarks = []benchmark{
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
 	{"priority", 1, "seconds in which an urgent message passes a backlog of a million", priorityLatency},
 	{"overflow", 0.8, "a lower bound: the rate beside an overflowing subscription, as a fraction of that with keep-dropped off", overflowCost},
+	{"absent", 2, "CPU and bytes per publish to absent subscribers at a size limit, as a multiple of those below it", absentCost},
 	{"lastvalue", 0.3, "a lower bound: the rate of updates to 100,000 keys, as a fraction of that without last-value", lastValueCost},
 	{"client", 0.9, "a lower bound: the Go client's rates, as a fraction of plain go-amqp's", clientRate},
 	{"acks", 1.3, "Raft entries per message, at 50 messages per second with a consumer", ackCost},
@@ -105,7 +106,7 @@ func main() {
 // parseFlags returns the benchmarks to run, each with the bound that applies.
 func parseFlags() (selected []benchmark, o options, err error) {
 	isQuick := flag.Bool("quick", false, "run briefly and without bounds, only to check that each benchmark works")
-	flag.StringVar(&o.run, "run", "", "wildcard, logins, isolation, waiting, overflow, client, site: run only the rows whose name contains this")
+	flag.StringVar(&o.run, "run", "", "wildcard, logins, isolation, waiting, overflow, absent, client, site: run only the rows whose name contains this")
 	flag.StringVar(&o.baseline, "baseline", "", "overflow: compare with this binary, instead of with keep-dropped off")
 	length := flag.Duration("time", 0, "the length of one measurement (default 3s)")
 	rounds := flag.Int("rounds", 0, "failover: how many times a leader is killed (default 30)")

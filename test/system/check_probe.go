@@ -39,7 +39,9 @@ func (c checker) probeFollowsTheModel(p *probe) {
 		if !isPredictable || b.isUncertain {
 			return
 		}
-		differences = append(differences, b.compare(step)...)
+		if !step.isUnobserved {
+			differences = append(differences, b.compare(step)...)
+		}
 		if len(differences) == 0 {
 			c.report.ProbeSteps++
 			continue
@@ -54,8 +56,8 @@ func (c checker) probeFollowsTheModel(p *probe) {
 // describe returns the report of a probe that differs from the model after one of its steps.
 func (p *probe) describe(last int, differences []string) string {
 	limits, _ := p.limits.MarshalJSON()
-	text := fmt.Sprintf("G6: the probe %s differs from the model:\n    %s\n    queue=%t limits=%s",
-		p.name, strings.Join(differences, "\n    "), p.isQueue, limits)
+	text := fmt.Sprintf("G6: the probe %s differs from the model:\n    %s\n    queue=%t crowd=%t limits=%s",
+		p.name, strings.Join(differences, "\n    "), p.isQueue, p.hasCrowd, limits)
 	for _, step := range p.steps[:last+1] {
 		text += fmt.Sprintf("\n      %v: %d messages, dropped %v", step, step.status.Messages, step.status.Causes)
 	}
@@ -103,6 +105,8 @@ func (b *backlogModel) apply(step *probeStep) (differences []string) {
 		// After an edit, as after a failover, a backlog that has been full rejects publishes until it has fallen to the low mark.
 		mayBeginToReject := b.limits.Overflow == model.OverflowReject && b.closedBy == "" && b.isAboveLowMark()
 		b.isUncertain = b.isUncertain || mayBeginToReject
+	case doSeek:
+		differences = b.compareSeek(step)
 	case doWait:
 	}
 	return differences

@@ -103,6 +103,9 @@ func (f *facts) dropsShown(within period) map[dropSeries]uint64 {
 	for _, p := range f.probes {
 		before := &probeStep{observed: period{p.created, p.created}}
 		for _, step := range p.steps {
+			if step.isUnobserved {
+				continue
+			}
 			add(period{before.observed.began, step.observed.ended}, before.status, step.status)
 			before = step
 		}

@@ -51,6 +51,7 @@ const (
 	strays           feature = "strays"            // messages to addresses that nothing uses
 	floods           feature = "floods"            // of temporary queues
 	standardSources  feature = "standard-sources"  // consumers that use none of Posthouse's link properties and capabilities
+	crowds           feature = "crowds"            // of absent subscribers beside a probe, so that its drops are postponed
 )
 
 var allFeatures = []feature{
@@ -58,7 +59,7 @@ var allFeatures = []feature{
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
 	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns, strays, floods, typedSelectors,
-	standardSources,
+	standardSources, crowds,
 }
 
 // levelThreeFeatures need feature level 3, or a fix that was released with it.

@@ -40,6 +40,8 @@ type probe struct {
 	hasTTL  bool         // some of its messages expire
 	created moment
 	steps   []*probeStep
+
+	hasCrowd bool // see probe_crowd.go
 }
 
 func (p *probe) ref() admin.SubscriptionRef {
@@ -65,6 +67,7 @@ const (
 	doRedeliver probeAction = "redeliver"
 	doPurge     probeAction = "purge" // with --keep
 	doEdit      probeAction = "edit"  // sets a selector that matches every message
+	doSeek      probeAction = "seek"  // to the latest position; only with a crowd, and as the last step
 	doWait      probeAction = "wait"
 )
 
@@ -75,6 +78,9 @@ type probeStep struct {
 	messages []*probeMessage // that were published or settled
 	credit   int             // for doGrant
 	limits   model.Limits    // for doSetLimits: the fields that change
+	skipped  uint64          // for doSeek: the messages that it has dropped
+
+	isUnobserved bool // the step has no arrivals, status, backlog or kept messages
 
 	observed period
 	arrivals []probeArrival
@@ -197,6 +203,9 @@ func (a actor) newProbe() *probe {
 	case 5:
 		l.KeepDroppedMS = oneOf(a.random, model.Off, uint64(a.probeLifetime().Milliseconds()), uint64(a.probeLifetime().Milliseconds()))
 	}
+	if a.plan.uses(crowds) && a.chance(40) {
+		p.addCrowd()
+	}
 	a.history.record(func() {
 		p.name = fmt.Sprint(a.plan.probeNamespace(), ".p", len(a.history.probes))
 		p.created = a.history.now()
@@ -221,7 +230,7 @@ func (a actor) probeLifetime() time.Duration {
 // run creates the probe's backlog, and takes steps until the faults end or leave the result of a step unknown.
 func (p *prober) run() {
 	defer p.cleanUp()
-	if p.request(p.createRequest()) != nil {
+	if p.request(p.createRequest()) != nil || p.createCrowd() != nil {
 		return
 	}
 	for steps := 0; steps < 30 && p.awaitBeat() && p.calm.Err() == nil; steps++ {
@@ -236,10 +245,16 @@ func (p *prober) run() {
 		for range p.beatsAfter(step.action) {
 			p.awaitBeat()
 		}
-		if p.observe(step) != nil {
+		step.isUnobserved = step.action == doSeek || p.mayLeaveDropsPending(step.action)
+		if step.isUnobserved {
+			step.observed = period{p.history.now(), p.history.now()}
+		} else if p.observe(step) != nil {
 			return
 		}
 		p.history.record(func() { p.probe.steps = append(p.probe.steps, step) })
+		if step.action == doSeek {
+			return
+		}
 	}
 }
 
@@ -280,8 +295,14 @@ func (p *prober) cleanUp() {
 			c.Abort()
 		}
 	}
-	remove := admin.DeleteSubscriptionRequest{SubscriptionRef: p.probe.ref(), Now: true}
-	_, _ = p.ask(ignoring((*admin.Client).DeleteSubscription, remove), func(string) {}) // tearDown removes what is left
+	refs := []admin.SubscriptionRef{p.probe.ref()}
+	for _, name := range p.probe.crowd() {
+		refs = append(refs, admin.SubscriptionRef{Name: name})
+	}
+	for _, ref := range refs {
+		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: true}
+		_, _ = p.ask(ignoring((*admin.Client).DeleteSubscription, remove), func(string) {}) // tearDown removes what is left
+	}
 }
 
 // errUnknownResult ends a probe, because the model cannot follow a step whose effect is unknown.
@@ -301,6 +322,12 @@ func (p *prober) request(request adminRequest) error {
 
 // chooseAction returns an action that is possible now.
 func (p *prober) chooseAction() probeAction {
+	if n := len(p.probe.steps); n > 0 && p.probe.steps[n-1].isUnobserved && p.chance(50) {
+		return oneOf(p.random, doGrant, doGrant, doWait, doWait, doSetLimits, doPurge, doRedeliver, doEdit, doSeek)
+	}
+	if p.probe.hasCrowd && p.consuming != nil && p.chance(40) {
+		return doDetach
+	}
 	actions := []probeAction{doGrant, doGrant, doGrant, doWait, oneOf(p.random, doSetLimits, doSetLimits, doPurge), doRedeliver}
 	if len(p.published) < maxProbeMessages {
 		actions = append(actions, doPublish, doPublish, doPublish, doBurst, doBurst, doCommit)
@@ -351,6 +378,8 @@ func (p *prober) act(step *probeStep) error {
 	case doEdit:
 		selector := fmt.Sprintf("absent%d IS NULL", len(p.probe.steps))
 		return p.request(ignoring((*admin.Client).EditSubscription, admin.EditSubscriptionRequest{SubscriptionRef: ref, Selector: &selector}))
+	case doSeek:
+		return p.seekToLatest(step)
 	case doWait:
 		if p.consuming == nil && p.chance(30) {
 			// The backlog must outlast some faults unchanged.
@@ -580,17 +609,22 @@ func (p *prober) observe(step *probeStep) error {
 	p.receive(step)
 	ref := p.probe.ref()
 	_, err := p.ask(func(ctx context.Context, api *admin.Client) (err error) {
-		if step.status, err = api.Subscription(ctx, ref); err != nil {
-			return err
+		reads := []func(){
+			func() {
+				if step.status, err = api.Subscription(ctx, ref); err == nil && step.status.Error != "" {
+					err = admin.Errorf(admin.ErrUnavailable, "%s", step.status.Error)
+				}
+			},
+			func() { step.backlog, err = peek(ctx, api, admin.PeekRequest{SubscriptionRef: ref}) },
+			func() { step.kept, err = peek(ctx, api, admin.PeekRequest{SubscriptionRef: ref, Dropped: true}) },
 		}
-		if step.status.Error != "" {
-			return admin.Errorf(admin.ErrUnavailable, "%s", step.status.Error)
+		// Only the first read meets pending drops.
+		for _, i := range p.Perm(len(reads)) {
+			if reads[i](); err != nil {
+				return err
+			}
 		}
-		if step.backlog, err = peek(ctx, api, admin.PeekRequest{SubscriptionRef: ref}); err != nil {
-			return err
-		}
-		step.kept, err = peek(ctx, api, admin.PeekRequest{SubscriptionRef: ref, Dropped: true})
-		return err
+		return nil
 	}, func(string) {})
 	step.observed.ended = p.history.now()
 	return err

@@ -63,7 +63,7 @@ func TestG19LinksAbandonNoBacklog(t *testing.T) {
 }
 
 func retentionPlan() *plan {
-	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, wholeRuns, confirmations}}
+	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, wholeRuns, confirmations, crowds}}
 	addFlow := func(limits ...model.Limits) {
 		f := &flow{namespace: fmt.Sprint(p.prefix, len(p.flows))}
 		p.flows = append(p.flows, f)

@@ -23,6 +23,7 @@
 //	seek.go         seeker: moving cursors for replay
 //	rebind.go       rebinder: changing the address or selector of a cursor
 //	inspector.go    inspector: statistics, peek, find, diagnosis and dry runs
+//	pending_drops.go  pendingDrops: applying postponed drops before a request or an attach
 //
 // # Terms
 //

@@ -16,7 +16,10 @@ type replyFunc = func(response proto.Message, err error)
 // Handle serves a request to the shard's leader, and never blocks. Pass Handle to rpc.Hub.Handle. A replica that does not lead
 // replies with an *rpc.NotLeaderError.
 func (l *Leader) Handle(_ string, req proto.Message, reply replyFunc) {
-	l.loop.Do(func(s loop.State) { s.(*leaderState).serve(req, reply) }, func(err error) { reply(nil, err) })
+	l.loop.Do(func(state loop.State) {
+		s := state.(*leaderState)
+		s.pendingDrops.admit(req, reply, s.serve)
+	}, func(err error) { reply(nil, err) })
 }
 
 func (s *leaderState) serve(req proto.Message, reply replyFunc) {

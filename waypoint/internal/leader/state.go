@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
@@ -57,6 +59,7 @@ type leaderState struct {
 	pruner       *droplog.Pruner
 	redeliverer  *droplog.Redeliverer
 	inspector    *inspector
+	pendingDrops *pendingDrops
 
 	batch       batch.Batch           // the batch that is being built or is in flight; reused
 	linger      batch.Linger          // delays the next batch briefly, so that more publishers can join it
@@ -133,10 +136,17 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 	s.outcomes.isRefusing = s.backpressure.IsRefusing
 	s.limiter = limiter.New(limiter.Config{
 		Machine: s.machine, Raft: cfg.Raft, Clock: cfg.Clock, Now: s.epoch.Now, Started: s.epoch.Started(),
-		CommandBytes: cfg.CommandBytes, Log: s.log, LastValues: s.lastValues,
+		CommandBytes: cfg.CommandBytes, Log: s.log, LastValues: s.lastValues, MayPostpone: s.mayPostponeDrops,
 		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
 	})
 	s.dispatcher.maybeResume = s.limiter.MaybeResume
+}
+
+// mayPostponeDrops reports whether disk space allows drops to be postponed, and every possible next leader knows about them.
+func (s *leaderState) mayPostponeDrops() bool {
+	pressure, survey := s.backpressure.Current(), s.cfg.DiskSurvey()
+	isDiskLow := (pressure.Level != rpc.LevelOK && pressure.Reason == model.ReasonDisk) || (survey != nil && survey.Threshold > 0)
+	return !isDiskLow && s.cfg.FeatureLevel() >= storage.SafeDefaultsLevel
 }
 
 // wireIngest creates the components that store publishes.
@@ -172,6 +182,7 @@ func (s *leaderState) wireRequests() {
 		env: e, links: s.links, deadLetters: s.deadLetters, limiter: s.limiter, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
+	s.pendingDrops = &pendingDrops{env: e, limiter: s.limiter, pruner: s.pruner}
 	s.idleQueues = &idleQueues{env: e, links: s.links, idle: map[uint64]idleQueue{}}
 	s.seeker = &seeker{
 		env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought,
@@ -197,6 +208,7 @@ func (s *leaderState) End(reason string) {
 	s.stopServing()
 	s.sessions.CloseAll(reason)
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
+	s.pendingDrops.failAll()
 	s.control.failAll(unknown)
 	s.seeker.failAll(unknown)
 	s.rebinder.failAll(unknown)
@@ -248,7 +260,8 @@ func (s *leaderState) Step() time.Duration {
 		// The next batch is being delayed so that more publishes can join it. Do not wake early for other work that needs a
 		// batch: that work would get a command of its own, and the publishes would have to wait behind that command.
 		return min(linger, s.dispatcher.timers.untilNext())
-	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
+	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts(),
+		s.limiter.IsCatchingUp() || len(s.pendingDrops.waiting) > 0:
 		return 0 // These components need a batch, and no incoming event would wake the loop for them, so do not sleep.
 	}
 	sleep := min(s.nextTick.Sub(now), s.limiter.UntilNextExpiry(), s.dispatcher.timers.untilNext())
@@ -262,6 +275,7 @@ func (s *leaderState) Step() time.Duration {
 // state that the command will be applied to. The order matters, because later steps see the backlogs as earlier steps leave them
 // (Batch.Changes), and get only the space that is left in the command.
 func (s *leaderState) buildBatch(b *batch.Batch) {
+	s.pendingDrops.beginBatch()
 	s.idleQueues.openHeld()
 	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
@@ -273,6 +287,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.links.collectAttaches(b)
 	s.outcomes.collect(b)
 	s.links.collectDepartures(b)
+	s.pendingDrops.collectAttaches(b)
 
 	// deadLetters may need several batches to find the messages that are to be dead-lettered. Until it has finished, no other
 	// component may drop messages, because a message that should be dead-lettered could be dropped instead.
@@ -286,6 +301,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 		s.lastValues.Collect(b)
 		// The drops for limits precede publishes, so that a new leader brings the backlogs back within their limits before it
 		// admits more messages.
+		s.pendingDrops.collect(b)
 		s.limiter.CollectDrops(b)
 		s.deadLetters.collectDisposals(b)
 	}

@@ -340,6 +340,7 @@ func (m *Machine) ensureFailed(c *cursor, seq uint64) *failedMessage {
 		f = &failedMessage{seq: seq}
 		c.failed.set(seq, f)
 		m.trackedBytes.Add(failedBytes)
+		m.changes.record(c.feed) // for Cursor.Absent
 	}
 	return f
 }

@@ -60,7 +60,8 @@ type cursor struct {
 	heapIndex [numHeapOrders]int // The cursor's 1-based index in each cursorHeap, or 0 if the cursor is not in that heap.
 	heapKey   [numHeapOrders]uint64
 
-	expiry expirySchedule
+	expiry    expirySchedule
+	postponed model.Cause // The limit whose drops the leader postpones, or 0. It is not replicated; see postpone.go.
 
 	dirty dirty
 	// queued means that the current command has already added the cursor to applyContext.cursors, the cursors to write.

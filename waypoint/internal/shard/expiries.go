@@ -285,15 +285,19 @@ func (e *ExpiryTracker) observeOldest(c *cursor, floor uint64, stored int64) int
 	return deadline
 }
 
-// Reschedule recomputes the max-age deadlines, and discards the TTL deadlines that were reported through ExpiryTracker.Checked.
-// The timeline relates elapsed time to the wall clock, and changes when the clock jumps. A leader calls Reschedule at the start
-// of its term and after each such change. The timeline has no effect on the replicated state.
+// Reschedule recomputes the max-age deadlines, discards the TTL deadlines that were reported through ExpiryTracker.Checked, and
+// undoes Postpone. The timeline relates elapsed time to the wall clock, and changes when the clock jumps. A leader calls
+// Reschedule at the start of its term and after each such change. The timeline has no effect on the replicated state.
 func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.timeline = timeline
 	for _, c := range m.cursors {
 		m.Expiries.restart(c, m.Expiries.oldestBound(c))
+		if c.postponed != 0 {
+			c.postponed = 0
+			c.feed.updateHeaps(c)
+		}
 	}
 }
 
@@ -358,6 +362,7 @@ func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
+		t.lastKnownExpiring = t.head.Seq
 		// Schedule the first check within minCheckInterval, even if this message expires much later, because the leader calls
 		// FrontMoved for a delivery only if it has checked the front since the previous delivery. Suppose that the check waited
 		// for this message's TTL of 1 h. The message could be delivered without a call to FrontMoved, and the next message, with

@@ -55,6 +55,9 @@ type feed struct {
 	// The state of the ExpiryTracker. parked lists the cursors that need no max-age or TTL check until a new message arrives.
 	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
+	// lastKnownExpiring is the last message that is known to expire. Unlike lastExpiring, it assumes nothing about the messages
+	// that were stored before Machine.Restore.
+	lastKnownExpiring uint64
 
 	change feedChange // the feed's entry in the changeList
 	dirty  bool       // touchFeed has already added the feed to applyContext.feeds
@@ -138,8 +141,9 @@ func (t *feed) updateHeaps(c *cursor) {
 // feed's running total of messages or bytes passes that value. For example, a cursor that has settled (acknowledged or dropped)
 // 700 messages exceeds max-messages 1,000 when the feed's total passes 1,700.
 func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
-	if limit == 0 || c.suspension.cause != 0 {
-		// The cursor has no such limit, or is suspended and receives nothing, so no publish can push it over the limit.
+	isPostponed := (o == byMessages && c.postponed == model.CauseMaxMessages) || (o == byBytes && c.postponed == model.CauseMaxBytes)
+	if limit == 0 || c.suspension.cause != 0 || isPostponed {
+		// The cursor has no such limit, is suspended and receives nothing, or drops later. No publish needs to find it.
 		t.heaps[o].remove(c)
 		return
 	}

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/common/model"
@@ -39,36 +40,55 @@ type timedCause struct {
 }
 
 // LastLimitDrop returns the cause and the elapsed time of a subscription's latest drop at a backlog limit (model.Cause.IsLimit),
-// or zeros.
+// or zeros. A pending drop counts as a drop by the last command.
 func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		return c.lastLimitDrop.cause, c.lastLimitDrop.at
+	c := m.cursors[sub]
+	if c == nil {
+		return 0, 0
 	}
-	return 0, 0
+	if pending := c.pendingOverflow(); pending != 0 {
+		return pending, m.time
+	}
+	return c.lastLimitDrop.cause, c.lastLimitDrop.at
 }
 
 // LastLoss is like LastLimitDrop for every loss that LimitDropTime covers.
 func (m *Machine) LastLoss(sub uint64) (cause model.Cause, at int64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		return c.lastLoss.cause, c.lastLoss.at
+	c := m.cursors[sub]
+	if c == nil {
+		return 0, 0
 	}
-	return 0, 0
+	if pending := c.pendingOverflow(); pending != 0 {
+		return pending, m.time
+	}
+	return c.lastLoss.cause, c.lastLoss.at
 }
 
 // LimitDropTimes returns an entry for each subscription that has lost messages, or is suspended. Commands may be
 // applied during the call, so the result is not a consistent snapshot.
 func (m *Machine) LimitDropTimes() (list []LimitDropTime) {
 	m.mu.RLock()
-	feeds := slices.Collect(m.droppingFeeds.from(0))
+	feeds := slices.Collect(maps.Values(m.postponingFeeds))
+	for t := range m.droppingFeeds.from(0) {
+		if m.postponingFeeds[t.id] == nil {
+			feeds = append(feeds, t)
+		}
+	}
 	m.mu.RUnlock()
 	inChunks(m, feeds, func(t *feed) {
-		for _, c := range t.dropping {
+		cursors := t.dropping
+		if m.postponingFeeds[t.id] != nil {
+			cursors = t.cursors // a cursor has no drop log while its first drops are pending
+		}
+		for _, c := range cursors {
 			suspended := c.suspension.cause != 0 && !c.isHistory()
-			if suspended || c.lastLoss.at != 0 {
+			if c.pendingOverflow() != 0 {
+				list = append(list, LimitDropTime{Sub: c.sub, At: m.time})
+			} else if suspended || c.lastLoss.at != 0 {
 				list = append(list, LimitDropTime{Sub: c.sub, At: c.lastLoss.at, Suspended: suspended})
 			}
 		}

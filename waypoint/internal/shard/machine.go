@@ -68,6 +68,8 @@ type Machine struct {
 	streamsByOwner map[streamOwner]*publishStream
 	timeline       *clustertime.Timeline // timeline relates elapsed time to the wall clock. Expiries computes its deadlines with it.
 
+	postponingFeeds map[uint64]*feed // By ID, the feeds for which Postpone has been called. It is guarded by mu too.
+
 	// Owned by the Raft group's goroutine.
 	decoder  decoder
 	command  Command
@@ -110,6 +112,7 @@ func (m *Machine) reset() {
 	m.changes.feeds.Init()
 	m.droppingFeeds = seqMap[*feed]{}
 	m.nonEmptyFeeds = seqMap[*feed]{}
+	m.postponingFeeds = make(map[uint64]*feed)
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Expiries.reset()

@@ -217,6 +217,7 @@ func (c *cursor) describe() Cursor {
 	d.DiskBytes = c.diskBytes()
 	d.Recoverable = c.recoverable()
 	d.Forwarded = c.forwarder.id != 0
+	d.Absent = c.isAbsent()
 	d.Superseded = c.dropped[model.CauseSuperseded].Messages
 	d.earlierLosses = c.seeks.earlierLosses
 	for _, t := range d.Causes {

@@ -74,6 +74,7 @@ func (m *Machine) removeFeed(t *feed) {
 	delete(m.feeds, t.view)
 	delete(m.feedsByID, t.id)
 	m.nonEmptyFeeds.delete(t.id)
+	delete(m.postponingFeeds, t.id)
 	m.changes.remove(t)
 	for address := range model.Elements(t.view.Address) {
 		list, _ := m.filteredFeeds.Get(address)

@@ -29,7 +29,7 @@ func (m *Machine) EachThroughput(subs []uint64, fn func(sub uint64, tp Throughpu
 	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.throughput()) })
 }
 
-// EachBacklog is like EachThroughput, but passes the size of each backlog to fn.
+// EachBacklog is like EachThroughput, but passes the size of each backlog to fn (Cursor.ListedBacklog).
 func (m *Machine) EachBacklog(subs []uint64, fn func(sub uint64, backlog Totals)) {
-	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.backlog()) })
+	m.eachCursor(subs, func(c *cursor) { fn(c.sub, listedBacklog(c.limits, c.backlog(), c.isAbsent())) })
 }

@@ -134,6 +134,7 @@ type Cursor struct {
 	DroppedWhileSuspended Totals
 
 	Forwarded bool // a forwarding rule has attached to the subscription
+	Absent    bool // Backlog may include pending drops; see postpone.go
 
 	earlierLosses []Totals // see LossesSinceSeek
 }

@@ -205,6 +205,22 @@ func (p *Pruner) Collect(b *batch.Batch) {
 	}
 }
 
+// Prune applies the subscriptions' own limits on recoverable messages ahead of the next round, until the budget is used up. It
+// returns the remaining subscriptions.
+func (p *Pruner) Prune(b *batch.Batch, budget *batch.ScanBudget, subs []uint64) []uint64 {
+	for i, sub := range subs {
+		if cur, _ := p.cfg.Machine.Cursor(sub); cur.Recoverable.Messages > 0 {
+			if ranges := p.findErasable(b, budget, &cur, cur.Limits.KeepDroppedBytes); len(ranges) > 0 {
+				b.EditDrops(shard.EditDrops{Sub: sub, Ranges: ranges})
+			}
+		}
+		if budget.Exhausted() {
+			return subs[i+1:]
+		}
+	}
+	return nil
+}
+
 // findErasable returns the recoverable messages that exceed keepBytes or are too old. It stops when budget is exhausted.
 func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *shard.Cursor, keepBytes uint64) (ranges []shard.Range) {
 	drops := message.NewDrops(p.cfg.Machine, p.cfg.Raft, cur, nil)

@@ -19,6 +19,15 @@ import (
 //
 // near is the result of FindNearLimit for the feed.
 func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
+	if r.cfg.Machine.HasPostponed(a.ID) {
+		r.scheduleRound(a.ID, 0).bytes += a.Added.Bytes
+	}
+	// Pending drops precede those that the appended messages cause, which may be for another limit.
+	for i := range near.DropOldest {
+		if cur := &near.DropOldest[i]; cur.Absent {
+			b.Cmd.Drop = append(b.Cmd.Drop, r.PendingDrops(b, cur.Sub)...)
+		}
+	}
 	// The order matters. Steps 2 and 3 must know where a suspension ends each backlog. Step 4 must not count the messages that
 	// steps 2 and 3 have dropped.
 	for i := range near.Suspend {

@@ -2,6 +2,7 @@
 // to drop when a backlog is too large, when messages expire, or when an operator asks. It also suspends full subscriptions.
 //
 //   - If a new message takes a backlog over a size limit, the command that stores the message also drops the excess.
+//     The drops of subscriptions without a consumer may be postponed instead (postpone.go).
 //   - max-messages counts and drops only the messages that wait for a consumer (exempt.go).
 //   - The other limits can also drop messages that are in flight to a consumer, but only after the waiting messages. Such a drop
 //     has the cause model.CauseInFlight. No limit drops a message that a transaction has locked.
@@ -24,6 +25,7 @@
 //     new leader (View.InDoubt).
 //   - exempt: not counted toward max-messages, because the message is in flight or a consumer has credit for it.
 //   - eviction: the choice of the messages that one subscription drops in one batch.
+//   - pending drops: the messages that a postponed limit requires to be dropped. To catch up is to drop them.
 //   - low mark: 90% of a size limit (shard.LowMark).
 //   - suspended: the backlog is full and ends at a fixed seq, so later messages count as dropped. With drop-newest, the
 //     subscription resumes at the low mark. With the overflow mode suspend, an operator must resume the subscription.

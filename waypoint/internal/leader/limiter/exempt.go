@@ -30,7 +30,7 @@ func (r *Limiter) Counted(cur *shard.Cursor) (counted shard.Totals, isExact bool
 	}
 	view := r.cfg.Cursors.View(cur)
 	isExact = !r.expectsReports(view.InDoubt) && !r.cfg.LastValues.IsLoading(cur.Sub)
-	return withoutExempt(cur.Backlog, view.exempt(cur.Limits)), isExact
+	return withoutExempt(cur.ListedBacklog(), view.exempt(cur.Limits)), isExact
 }
 
 // exempt returns how many messages are exempt: the deliveries in flight plus the consumers' usable credit, as far as this leader

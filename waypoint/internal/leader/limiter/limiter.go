@@ -29,6 +29,7 @@ type Config struct {
 	Started      time.Time        // when this leadership began, by the clock Now
 	CommandBytes int              // the usual bound on the size of a command
 	Log          *slog.Logger
+	MayPostpone  func() bool // whether any drops may be postponed at present; see postpone.go
 
 	Cursors      Cursors
 	DeadLetters  DeadLetters
@@ -106,7 +107,13 @@ type Limiter struct {
 	exempted    map[uint64]struct{}
 	exemptedDue bool // the next batch must check the subscriptions in Limiter.exempted
 
-	proposedResumes []shard.Cursor // copies of the cursors that the current batch resumes, taken while still suspended
+	// Postponed drops (postpone.go).
+	rounds     map[uint64]*rounds // by feed
+	catchingUp []uint64           // the subscriptions that the rounds in progress have yet to visit
+	held       map[uint64]int     // by subscription, the calls of Hold without a Release
+
+	proposedResumes   []shard.Cursor // copies of the cursors that the current batch resumes, taken while still suspended
+	proposedPostponed []uint64       // the subscriptions whose size limit the current batch has postponed
 }
 
 // FeedAppend describes the messages that a batch appends to one feed.
@@ -161,7 +168,10 @@ type Near struct{ DropOldest, Suspend, Reject []shard.Cursor }
 // New returns a Limiter, and schedules a check of all feeds, because the previous leader may have left backlogs above their
 // limits.
 func New(cfg Config) *Limiter {
-	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}, mayResume: map[uint64]struct{}{}, exempted: map[uint64]struct{}{}}
+	r := &Limiter{
+		cfg: cfg, suspended: map[uint64]uint64{}, mayResume: map[uint64]struct{}{}, exempted: map[uint64]struct{}{},
+		rounds: map[uint64]*rounds{}, held: map[uint64]int{},
+	}
 	r.recheck = cfg.Machine.FeedIDs()
 	for _, sub := range cfg.Machine.Suspended() {
 		if feed, ok := cfg.Machine.FeedOf(sub); ok {
@@ -191,13 +201,14 @@ func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
 // check.
 func (r *Limiter) Tick() {
 	r.exemptedDue = true
+	r.startRounds()
 	for _, feed := range r.suspended {
 		r.cfg.Trimmer.Watch(feed)
 	}
 }
 
 // FindNearLimit returns the subscriptions that would reach a limit if the feed's totals grew to head, without visiting the feed's
-// other subscriptions.
+// other subscriptions. It omits those whose drops are postponed.
 //
 // A last-value subscription keeps only the newest message for each key. While such a subscription is loading its keys, it is not
 // known which of its messages are replaced, so the subscription is omitted unless its overflow mode is reject. Its limits are
@@ -205,7 +216,8 @@ func (r *Limiter) Tick() {
 func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	// Overflowing finds only the backlogs that would exceed a limit. Add one empty message, so that it also finds the backlogs
 	// that would be exactly at the limit.
-	subs := r.cfg.Machine.Overflowing(feed, head.Add(shard.Size(0)))
+	head = head.Add(shard.Size(0))
+	subs := r.cfg.Machine.Overflowing(feed, head)
 	// Also include the cursors that this batch resumes. Overflowing misses them, because they are still suspended in the state
 	// machine, but they will get the new messages.
 	for i := range r.proposedResumes {
@@ -213,7 +225,6 @@ func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 			subs = append(subs, r.proposedResumes[i].Sub)
 		}
 	}
-	near.DropOldest = make([]shard.Cursor, 0, len(subs)) // there may be thousands, usually all drop-oldest
 	for _, sub := range subs {
 		switch cur, ok := r.cfg.Machine.Cursor(sub); {
 		case !ok:
@@ -222,7 +233,7 @@ func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 		case r.cfg.LastValues.IsLoading(sub):
 		case shard.SuspendsAtLimit(cur.Limits):
 			near.Suspend = append(near.Suspend, cur)
-		default:
+		case !r.postponeOverflow(&cur, head):
 			near.DropOldest = append(near.DropOldest, cur)
 		}
 	}
@@ -268,6 +279,9 @@ func (r *Limiter) CollectDrops(b *batch.Batch) {
 	r.recheckExempted(b)
 	r.recheckFeeds(b)
 	r.collectExpired(b)
+	if r.IsCatchingUp() {
+		r.catchingUp = r.CatchUp(b, new(batch.NewScanBudget(r.cfg.Clock, r.cfg.CommandBytes)), r.catchingUp)
+	}
 }
 
 // recheckExempted checks the subscriptions in r.exempted once per tick. Their backlogs were allowed to exceed max-messages
@@ -340,7 +354,9 @@ func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 			r.cfg.Backpressure.LimitReached(sub) // Overflow reject refuses new publishes instead of dropping stored messages.
 			continue
 		}
-		r.restoreLimits(b, &cur, feed.Head)
+		if !r.postponeOverflow(&cur, feed.Head.Totals) {
+			r.restoreLimits(b, &cur, feed.Head)
+		}
 	}
 }
 
@@ -426,6 +442,7 @@ func (r *Limiter) Applied(b *batch.Batch) {
 	for _, x := range b.Cmd.Rejected {
 		r.cfg.Alarms.CountDropped(x.Sub, model.CauseRejected, (&shard.Drop{Ranges: x.Ranges}).Totals().Messages)
 	}
+	r.raisePostponedAlarms()
 }
 
 func (r *Limiter) resumeApplied(x *shard.Cursor) {

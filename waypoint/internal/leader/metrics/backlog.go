@@ -148,6 +148,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 		for cur := range b.machine.CursorsExcept(countWithoutSeries) {
 			// Save memory: no metric needs the list of dropped ranges.
 			cur.Gap.Ranges = nil
+			cur.Backlog = cur.ListedBacklog()
 			if cur.IsHistory() {
 				// A history only retains messages for replay, so it is not a backlog.
 				retained = retained.Add(cur.Backlog)

@@ -138,6 +138,9 @@ func (s *seriesSelector) readAge(b *backlog) {
 	if b.oldest != 0 {
 		b.oldestAge = time.Duration(clustertime.Age(s.clock, b.oldest)) * time.Millisecond
 	}
+	if b.Absent && b.Limits.MaxAge() > 0 {
+		b.oldestAge = min(b.oldestAge, b.Limits.MaxAge()) // an older message is a pending drop
+	}
 	if f := s.rates.Forecast(&b.Cursor, time.Now(), b.oldestAge); f != nil && f.Limit != "" {
 		b.approaching = true
 		b.timeToLimit = time.Duration(f.TimeToLimitMs) * time.Millisecond
