@@ -1401,6 +1401,24 @@ var mutants = []mutant{
 		assertion: `a member promises too much`,
 	},
 	{
+		name: "pending-drops-are-delivered", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/leader/state.go", `s.pendingDrops.collectAttaches(b)`, ``}},
+		pkg:   systemPkg, test: "TestG06PostponedDropsAreExact",
+		assertion: `differs from the model`,
+	},
+	{
+		name: "pending-drops-survive-a-request", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/leader/pending_drops.go", `subs = []uint64{req.GetSub()}`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06WhatAppliesPendingDrops",
+		assertion: `seek: dropped`,
+	},
+	{
+		name: "pending-drops-follow-the-new-limits", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/leader/pending_drops.go", `subs = append(subs, update.Sub)`, `_ = update`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06WhatAppliesPendingDrops",
+		assertion: `higher limit: dropped`,
+	},
+	{
 		name: "retention-drops-the-whole-backlog", guarantee: "G06",
 		edits: []edit{{limiterFile, `shard.Totals{Messages: need.Messages})`, `shard.Totals{Messages: backlog.Messages})`}},
 		pkg:   systemPkg, test: retentionTest,

@@ -203,7 +203,7 @@ func (a actor) newProbe() *probe {
 	case 5:
 		l.KeepDroppedMS = oneOf(a.random, model.Off, uint64(a.probeLifetime().Milliseconds()), uint64(a.probeLifetime().Milliseconds()))
 	}
-	if a.plan.uses(crowds) && a.chance(40) {
+	if a.plan.hasOnlyCrowds() || (a.plan.uses(crowds) && a.chance(40)) {
 		p.addCrowd()
 	}
 	a.history.record(func() {
@@ -325,8 +325,14 @@ func (p *prober) chooseAction() probeAction {
 	if n := len(p.probe.steps); n > 0 && p.probe.steps[n-1].isUnobserved && p.chance(50) {
 		return oneOf(p.random, doGrant, doGrant, doWait, doWait, doSetLimits, doPurge, doRedeliver, doEdit, doSeek)
 	}
-	if p.probe.hasCrowd && p.consuming != nil && p.chance(40) {
-		return doDetach
+	if p.probe.hasCrowd && p.chance(40) {
+		// Only a backlog without a consumer has pending drops.
+		if p.consuming != nil {
+			return doDetach
+		}
+		if len(p.published) < maxProbeMessages {
+			return doPublish
+		}
 	}
 	actions := []probeAction{doGrant, doGrant, doGrant, doWait, oneOf(p.random, doSetLimits, doSetLimits, doPurge), doRedeliver}
 	if len(p.published) < maxProbeMessages {
@@ -618,9 +624,11 @@ func (p *prober) observe(step *probeStep) error {
 			func() { step.backlog, err = peek(ctx, api, admin.PeekRequest{SubscriptionRef: ref}) },
 			func() { step.kept, err = peek(ctx, api, admin.PeekRequest{SubscriptionRef: ref, Dropped: true}) },
 		}
-		// Only the first read meets pending drops.
-		for _, i := range p.Perm(len(reads)) {
-			if reads[i](); err != nil {
+		if p.probe.hasCrowd { // only the first read meets pending drops
+			p.Shuffle(len(reads), func(i, j int) { reads[i], reads[j] = reads[j], reads[i] })
+		}
+		for _, read := range reads {
+			if read(); err != nil {
 				return err
 			}
 		}

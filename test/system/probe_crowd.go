@@ -3,7 +3,6 @@ package system
 import (
 	"context"
 	"fmt"
-	"strconv"
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -17,6 +16,9 @@ import (
 
 // crowdSize is enough subscriptions for the leader to postpone drops, and one more.
 const crowdSize = 8
+
+// hasOnlyCrowds reports whether probes with a crowd are all that a plan has.
+func (p *plan) hasOnlyCrowds() bool { return p.uses(crowds) && len(p.backlogs) == 0 }
 
 // addCrowd gives a probe a crowd, and limits whose drops can be postponed.
 func (p *probe) addCrowd() {
@@ -76,7 +78,7 @@ func (b *backlogModel) compareSeek(step *probeStep) (differences []string) {
 	}
 	for _, m := range step.kept {
 		if m.cause == "seek" && !inBacklog[m.id] {
-			differences = append(differences, "the seek has dropped "+strconv.FormatUint(m.id, 10)+", which a limit had dropped before")
+			differences = append(differences, fmt.Sprintf("the seek has dropped %d, which a limit had dropped before", m.id))
 		}
 	}
 	return differences

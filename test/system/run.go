@@ -200,7 +200,11 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 		}
 	}
 	if a.history.hasVirtualTime {
-		for range concurrentProbes {
+		probes := concurrentProbes
+		if p.hasOnlyCrowds() {
+			probes *= 3
+		}
+		for range probes {
 			a.start(group, actor.runProbes)
 		}
 	}

@@ -48,6 +48,35 @@ func TestG06RetentionIsExact(t *testing.T) {
 	}
 }
 
+// TestG06PostponedDropsAreExact runs only probes that have a crowd, and restarts each member, which changes every leader.
+func TestG06PostponedDropsAreExact(t *testing.T) {
+	t.Parallel()
+	seed := testenv.Seed()
+	report := simulate(t, seed, func(s System) *Report {
+		restartAll := func(m Maintenance) {
+			for _, member := range s.Members() {
+				time.Sleep(testenv.Size(8*time.Second, time.Minute))
+				m.Restart(member)
+			}
+			time.Sleep(5 * time.Second)
+		}
+		p := &plan{prefix: "crowds", features: []feature{crowds}}
+		return runPlan(s, p, random{rand.New(rand.NewPCG(seed, 0))}, Options{Seed: seed, HasVirtualTime: true, Maintain: restartAll})
+	})
+	followers := map[probeAction]int{} // the steps that came after an unobserved publish
+	for _, p := range report.history.probes {
+		for i := 1; i < len(p.steps); i++ {
+			if p.steps[i-1].isUnobserved {
+				followers[p.steps[i].action]++
+			}
+		}
+	}
+	t.Log(followers)
+	if followers[doGrant] == 0 || followers[doWait] == 0 {
+		t.Errorf("too few steps can have met pending drops: %v", followers)
+	}
+}
+
 // TestG19LinksAbandonNoBacklog makes each kind of visit, and has workers with durable sources empty a queue.
 func TestG19LinksAbandonNoBacklog(t *testing.T) {
 	t.Parallel()
@@ -63,7 +92,7 @@ func TestG19LinksAbandonNoBacklog(t *testing.T) {
 }
 
 func retentionPlan() *plan {
-	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, wholeRuns, confirmations, crowds}}
+	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, wholeRuns, confirmations}}
 	addFlow := func(limits ...model.Limits) {
 		f := &flow{namespace: fmt.Sprint(p.prefix, len(p.flows))}
 		p.flows = append(p.flows, f)
