@@ -20,7 +20,8 @@ const (
 	edit       changeKind = "edit"
 	setLimit   changeKind = "set-limit"
 	seek       changeKind = "seek"
-	deletion   changeKind = "delete" // always followed by a restoration
+	trySeek    changeKind = "try-seek" // a dry run
+	deletion   changeKind = "delete"   // always followed by a restoration
 	restore    changeKind = "undelete"
 	redeliver  changeKind = "redeliver"
 	purge      changeKind = "purge" // with --keep
@@ -238,15 +239,32 @@ func (b *backlog) redeliverRequest(leaveRoom bool) adminRequest {
 
 // changePermissions takes a flow away from a user for a while, again and again.
 func (a actor) changePermissions(user string) {
+	for sleep(a.calm, a.between(time.Second, 20*time.Second)) {
+		a.whileRevoked(user, pick(a.random, a.plan.flows), func() { sleep(a.calm, a.between(time.Second, 15*time.Second)) })
+	}
+}
+
+// whileRevoked takes a flow away from a user until work returns.
+func (a actor) whileRevoked(user string, f *flow, work func()) {
 	allow := func(patterns []string) adminRequest {
 		return ignoring((*admin.Client).UpdateRole, admin.UpdateRoleRequest{Name: user, Receive: &patterns})
 	}
-	for sleep(a.calm, a.between(time.Second, 20*time.Second)) {
-		f := pick(a.random, a.plan.flows)
-		_ = a.perform(&change{kind: revoke, user: user, flow: f, details: f.namespace}, allow(a.plan.readable(f)))
-		sleep(a.calm, a.between(time.Second, 15*time.Second))
-		_ = a.perform(&change{kind: grant, user: user, flow: f, details: f.namespace}, allow(a.plan.readable(nil)))
-	}
+	_ = a.perform(&change{kind: revoke, user: user, flow: f, details: f.namespace}, allow(a.plan.readable(f)))
+	work()
+	_ = a.perform(&change{kind: grant, user: user, flow: f, details: f.namespace}, allow(a.plan.readable(nil)))
+}
+
+// seekWithoutPermission has an owner try a seek while it may not receive. It must run before the faults, because
+// ownersNeedThePermission judges only undisturbed periods, and the faults leave few of those.
+func (a actor) seekWithoutPermission(b *backlog) {
+	a.whileRevoked(b.owner, b.flow, func() {
+		c := &change{kind: trySeek, backlog: b}
+		request := ignoring((*admin.Client).Seek, admin.SeekRequest{SubscriptionRef: b.ref(), To: "latest", DryRun: true})
+		// The checker can order the three changes only if time passes between them.
+		time.Sleep(time.Millisecond)
+		_ = a.perform(c, a.byOwnerFirst(c, request))
+		time.Sleep(time.Millisecond)
+	})
 }
 
 func (a actor) changePolicy() {

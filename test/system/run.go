@@ -293,6 +293,9 @@ func (a actor) setUp() {
 			a.create(b)
 		}
 	}
+	if p.uses(permissions) {
+		a.seekWithoutPermission(p.backlogs[0]) // the first backlog is a subscription that exists from the start
+	}
 	if p.uses(forwarding) {
 		a.setUpSite()
 	}
