@@ -86,7 +86,7 @@ func TestG17CLINamesTheDropsThatItErases(t *testing.T) {
 
 	wantFailure(t, n, 2, []string{"keep-dropped from 4d to off", "erases"}, "subscription", "set", name, "--keep-dropped", "off")
 	wantFailure(t, n, 2, []string{"10 recoverable drops"}, "subscription", "rm", name, "--now")
-	wantContains(t, run(t, n, "subscription", "skip", name, first, "--erase", "--yes"), "permanently dropped")
+	wantContains(t, run(t, n, "subscription", "skip", name, first, "--erase", "--yes"), "dropped message "+first)
 	wantContains(t, run(t, n, "subscription", "purge", name, "--keep", "--yes"), "dropped 4 messages")
 	wantFailure(t, n, 2, []string{"drops 0 messages", "erases 13 earlier drops"}, "subscription", "purge", name)
 	wantContains(t, run(t, n, "subscription", "purge", name, "--yes"), "erased 13 earlier drops")

@@ -119,11 +119,12 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		return s.awaitBackfill(job, target, after)
 	}
 	to, response, err := target.Plan(job.start, after)
+	stall, isStuck := s.deadLetters.stall(cur.Sub)
 	switch {
 	case err != nil:
 		return err
-	case job.DryRun && s.deadLetters.isStuck(cur.Sub):
-		return s.errStuck(&cur)
+	case job.DryRun && isStuck:
+		return errStuck(&cur, stall)
 	case job.DryRun:
 		job.reply(response, nil)
 		return nil
@@ -134,8 +135,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 			s.pending = append(s.pending, job)
 			return nil
 		}
-		if s.deadLetters.isStuck(c.sub) {
-			return s.errStuck(&cur)
+		if isStuck {
+			return errStuck(&cur, stall)
 		}
 		return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
 	}
@@ -152,8 +153,7 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 
 // errStuck refuses a seek while the dead-letter address refuses the subscription's messages. The usual advice to pause the
 // subscription would not help.
-func (s *seeker) errStuck(cur *shard.Cursor) error {
-	stall, _ := s.deadLetters.stall(cur.Sub)
+func errStuck(cur *shard.Cursor, stall *pb.Stall) error {
 	return rpc.Errorf("amqp:resource-locked", "subscription %q cannot seek until its dead letters have been moved: %s", cur.Name, stall.Detail)
 }
 

@@ -31,7 +31,7 @@ type adminService struct {
 }
 
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
-// selector, and with the limits that the request gives.
+// selector. The caller compares the limits.
 func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	if in.Binds != 0 {
 		as.bind(q, in, 0)
@@ -138,11 +138,6 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 	case current.State == Creating:
 		as.lifecycle.await(current.ID, q, func() { as.continueCreate(q, c, dryRun, current.ID) })
 	default:
-		if conflict := rpc.Limits(c.OperatorLimits).Conflict(current.Limits, current.OperatorLimits); conflict != "" {
-			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists with %s; omit that limit, or change it "+
-				"with `posthouse subscription set`", current.Name(), conflict))
-			return
-		}
 		q.respond(as.info(current))
 	}
 }

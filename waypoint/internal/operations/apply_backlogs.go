@@ -348,8 +348,11 @@ func (b *backlogPlan) createSubscription(at manifestLocation, create *pb.CreateS
 		b.starts = append(b.starts, plannedStart{at, create})
 	}
 	b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
-		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, request)
-		return prefixRefusal(added, err)
+		info, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, request)
+		if err != nil {
+			return prefixRefusal(added, err)
+		}
+		return checkSubscriptionLimits(create, info) // a client may have created the subscription since the plan was made
 	})
 }
 

@@ -110,7 +110,7 @@ func (v OwnerView) Requeue(ctx context.Context, req admin.RequeueRequest) (resul
 	}
 	through := cmp.Or(req.Through, math.MaxUint64)
 	letters := slices.DeleteFunc(page.Messages, func(m *pb.PeekedMessage) bool { return m.Seq > through })
-	seqs, denied, err := v.sortLetters(ctx, letters)
+	seqs, denied, err := v.sortLetters(ctx, queue.Address, letters)
 	if err == nil && len(seqs) > 0 && !req.DryRun {
 		result, err = v.admin.requeue(ctx, v.user, &queue,
 			&pb.RequeueRequest{Sub: queue.ID, From: seqs[0], Through: seqs[len(seqs)-1], Count: uint32(len(seqs)), Seqs: seqs})
@@ -125,7 +125,20 @@ func (v OwnerView) Requeue(ctx context.Context, req admin.RequeueRequest) (resul
 // sortLetters separates the dead letters that the user may requeue from the others. As with Admin.Redeliver, the user needs the send
 // permission unless the destination is the user's own subscription. The owner that a letter names does not prove that, because the
 // subscription may have been handed over or removed, and because whoever may send to the queue can forge a letter.
-func (v OwnerView) sortLetters(ctx context.Context, letters []*pb.PeekedMessage) (seqs []uint64, denied []admin.RequeueFailure, err error) {
+//
+// A requeued letter is appended to a feed that other subscriptions can share, and those get it too if they seek back, whether into a
+// history or within their backlog. So the user also needs the permission if a history would keep the letter, or if the user could
+// have forged it.
+func (v OwnerView) sortLetters(ctx context.Context, queue string,
+	letters []*pb.PeekedMessage) (seqs []uint64, denied []admin.RequeueFailure, err error) {
+	policy, err := v.admin.Policy(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	deny := func(seq uint64, address, reason string) {
+		text := fmt.Sprintf("requeuing it requires the send permission on %q, because %s", address, reason)
+		denied = append(denied, admin.RequeueFailure{Seq: seq, Error: text})
+	}
 	addresses := map[uint64]string{} // by subscription ID; empty unless the subscription is the user's
 	for _, m := range letters {
 		origin, unreadable := deadletter.Read(m.Annotations)
@@ -139,14 +152,20 @@ func (v OwnerView) sortLetters(ctx context.Context, letters []*pb.PeekedMessage)
 			}
 		}
 		isOwn := addresses[origin.ID] != "" && model.Subscribes(addresses[origin.ID], origin.Address)
+		retains := func(r model.Rule) bool { return r.Retains() && model.Subscribes(r.Pattern, origin.Address) }
 		switch {
 		case unreadable != nil:
 			denied = append(denied, admin.RequeueFailure{Seq: m.Seq, Error: "its annotations are too large to check; ask an operator"})
-		case isOwn || v.user.Check(auth.Send, origin.Address) == nil:
+		case v.user.Check(auth.Send, origin.Address) == nil:
 			seqs = append(seqs, m.Seq)
+		case !isOwn:
+			deny(m.Seq, origin.Address, "it does not return to one of your durable subscriptions")
+		case slices.ContainsFunc(policy.Rules, retains):
+			deny(m.Seq, origin.Address, "the address has a history, from which other subscriptions could replay it")
+		case v.user.Check(auth.Send, queue) == nil:
+			deny(m.Seq, origin.Address, "you may send to the dead-letter queue, and so could have written the letter yourself")
 		default:
-			denied = append(denied, admin.RequeueFailure{Seq: m.Seq, Error: fmt.Sprintf("requeuing it requires the send permission on %q, "+
-				"because it does not return to one of your durable subscriptions", origin.Address)})
+			seqs = append(seqs, m.Seq)
 		}
 	}
 	return seqs, denied, nil

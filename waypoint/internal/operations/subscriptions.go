@@ -81,7 +81,23 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 	if err != nil {
 		return s, err
 	}
-	return a.change(ctx, create)
+	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, create)
+	if err != nil {
+		return s, err
+	}
+	if err := checkSubscriptionLimits(create, info); err != nil {
+		return s, err
+	}
+	return a.find(ctx, byID(info.Id))
+}
+
+// checkSubscriptionLimits returns an error if meta has answered create with an existing subscription that has other limits.
+func checkSubscriptionLimits(create *pb.CreateSubscriptionRequest, s *pb.SubscriptionInfo) error {
+	if conflict := rpc.Limits(create.Limits).Conflict(rpc.Limits(s.Limits), rpc.Limits(s.OperatorLimits)); conflict != "" {
+		return admin.Errorf(admin.ErrConflict, "subscription %q already exists with %s; omit that limit, or change it with "+
+			"`posthouse subscription set`", s.Name, conflict)
+	}
+	return nil
 }
 
 // PreviewSubscription is a dry run of CreateSubscription. It reports the broker rules (which move messages between an external
@@ -104,10 +120,13 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 		return preview, err
 	}
 	limits, _ := policy.ForUser(create.Owner).Resolve(create.Address, req.Limits)
-	if _, exists := response.(*pb.SubscriptionInfo); !exists {
-		if err := a.checkStart(ctx, slots.Shard(policy.Namespace(create.Address)), create, limits); err != nil {
-			return preview, err
-		}
+	if existing, exists := response.(*pb.SubscriptionInfo); exists {
+		err = checkSubscriptionLimits(create, existing)
+	} else {
+		err = a.checkStart(ctx, slots.Shard(policy.Namespace(create.Address)), create, limits)
+	}
+	if err != nil {
+		return preview, err
 	}
 	added := backlog{name: create.Name, owner: create.Owner, limits: limits.Enforced()}
 	preview.BrokerRules, err = a.rulesPutAtRiskBy(ctx, &policy.Policy, create.Address, added)
@@ -169,7 +188,7 @@ func parseSubscriptionAddress(text string) (string, error) {
 	return address, nil
 }
 
-// change sends meta a request that creates or changes a subscription, and returns the subscription with statistics.
+// change sends meta a request that changes a subscription, and returns the subscription with statistics.
 func (a *Admin) change(ctx context.Context, req proto.Message) (admin.Subscription, error) {
 	found, err := callMeta[*pb.SubscriptionInfo](ctx, a, req)
 	if err != nil {

@@ -177,10 +177,13 @@ func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 		return nil, err
 	}
 	preview, err := loss.OfRequeue(r.ctx, r.api, s, req)
-	if err != nil || preview.Selected == 0 {
+	if err != nil || (preview.Selected == 0 && !preview.AtLeast) {
 		return nil, cmp.Or(err, errNothingToRequeue)
 	}
 	count := human.Plural(preview.Selected, "message")
+	if preview.AtLeast {
+		count = "at least " + count
+	}
 	c := &confirmation{
 		Question: "Requeue " + count + " from " + s.Name + "?", Button: "Requeue " + count,
 		Effects: []string{

@@ -121,7 +121,10 @@ func ofRetention(changes []admin.RetentionChange) (losses []string) {
 // Requeue is the preview of a requeue, which moves dead letters out of a dead-letter queue. Each dead letter goes back to its
 // origin (the subscription that dead-lettered it), or is published to an address that the request names.
 type Requeue struct {
-	Selected uint64 // the number of dead letters; an upper bound if the queue is too long to read
+	// Selected is the number of dead letters. If the queue is too long to read, it is an upper bound, unless AtLeast is set.
+	Selected uint64
+	// AtLeast means that Selected counts only the owner's letters that were read. The rest of the queue may belong to other users.
+	AtLeast bool
 	// Losses describe the destinations that lack room and would drop messages. A full destination that refuses requeued messages
 	// instead appears only in Problems.
 	Losses []string
@@ -148,7 +151,7 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 	if err != nil {
 		return p, err
 	}
-	p.Selected = m.total.Messages
+	p.Selected, p.AtLeast = m.total.Messages, m.isPartial
 	if checked.Own {
 		p.checkOwnLetters(ctx, api, req, checked)
 	} else if req.To == "" {
@@ -215,6 +218,7 @@ type moves struct {
 	foreign   uint64                              // messages that are not dead letters, and so have no origin
 	unread    admin.Amount                        // messages beyond the first maxPages pages, whose origins are unknown
 	total     admin.Amount                        // includes unread
+	isPartial bool                                // an owner's count has ended after maxPages pages, and leaves unread empty
 }
 
 const (
@@ -260,6 +264,10 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 			return m, nil
 		}
 		peek.At = page.Next
+	}
+	if own {
+		m.isPartial = true
+		return m, nil
 	}
 	m.unread = unread
 	m.total = sum(m.total, unread)

@@ -164,3 +164,26 @@ func TestG13OwnerReadsAndRequeuesOnlyItsOwnDeadLetters(t *testing.T) {
 	n.succeeds(bob.Requeue(ctx, all))
 	wantLetters(bob, "[anns anns]")
 }
+
+func TestG13OwnerNeedsSendToRequeueWhatOthersCouldReplay(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=shop.#,retain-age=1h", "--policies", "pattern=shop.orders,dead-letter-address=dead",
+		"--policies", "pattern=mail,dead-letter-address=dead", "--policies", "pattern=dead,type=queue")
+	api, ctx := n.client(), t.Context()
+	bob := n.userWith(admin.CreateRoleRequest{Name: "bob", Receive: []string{"shop.orders", "mail"}, Send: []string{"dead"}})
+	for address, reason := range map[string]string{"shop.orders": "has a history", "mail": "may send to the dead-letter queue"} {
+		n.succeeds(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: address, Address: address, Owner: "bob"}))
+		n.succeeds(api.Publish(ctx, admin.PublishRequest{Address: address, Text: "x"}))
+		page, err := api.Peek(ctx, admin.PeekRequest{Name: address})
+		n.succeeds(page, err)
+		n.succeeds(api.Skip(ctx, admin.SkipRequest{Name: address, Seq: page.Messages[0].Seq}))
+		result, err := bob.Requeue(ctx, admin.RequeueRequest{Name: "dead", Subscription: address})
+		if err != nil || result.Requeued != 0 || !strings.Contains(fmt.Sprint(result.Failed), reason) {
+			t.Errorf("requeue to %s: got %+v, %v; want a refusal with %q", address, result, err, reason)
+		}
+	}
+	n.succeeds(api.UpdateRole(ctx, admin.UpdateRoleRequest{Name: "bob", Send: &[]string{"dead", "shop.orders", "mail"}}))
+	if result, err := bob.Requeue(ctx, admin.RequeueRequest{Name: "dead"}); err != nil || result.Requeued != 2 {
+		t.Errorf("requeue with the permission: got %+v, %v; want 2 moved", result, err)
+	}
+}

@@ -32,7 +32,8 @@ A dead-letter queue is an ordinary queue: any client can consume from it, and th
 you can omit ADDRESS if there is only one dead-letter queue.
 
 Without an admin role, you can show and requeue your own dead letters: those of your subscriptions, and of the queues that you
-may receive from. Requeuing to a queue needs the send permission, and --to needs the role operator.`,
+may receive from. Requeuing needs the send permission on the original address if that is a queue or has a history, or if you
+may send to the dead-letter queue. --to needs the role operator.`,
 		Example: "  posthouse dlq ls\n  posthouse dlq show --count 3\n  posthouse dlq requeue --subscription billing",
 	}, newDeadLettersList(env), newDeadLettersShow(env), newDeadLettersRequeue(env), newDeadLettersPurge(env))
 }
@@ -208,6 +209,14 @@ all of them.`,
 			Subscription: filters.subscription, Selector: filters.selector, MessageID: filters.messageID,
 		}
 		if filters.count > 0 {
+			// An owner moves only its own dead letters, even if it may read the others. A dry run tells whether that applies.
+			dryRun := request
+			dryRun.DryRun = true
+			checked, err := env.Admin.Requeue(cmd.Context(), dryRun)
+			if err != nil {
+				return err
+			}
+			filters.own = checked.Own
 			// Convert --count to the sequence number of the last dead letter to move. If the request carried a count and were
 			// retried after a failover, it could move additional dead letters.
 			found, err := filters.read(cmd, request.SubscriptionRef)
@@ -291,16 +300,20 @@ func errNoMatch(address, filter string) error {
 // printRequeuePreview prints the result of --dry-run. It returns an error if a dead letter could not be moved, or if a filter
 // matches nothing.
 func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeue) error {
-	if filter != "" && p.Selected == 0 {
+	if filter != "" && p.Selected == 0 && !p.AtLeast {
 		return errNoMatch(address, filter)
 	}
 	result := struct {
 		DryRun   bool     `json:"dryRun"`
 		Selected uint64   `json:"selected"`
+		AtLeast  bool     `json:"atLeast,omitempty"`
 		Losses   []string `json:"losses"`
-	}{DryRun: true, Selected: p.Selected, Losses: append([]string{}, p.Problems...)}
+	}{DryRun: true, Selected: p.Selected, AtLeast: p.AtLeast, Losses: append([]string{}, p.Problems...)}
 	// Say "up to", because p.Selected includes dead letters that are in flight to a consumer, which are not requeued.
 	moves := "requeues up to " + human.Plural(p.Selected, "dead letter")
+	if p.AtLeast {
+		moves = "selects at least " + human.Plural(p.Selected, "dead letter")
+	}
 	var failed error
 	if p.Fails {
 		failed = fmt.Errorf("some dead letters would stay in %s", human.Escape(address))

@@ -51,6 +51,18 @@ func TestDeadLetters(t *testing.T) {
 		"GET " + of + "?owner=%24operator":          failed,
 		"POST " + of + "/requeue?owner=%24operator": admin.RequeueResult{},
 	})
+	// The owner has one letter, and the pages with other users' letters never end.
+	letter := admin.Message{Seq: 7, DeadLetter: &admin.DeadLetter{Subscription: "billing"}}
+	shared, _ := clitest.FakeAPI(t, map[string]any{
+		"GET /v1/dead-letters":                                              []admin.DeadLetterQueue{{Address: "failed", Subscription: &failed}},
+		"GET /v1/subscriptions/billing":                                     admin.Subscription{Name: "billing", Limits: model.Limits{MaxMessages: 5}},
+		"GET " + of + "?owner=%24operator":                                  failed,
+		"GET " + of + "/messages?count=1&own=true&owner=%24operator":        admin.Messages{Messages: []admin.Message{letter}},
+		"GET " + of + "/messages?count=100&own=true&owner=%24operator":      admin.Messages{Messages: []admin.Message{letter}, Next: 8},
+		"GET " + of + "/messages?at=8&count=100&own=true&owner=%24operator": admin.Messages{Next: 8},
+		"POST " + of + "/requeue?dry-run=true&owner=%24operator":            admin.RequeueResult{Own: true},
+		"POST " + of + "/requeue?owner=%24operator":                         admin.RequeueResult{Own: true, Requeued: 1},
+	})
 	none, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/dead-letters": []admin.DeadLetterQueue{}})
 	for name, test := range map[string]struct {
 		url string
@@ -68,6 +80,8 @@ func TestDeadLetters(t *testing.T) {
 			Want: []string{"requeued 12 dead letters from failed; skipped 1 in flight"}}},
 		"preview": {one, clitest.Invocation{Args: []string{"requeue", "--dry-run"}, Code: exit.Failed,
 			Want: []string{"cannot move all dead letters: billing has no room for 1 message", `cannot move the dead letters for bill\x1b`}}},
+		"own preview": {shared, clitest.Invocation{Args: []string{"requeue", "--dry-run"}, Want: []string{"selects at least 1 dead letter"}}},
+		"own count":   {shared, clitest.Invocation{Args: []string{"requeue", "--count", "1", "--yes"}, Want: []string{"requeued 1 dead letter"}}},
 		"not all": {two, clitest.Invocation{Args: []string{"requeue", "failed", "--yes"}, Code: exit.Failed,
 			Want: []string{"requeued 1 dead letter from",
 				"could not requeue 1 dead letter from failed; the first is at sequence number 7: it is gone"}}},

@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
@@ -32,9 +34,12 @@ func addSeqFlag(cmd *cobra.Command, name, usage string, seq *uint64) {
 	})
 }
 
-const erasureHelp = `An erased message cannot be recovered, but its bytes are not overwritten, and no time limit applies to them. They stay in
-the Raft log of each member until the shard has stored up to about 160 MiB more, and longer while messages that were stored
-near them remain. Other subscriptions, histories and backups keep their copies. Treat a secret in a message as disclosed.`
+const erasureHelp = `"redeliver" cannot bring an erased message back, but a seek can, as long as a history or another subscription keeps the
+message. An owner needs no role to seek.
+
+The message's bytes are not overwritten, and no time limit applies to them. They stay in the Raft log of each member until
+the shard has stored up to about 160 MiB more, and longer while messages that were stored near them remain. Backups keep
+their copies too. Treat a secret in a message as disclosed.`
 
 func newSkip(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
@@ -50,7 +55,7 @@ The subscriber is notified of a gap with the cause "operator". To find a message
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
 	}
-	erase := cmd.Flags().Bool("erase", false, "make the message unrecoverable, without dead-lettering; also erases a recoverable message")
+	erase := cmd.Flags().Bool("erase", false, "neither dead-letter the message nor keep it for redeliver; also erases a recoverable message")
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		seq, err := parseSeq(args[1])
@@ -67,9 +72,6 @@ The subscriber is notified of a gap with the cause "operator". To find a message
 			return r, err
 		}
 		describe := func(r admin.DropResult, drop, move string) string {
-			if *erase {
-				drop = "permanently " + drop
-			}
 			if r.DeadLetterAddress != "" {
 				return fmt.Sprintf("%s message %d of %s to %s", move, seq, r.Name, r.DeadLetterAddress)
 			}
@@ -135,7 +137,7 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 		amount := amountText(r.Name, r.Messages, r.Bytes, r.InFlight)
 		return command.Preview{
 			Losses: append([]string{"drops " + amount + erasedText("erases", r)}, loss.OfUnrecoverable(r.Unrecoverable)...),
-			Print:  func() error { return printDropped(env, r, "would drop %s%s\n", amount, erasedText("erase", r)) },
+			Print:  func() error { return printDropped(env, r, "would drop "+amount+erasedText("erase", r)) },
 		}, err
 	}); !ok {
 		return err
@@ -146,11 +148,13 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 			return err
 		}
 	}
-	return printDropped(env, done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
+	return printDropped(env, done, "dropped "+human.Plural(done.Messages, "message")+" of "+done.Name+erasedText("erased", done))
 }
 
-func printDropped(env *command.Env, r admin.DropResult, format string, args ...any) error {
-	return env.Out.Printf(r, format+unrecoverableWarning(r.Unrecoverable), args...)
+func printDropped(env *command.Env, r admin.DropResult, summary string) error {
+	return output.Print(env.Out, r, func(w io.Writer, r admin.DropResult) {
+		fmt.Fprintf(w, "%s\n%s", human.Escape(summary), unrecoverableWarning(r.Unrecoverable))
+	})
 }
 
 // unrecoverableWarning returns a line about the dropped messages that cannot be kept, or "".

@@ -67,7 +67,8 @@ func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest)
 	if err != nil && done.Redelivered == 0 {
 		return err
 	}
-	if namesMessages := req.From != 0 || req.Through != 0 || req.Selector != ""; namesMessages && done.Selected.Messages == 0 {
+	namesMessages := req.From != 0 || req.Through != 0 || req.Selector != ""
+	if namesMessages && done.Selected.Messages == 0 && done.TooLarge == 0 {
 		return fmt.Errorf("%s has no such recoverable message: it was never dropped, or has been redelivered or erased; see `%s`",
 			human.Escape(req.Name), followUpCommand("drops", req.SubscriptionRef))
 	}

@@ -19,6 +19,7 @@ type search struct {
 	messageID string
 
 	subscription string // only for dead letters: the originating subscription
+	own          bool   // only for dead letters: only the caller's own
 
 	dropped bool // Only peek searches the dropped messages, with the filter below.
 	filter  admin.DropFilter
@@ -67,6 +68,7 @@ func (s *search) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Mess
 	defer progress.Close()
 	request := admin.PeekRequest{
 		SubscriptionRef: ref, Selector: s.selector, MessageID: s.messageID, DroppedBy: s.subscription, Dropped: s.dropped, DropFilter: s.filter,
+		Own: s.own,
 	}
 	found := admin.Messages{Messages: []admin.Message{}, Next: s.at}
 	for {

@@ -266,7 +266,7 @@ An owner without the role operator can change the limits that no operator has se
 count as the client's request, so a subscriber that requests the same limit replaces them when it attaches.`
 		edit.add(cmd)
 	}
-	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
+	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier; an owner clears the client's instead")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		overflow := cmd.Flag("overflow").Value
 		clearOverflow := overflow.String() == "none"
