@@ -3,7 +3,6 @@ package main
 import (
 	"encoding/json"
 	"fmt"
-	"os"
 
 	"github.com/spf13/cobra"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 func newConfig() *cobra.Command {
@@ -29,7 +29,7 @@ Exit codes: 0 valid, 1 invalid.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			cfg, err := config.Load(args[0], nil, nil)
-			if text, _ := os.ReadFile(args[0]); err != nil && isPolicy(args[0], text) {
+			if text, _ := textfile.Read(args[0]); err != nil && isPolicy(args[0], text) {
 				return fmt.Errorf("%s is a manifest, not a node's configuration: `posthouse diff -f %[1]s` checks it", args[0])
 			}
 			if err != nil {

@@ -83,6 +83,7 @@ var allowedImports = map[string][]string{
 	"router/common/loglimit":           {},
 	"router/common/memory":             {},
 	"router/common/queue":              {},
+	"router/common/textfile":           {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -216,7 +217,7 @@ func leaderImports(siblings ...string) []string {
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/logrepeat", "storage/protocol", "storage/tick", "router/common/account", "router/common/account/boundgauge", "router/common/loglimit", "router/common/queue"}
+var commonImports = []string{"storage/logrepeat", "storage/protocol", "storage/tick", "router/common/account", "router/common/account/boundgauge", "router/common/loglimit", "router/common/queue", "router/common/textfile"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{

@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"os"
 	"strings"
+
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // credentialFiles reads the credential files that Options names. If a file is missing or invalid, the last valid contents stay in
@@ -51,7 +53,7 @@ func (f *credentialFiles) readCA() error {
 	if f.skips(o.CAFile) {
 		return nil
 	}
-	pem, err := os.ReadFile(o.CAFile)
+	pem, err := textfile.Read(o.CAFile)
 	if err != nil {
 		return fmt.Errorf("read Options.CAFile: %w", err)
 	}
@@ -69,7 +71,7 @@ func (f *credentialFiles) readCertificate() error {
 	if f.skips(o.CertFile) || f.skips(o.KeyFile) {
 		return nil
 	}
-	pair, err := tls.LoadX509KeyPair(o.CertFile, o.KeyFile)
+	pair, err := textfile.ReadKeyPair(o.CertFile, o.KeyFile)
 	if err != nil {
 		return fmt.Errorf("read Options.CertFile %s and its KeyFile: %w", o.CertFile, err)
 	}
@@ -83,7 +85,7 @@ func (f *credentialFiles) readPassword() error {
 	if f.skips(o.PasswordFile) {
 		return nil
 	}
-	text, err := os.ReadFile(o.PasswordFile)
+	text, err := textfile.Read(o.PasswordFile)
 	if err != nil {
 		// Omit the path from the error, in case the caller has put the password itself into PasswordFile.
 		return fmt.Errorf("read Options.PasswordFile: %w", errors.Unwrap(err))

@@ -4,15 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
+
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // TokenFile returns a function for [Options.Token] that reads the token from path at each call. Use it for a token that is
 // rotated, such as the projected token of a Kubernetes service account.
 func TokenFile(path string) func(context.Context) (string, error) {
 	return func(context.Context) (string, error) {
-		text, err := os.ReadFile(path)
+		text, err := textfile.Read(path)
 		if err != nil {
 			// Omit the path from the error, in case the caller has passed the token itself.
 			return "", fmt.Errorf("read the token file: %w", errors.Unwrap(err))

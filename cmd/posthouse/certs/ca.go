@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // CAName is the base name of the CA's own files.
@@ -165,7 +166,7 @@ func FindCA(certFile string) string {
 
 // ReadCertificate returns the certificate at the start of a PEM file, without verifying it.
 func ReadCertificate(file string) (*x509.Certificate, error) {
-	text, err := os.ReadFile(file)
+	text, err := textfile.Read(file)
 	if err != nil {
 		return nil, err
 	}
@@ -186,7 +187,7 @@ func pairIn(dir, name string) Pair {
 
 func loadCA(dir string) (*tls.Certificate, error) {
 	p := pairIn(dir, CAName)
-	ca, err := tls.LoadX509KeyPair(p.Cert, p.Key)
+	ca, err := textfile.ReadKeyPair(p.Cert, p.Key)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%w; name the CA's directory with --dir, or create a CA with `posthouse cert init`", err)
 	}

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // Files names PEM files. Cert holds the certificate and its intermediates. CA holds the roots that the peer's
@@ -112,9 +114,9 @@ func (s *Set) read() ([]string, error) {
 	return files, nil
 }
 
-// readFile is os.ReadFile with a remedy in its error.
+// readFile reads a PEM file or a CRL, which can be large, and adds a remedy to an error.
 func readFile(name string) ([]byte, error) {
-	b, err := os.ReadFile(name)
+	b, err := textfile.ReadUpTo(name, 256<<20)
 	if errors.Is(err, os.ErrPermission) {
 		return nil, fmt.Errorf("%w; make the file readable by user ID %d", err, os.Geteuid())
 	} else if err != nil {

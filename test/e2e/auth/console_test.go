@@ -145,6 +145,10 @@ func TestG13ConsolePermitsOnlyWhatTheAPIPermits(t *testing.T) {
 	monitor.get("subscription"+query).want(http.StatusOK, "No consumer is attached")
 	monitor.get("messages"+query).want(http.StatusForbidden, "requires the role operator")
 	monitor.post("subscription"+query, purge...).want(http.StatusForbidden, "requires the role operator")
+	// The role is checked before the form is read, and so before its token and its YAML.
+	for _, v := range []*visitor{monitor, operator} {
+		v.post("policy", "action", "apply", "policy", "[", "csrf", "wrong").want(http.StatusForbidden, "requires the role administrator")
+	}
 	monitor.post("publish", publish...).want(http.StatusForbidden, "requires the role operator")
 
 	stranger := addUser(t, c, "site-operator", everything("elsewhere"), "operator")

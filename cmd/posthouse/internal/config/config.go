@@ -5,7 +5,6 @@ import (
 	"math"
 	"net"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/textfile"
 	"github.com/posthouse/posthouse/router/websocket"
 )
 
@@ -424,7 +424,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 		return nil, err
 	}
 	if path != "" {
-		text, err := os.ReadFile(path)
+		text, err := textfile.Read(path)
 		if err != nil {
 			return nil, fmt.Errorf("read configuration: %w; check --config or $POSTHOUSE_CONFIG", err)
 		}

@@ -156,10 +156,7 @@ func TestInvalidSettingsAreLocatedAndExplained(t *testing.T) {
 	}{
 		"unknown key": {text: "node: a\namqp:\n  lisen: 127.0.0.1:1\n",
 			want: []string{"node.yaml:3:3:", "amqp.lisen", "did you mean amqp.listen?"}},
-		"removed key":      {text: "amqp: {anonymous: true}\n", want: []string{"was removed", "auth.required"}},
-		"removed list":     {text: "users:\n  - {name: a}\n", want: []string{"posthouse user add"}},
-		"removed variable": {environ: []string{"POSTHOUSE_CLUSTER_ROUTERS=x"}, want: []string{"posthouse router --help", "cluster.members"}},
-		"unknown section":  {text: "qqqqqqqqqqqqqqqqqqq: 1\n", want: []string{"node.yaml:1:1:", "unknown setting"}},
+		"unknown section": {text: "qqqqqqqqqqqqqqqqqqq: 1\n", want: []string{"node.yaml:1:1:", "unknown setting"}},
 		"bad duration": {text: "amqp:\n  idle-timeout: 60\n",
 			want: []string{"node.yaml:2:17:", "amqp.idle-timeout", `"60" is not a duration`, "30s"}},
 		"bad size":          {text: "memory: much\n", want: []string{"node.yaml:1:9:", "memory", "not a size", "512MiB"}},

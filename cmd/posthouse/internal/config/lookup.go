@@ -2,10 +2,11 @@ package config
 
 import (
 	"fmt"
-	"os"
 	"strings"
 
-	"github.com/goccy/go-yaml"
+	"github.com/goccy/go-yaml/ast"
+
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // Lookup returns the text of a single-valued setting. The text comes from the environment, else from the file (unless path is
@@ -19,14 +20,13 @@ func Lookup(path string, environ []string, key string) (string, error) {
 		}
 	}
 	if path != "" {
-		text, err := os.ReadFile(path)
+		text, err := textfile.Read(path)
 		if err != nil {
 			return "", fmt.Errorf("read configuration: %w", err)
 		}
-		var document map[string]any
-		if err := yaml.Unmarshal(text, &document); err != nil {
-			// Format the error without the excerpt of the file that the error's default text includes.
-			return "", fmt.Errorf("%s: %s", path, yaml.FormatError(err, false, false))
+		document, err := ParseYAML(path, text, MaxFileMarks)
+		if err != nil {
+			return "", err
 		}
 		if text, ok := findKey(document, key); ok {
 			return text, nil
@@ -39,17 +39,15 @@ func Lookup(path string, environ []string, key string) (string, error) {
 }
 
 // findKey returns the value of a dotted key such as amqp.listen, whether the file uses nested sections or dotted names.
-func findKey(section map[string]any, key string) (string, bool) {
-	for name, value := range section {
+func findKey(section ast.Node, key string) (string, bool) {
+	pairs, _ := Pairs(section)
+	for _, pair := range pairs {
+		name := pair.Key.GetToken().Value
 		if name == key {
-			if value == nil {
-				return "", true
-			}
-			return fmt.Sprint(value), true
+			return Scalar(pair.Value)
 		}
 		if rest, ok := strings.CutPrefix(key, name+"."); ok {
-			nested, _ := value.(map[string]any)
-			if text, ok := findKey(nested, rest); ok {
+			if text, ok := findKey(pair.Value, rest); ok {
 				return text, true
 			}
 		}

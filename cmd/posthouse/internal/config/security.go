@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // AdminPasswordEnv is the environment variable with the first administrator's password. The password has no key in the file, and
@@ -37,7 +38,7 @@ func (a *Auth) hasAdmin() bool { return a.AdminPasswordFile != "" || a.adminPass
 func (a *Auth) AdminVerifier() (v *auth.Verifier, err error) {
 	source, secret := AdminPasswordEnv, a.adminPassword
 	if a.AdminPasswordFile != "" {
-		content, err := os.ReadFile(a.AdminPasswordFile)
+		content, err := textfile.Read(a.AdminPasswordFile)
 		if err != nil {
 			return nil, fmt.Errorf("auth.admin-password-file: %w; it must be readable by user ID %d", err, os.Geteuid())
 		}

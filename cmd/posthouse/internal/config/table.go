@@ -108,18 +108,8 @@ func (t *table) locate(c *validationError) error {
 	return fmt.Errorf("%s: %s", c.keys[0], c.text)
 }
 
-// removedKeys maps the keys of earlier versions to advice about the replacement.
-var removedKeys = map[string]string{
-	"amqp.anonymous":  "auth.required decides whether clients must log in",
-	"cluster.routers": "give each router a grant (see `posthouse router --help`), and list the members in its cluster.members",
-	"users":           "users are stored in the cluster, so add them with `posthouse user add`",
-}
-
 // unknownKey returns the error for a key that names no setting. The error suggests the most similar key.
 func (t *table) unknownKey(key string) error {
-	if replacement, ok := removedKeys[key]; ok {
-		return fmt.Errorf("%s: this setting was removed; %s", key, replacement)
-	}
 	return fmt.Errorf("%s: unknown setting; %s", key, t.suggest(key, len(key)/2+1, func(s *Setting) string { return s.Key }))
 }
 
@@ -207,11 +197,6 @@ func (t *table) readEnvironment(environ []string) error {
 		if s == nil {
 			if serviceVariable.MatchString(e) {
 				continue
-			}
-			for removed := range removedKeys {
-				if key == (&Setting{Key: removed}).Env() {
-					return fmt.Errorf("environment variable %s: %w", key, t.unknownKey(removed))
-				}
 			}
 			return fmt.Errorf("environment variable %s: unknown setting; %s", key, t.suggest(key, 3, (*Setting).Env))
 		}

@@ -38,9 +38,13 @@ func PositionOf(file string, n ast.Node) Position {
 }
 
 // ParseYAML returns the syntax tree of a file, or nil if the file is empty. The file must not have several documents. An error
-// starts with the file name and the position.
-func ParseYAML(file string, data []byte) (ast.Node, error) {
-	tree, err := parser.ParseBytes(data, 0)
+// starts with the file name and the position. See CheckYAML for the limits.
+func ParseYAML(file string, data []byte, maxMarks int) (ast.Node, error) {
+	tokens, err := tokenize(file, data, maxMarks)
+	if err != nil {
+		return nil, err
+	}
+	tree, err := parser.Parse(tokens, 0)
 	if err != nil {
 		if syntax, ok := errors.AsType[*yaml.SyntaxError](err); ok {
 			p := syntax.GetToken().Position
@@ -64,7 +68,7 @@ func ParseYAML(file string, data []byte) (ast.Node, error) {
 // readYAML applies the settings in a file. It walks the syntax tree instead of unmarshaling, so that errors can name the line and
 // key.
 func (t *table) readYAML(file string, data []byte) error {
-	body, err := ParseYAML(file, data)
+	body, err := ParseYAML(file, data, MaxFileMarks)
 	if body == nil {
 		return err
 	}

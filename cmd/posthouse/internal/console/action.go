@@ -7,11 +7,13 @@ import (
 	"maps"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -60,12 +62,10 @@ type change struct{ Name, From, To string }
 // canceled, the page is shown again with the user's input.
 func (r *request) act() {
 	a, ok := r.page.actions[r.Form("action")]
-	switch {
-	case !ok:
+	if ok {
+		r.Error = r.authorize(a)
+	} else {
 		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
-	case !r.Monitor() && !a.forOwners:
-		// Refuse an unprivileged user here. The API would refuse the action too, but only after the preview, which can be costly.
-		r.Error = admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role operator", r.User)
 	}
 	if r.Error != nil || r.Form("confirm") == "no" {
 		r.show()
@@ -100,6 +100,21 @@ func (r *request) act() {
 		return
 	}
 	r.show()
+}
+
+// authorize returns an error if there are actions, and the user may run none of them. The API would refuse such an action too,
+// but only after the console has parsed the form's fields and run the preview, which can be costly.
+func (r *request) authorize(actions ...action) error {
+	role := auth.Operator
+	if r.page.forAdministrators {
+		role = auth.Administrator
+	}
+	if r.level >= role || len(actions) == 0 || slices.ContainsFunc(actions, func(a action) bool { return a.forOwners }) {
+		return nil
+	}
+	err := admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role %s", r.User, role)
+	r.deny(err)
+	return err
 }
 
 // ask shows the confirmation page. The form on that page resubmits the original fields together with c.Fields.

@@ -47,6 +47,8 @@ type page struct {
 	live    bool
 	load    func(*request) (any, error)
 	actions map[string]action
+	// forAdministrators means that the actions require the role administrator instead of operator.
+	forAdministrators bool
 }
 
 var pages = []page{
@@ -68,12 +70,12 @@ var pages = []page{
 	{path: "network", section: "Network", live: true, load: loadNetwork},
 	{path: "addresses", section: "Addresses", live: true, load: loadAddresses},
 	{path: "address", section: "Addresses", live: true, load: loadAddress},
-	{path: "brokers", section: "Brokers", live: true, load: loadBrokers, actions: brokerActions},
+	{path: "brokers", section: "Brokers", live: true, load: loadBrokers, actions: brokerActions, forAdministrators: true},
 	{path: "usage", section: "Usage", load: loadUsage},
 	{path: "account", section: "Usage", load: loadAccount},
 	{path: "disk", section: "Disk", load: loadDiskUse},
-	{path: "policy", section: "Policy", load: loadPolicy, actions: policyActions},
-	{path: "users", section: "Users", load: loadUsers, actions: userActions},
+	{path: "policy", section: "Policy", load: loadPolicy, actions: policyActions, forAdministrators: true},
+	{path: "users", section: "Users", load: loadUsers, actions: userActions, forAdministrators: true},
 	{path: "publish", section: "Publish", load: func(*request) (any, error) { return nil, nil }, actions: publishActions},
 }
 
@@ -140,6 +142,7 @@ type request struct {
 	ctx  context.Context
 	page *page
 	api  *admin.Client // nil on the login page
+	deny func(error)   // records a denial in the audit log; nil on the login page
 
 	Node         string
 	User         string // empty on the login page

@@ -31,7 +31,7 @@
 //
 // # Life cycle of an action
 //
-//  1. The browser posts a form, and readForm checks the form's CSRF token.
+//  1. The browser posts a form. request.authorize checks the user's role, and readForm checks the form's CSRF token.
 //  2. If the action has a preview, request.act shows the confirmation, which posts the form again when the user accepts.
 //  3. The preview runs again. If the action would now drop far more messages than were shown, the user must confirm again.
 //  4. The action runs, and normally redirects to a page that shows the notice. After an error, the form is shown again with the

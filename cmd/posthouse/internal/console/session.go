@@ -163,6 +163,7 @@ func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
 			return
 		}
 		r.api = c.Client(login, hr.RemoteAddr)
+		r.deny = func(err error) { c.Guard.Denied(login.Actor(), err, "request", hr.Method+" "+hr.URL.Path) }
 		r.permissions = c.Guard.User(r.User)
 		r.level = r.permissions.Level
 		c.Admit(w, hr, r.User, func(w http.ResponseWriter, hr *http.Request) {
@@ -180,7 +181,10 @@ func (r *request) run(serve func(*request)) {
 		if r.Administrator() {
 			limit = maxPolicyForm
 		}
-		r.Error = r.readForm(limit)
+		// Read no form from a user who may run none of the page's actions. request.act checks the action that the form names.
+		if r.Error = r.authorize(slices.Collect(maps.Values(r.page.actions))...); r.Error == nil {
+			r.Error = r.readForm(limit)
+		}
 	}
 	if r.Monitor() {
 		r.Cluster, r.ClusterError = r.api.ClusterDetails(r.ctx)

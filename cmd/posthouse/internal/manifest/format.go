@@ -16,6 +16,7 @@ import (
 
 	"github.com/goccy/go-yaml/ast"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -158,8 +159,11 @@ var subscriptionFields = append([]field[subscription]{
 		func(s *subscription) *string { return &s.Address })),
 	text("selector", "A JMS selector. A change applies to later messages.", func(s *subscription) *string { return &s.Selector }),
 	flag("shared", "Let several consumers share its messages. This cannot be undone.", func(s *subscription) *bool { return &s.Shared }),
-	text("start", "Where a new subscription starts: latest, earliest, a sequence number, an RFC 3339 time, or -2h.",
-		func(s *subscription) *string { return &s.Start }),
+	scalar("start", "Where a new subscription starts: latest, earliest, a sequence number, an ISO 8601 time (local without a zone), or -2h.",
+		func(s *subscription, text string) error {
+			s.Start = human.NormalizeTime(text)
+			return nil
+		}, func(s *subscription) string { return quote(s.Start) }),
 }, limitFields(func(s *subscription) *model.Limits { return &s.Limits })...)
 
 var queueFields = append([]field[admin.ManifestQueue]{

@@ -134,7 +134,7 @@ subscriptions:
   - {name: fine, address: orders, max-bytes: 1TiB}
 queues: {address: q}
 roles:
-  - {name: r, send: &all [a]}
+  - {name: r, send: [a]}
 policies:
   - {pattern: a, dead-letter-address: b}
 `, "dir")
@@ -161,7 +161,6 @@ m.yaml:17:5: subscription "s": is also on line 12; put all its fields in one ent
 m.yaml:18:15: subscription "s": overflow: "drop" is not one of drop-oldest, reject, drop-newest, suspend
 m.yaml:19:46: subscription "fine": max-bytes 1TiB is not allowed
 m.yaml:20:1: queues: takes a list; begin each entry with a dash, or write [] for none
-m.yaml:22:21: role "r": send: YAML anchors, aliases and tags are not supported; write the value out, and quote a leading &, * or ! character
 m.yaml:24:39: policy "a": dead-letter-address: "b" is not a queue`
 	if got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
@@ -172,6 +171,7 @@ func TestAFileWithoutOneMappingIsRefused(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                            "no sections",
 		"# only a comment\n":          "no sections",
+		"roles: &all []\n":            "m.yaml:1:8: YAML anchors, aliases and tags are not supported",
 		"- a\n":                       "no sections",
 		"roles: []\nroles: []\n":      "m.yaml:2:1",
 		"roles: []\n---\nusers: []\n": "2 YAML documents",

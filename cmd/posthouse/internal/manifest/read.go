@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/goccy/go-yaml/ast"
 
@@ -54,16 +53,16 @@ type reader struct {
 }
 
 // Read parses a manifest file, and reads the secrets from the environment and from files. Relative paths are resolved against
-// dir. name is the file name that appears in positions. Read returns an error only if data is not a single YAML mapping. All
-// other problems make File.Valid false, and File.Explain lists them.
+// dir. name is the file name that appears in positions. Read returns an error only if data is not a single YAML mapping that
+// config.CheckYAML accepts. All other problems make File.Valid false, and File.Explain lists them.
 func Read(name string, data []byte, dir string) (*File, error) {
-	return readSections(name, data, dir, sections)
+	return readSections(name, data, dir, sections, config.MaxFileMarks)
 }
 
 // ReadPolicy parses a manifest file that may contain only the policy, and returns all problems as one error. It reads no secrets,
 // so a node may safely call ReadPolicy with text from a client.
 func ReadPolicy(name string, data []byte) (admin.PolicyDocument, error) {
-	file, err := readSections(name, data, "", slices.Concat(policySections, []section{capsSection}))
+	file, err := readSections(name, data, "", slices.Concat(policySections, []section{capsSection}), config.MaxFormMarks)
 	if err != nil {
 		return admin.PolicyDocument{}, err
 	}
@@ -75,11 +74,8 @@ func ReadPolicy(name string, data []byte) (admin.PolicyDocument, error) {
 }
 
 // readSections is like Read, but accepts only the allowed sections.
-func readSections(name string, data []byte, dir string, allowed []section) (*File, error) {
-	if !utf8.Valid(data) {
-		return nil, fmt.Errorf("%s: the file is not valid UTF-8; save it in that encoding", name)
-	}
-	body, err := config.ParseYAML(name, data)
+func readSections(name string, data []byte, dir string, allowed []section, maxMarks int) (*File, error) {
+	body, err := config.ParseYAML(name, data, maxMarks)
 	if err != nil {
 		return nil, err
 	}
@@ -137,7 +133,7 @@ func readFields[T any](r *reader, e *entry, n ast.Node, fields []field[T], to *T
 	}
 	pairs, ok := config.Pairs(n)
 	if !ok {
-		r.fail(e, r.positionOf(n), cmp.Or(checkPlain(n), fmt.Errorf("takes fields; write them as in {%s: ...}", names[0])))
+		r.fail(e, r.positionOf(n), fmt.Errorf("takes fields; write them as in {%s: ...}", names[0]))
 		return
 	}
 	for _, pair := range pairs {
@@ -148,7 +144,7 @@ func readFields[T any](r *reader, e *entry, n ast.Node, fields []field[T], to *T
 			continue
 		}
 		e.fields[key] = r.positionOf(pair.Value)
-		if err := cmp.Or(checkPlain(pair.Value), fields[i].read(r, e, pair.Value, to)); err != nil {
+		if err := fields[i].read(r, e, pair.Value, to); err != nil {
 			r.fail(e, e.fields[key], fmt.Errorf("%s: %w", key, err))
 		}
 	}
@@ -166,21 +162,12 @@ func errUnknown(what, name string, known []string) error {
 	return fmt.Errorf("unknown %s %.200q; use one of %s", what, name, strings.Join(known, ", "))
 }
 
-// checkPlain refuses YAML anchors, aliases and tags, because these features could give one value several positions in the file.
-func checkPlain(n ast.Node) error {
-	switch n.(type) {
-	case *ast.AnchorNode, *ast.AliasNode, *ast.TagNode:
-		return errors.New("YAML anchors, aliases and tags are not supported; write the value out, and quote a leading &, * or ! character")
-	}
-	return nil
-}
-
 // scalarText returns the text of a YAML node, which must be a single non-empty value.
 func scalarText(n ast.Node) (string, error) {
 	text, ok := config.Scalar(n)
 	switch {
 	case !ok:
-		return "", cmp.Or(checkPlain(n), fmt.Errorf("takes one value, not a %s", strings.ToLower(n.Type().String())))
+		return "", fmt.Errorf("takes one value, not a %s", strings.ToLower(n.Type().String()))
 	case text == "":
 		return "", errors.New("has no value; give one, in quotes if it begins with #, or remove the field")
 	}

@@ -3,7 +3,6 @@ package manifest
 import (
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -12,6 +11,7 @@ import (
 	"github.com/goccy/go-yaml/ast"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/router/common/textfile"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -97,16 +97,11 @@ func (s source) read(dir string) (string, error) {
 	if !filepath.IsAbs(path) {
 		path = filepath.Join(dir, path)
 	}
-	f, err := os.Open(path)
+	data, err := textfile.ReadUpTo(path, maxSecretBytes)
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", missingError("the file " + path + " does not exist")
-	} else if err != nil {
-		return "", err
-	}
-	defer f.Close()
-	data, err := io.ReadAll(io.LimitReader(f, maxSecretBytes+1))
-	if err == nil && (len(data) == 0 || len(data) > maxSecretBytes) {
-		err = fmt.Errorf("the file %s is empty or larger than %s; put only the secret in it", path, config.FormatSize(maxSecretBytes))
+	} else if err == nil && len(data) == 0 {
+		err = fmt.Errorf("the file %s is empty; put the secret in it", path)
 	}
 	return string(data), err
 }

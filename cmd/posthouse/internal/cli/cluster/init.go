@@ -21,6 +21,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // The names of the files that cluster init writes, and the user name of the first administrator.
@@ -231,7 +232,7 @@ func (i *clusterInit) write(members []member, plan shardPlan, password string, v
 	}
 	files.CA = ca.Cert
 	t := clusterTemplate{id: i.name, plan: plan}
-	if t.ca, err = os.ReadFile(ca.Cert); err != nil {
+	if t.ca, err = textfile.Read(ca.Cert); err != nil {
 		return files, err
 	}
 	verifier, err := auth.NewVerifier(password)

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // clusterTemplate holds the settings and files that all node directories of a cluster have in common.
@@ -48,14 +49,14 @@ func readTemplate(dir string) (t clusterTemplate, err error) {
 		t.id = cfg.Cluster.ID
 		t.plan = shardPlan{Shards: cfg.Cluster.Shards, Replicas: cfg.Cluster.Replicas}
 		t.addNode(self, cfg.Zone)
-		if t.verifier, err = os.ReadFile(filepath.Join(dir, e.Name(), verifierFileName)); err != nil {
+		if t.verifier, err = textfile.Read(filepath.Join(dir, e.Name(), verifierFileName)); err != nil {
 			return t, err
 		}
 	}
 	if len(t.nodes) == 0 {
 		return t, fmt.Errorf("%s holds no NODE/%s; pass the directory that `posthouse cluster init` wrote as --dir", dir, configFileName)
 	}
-	t.ca, err = os.ReadFile(filepath.Join(dir, caDir, "ca.crt"))
+	t.ca, err = textfile.Read(filepath.Join(dir, caDir, "ca.crt"))
 	return t, err
 }
 

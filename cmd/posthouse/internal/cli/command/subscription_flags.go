@@ -3,7 +3,6 @@ package command
 import (
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -48,12 +47,12 @@ func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
 const SelectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
 
 // PositionUsage lists the forms of a position.
-const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 08:00, or RFC 3339), or a duration ago (-2h)"
+const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 08:00, or ISO 8601), or a duration ago (-2h)"
 
 // ParsePosition converts the value of a flag to the text form of a model.Start. Beyond the syntax of model.ParseStart, it accepts
-// a local time, and a duration without the minus sign (2h for -2h).
+// the times of human.ParseTime, and a duration without the minus sign (2h for -2h).
 func ParsePosition(flag, text string) (string, error) {
-	text = FromLocalTime(text)
+	text = human.NormalizeTime(text)
 	if strings.HasPrefix(strings.TrimPrefix(text, "-"), "+") {
 		return "", exit.Usagef("--%s: %q is not in the past; use %s", flag, text, PositionUsage)
 	}
@@ -63,16 +62,6 @@ func ParsePosition(flag, text string) (string, error) {
 		}
 	}
 	return "", exit.Usagef("--%s: %q is not a position; use %s", flag, text, PositionUsage)
-}
-
-// FromLocalTime converts a local time to RFC 3339. It returns any other text unchanged.
-func FromLocalTime(text string) string {
-	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
-		if at, err := time.ParseInLocation(layout, text, time.Local); err == nil {
-			return model.Start{Time: at}.String()
-		}
-	}
-	return text
 }
 
 // WarnOfSelector prints any warning about --selector, and is the PreRun of commands that read messages with a selector. Commands

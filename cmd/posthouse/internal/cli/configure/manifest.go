@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -19,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
+	"github.com/posthouse/posthouse/router/common/textfile"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -238,9 +238,9 @@ func (in *input) read(cmd *cobra.Command) (err error) {
 	var data []byte
 	if in.path == "-" {
 		name = "standard input"
-		data, err = io.ReadAll(output.Stdin(cmd))
+		data, err = textfile.ReadAll(name, output.Stdin(cmd), textfile.MaxBytes)
 	} else {
-		data, err = os.ReadFile(in.path)
+		data, err = textfile.Read(in.path)
 	}
 	if err != nil {
 		return fmt.Errorf("read the manifest: %w", err)

@@ -17,7 +17,7 @@ import (
 // addDropFilter declares the flags that select dropped messages. The node validates the values.
 func addDropFilter(cmd *cobra.Command, filter *admin.DropFilter) {
 	flags := cmd.Flags()
-	flags.Var((*timeFlag)(&filter.Since), "since", "only drops from this time on: 2030-01-31 08:00, RFC 3339, or a duration ago (2h)")
+	flags.Var((*timeFlag)(&filter.Since), "since", "only drops from this time on: 2030-01-31 08:00, ISO 8601, or a duration ago (2h)")
 	flags.Var((*timeFlag)(&filter.Until), "until", "only drops up to this time")
 	flags.StringVar(&filter.Cause, "cause", "", "only drops with these `CAUSES`, such as max-messages,rejected")
 	command.GroupFlags(flags, "Filters for drops", "since", "until", "cause")
@@ -30,7 +30,7 @@ func (f *timeFlag) Type() string   { return "TIME" }
 func (f *timeFlag) String() string { return string(*f) }
 
 func (f *timeFlag) Set(text string) error {
-	*f = timeFlag(command.FromLocalTime(text))
+	*f = timeFlag(human.NormalizeTime(text))
 	return nil
 }
 

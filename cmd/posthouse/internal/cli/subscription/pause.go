@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -38,7 +37,7 @@ still apply.`,
 		}, printPauseState("not paused")),
 	}
 	cmd.Flags().StringVar(&until, "until", "",
-		"resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
+		"resume automatically at this time (2026-03-01 06:00, or ISO 8601) or after this duration (30m, 2d)")
 	return cmd
 }
 
@@ -67,10 +66,8 @@ func pauseRequest(until string) (*admin.PauseRequest, error) {
 	if d, err := model.ParseDuration(until); err == nil && d > 0 {
 		return &admin.PauseRequest{For: until}, nil
 	}
-	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04"} {
-		if at, err := time.ParseInLocation(layout, until, time.Local); err == nil {
-			return &admin.PauseRequest{Until: &at}, nil
-		}
+	if at, ok := human.ParseTime(until); ok {
+		return &admin.PauseRequest{Until: &at}, nil
 	}
 	return nil, exit.Usagef("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
 }

@@ -16,6 +16,8 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // ContextsFile holds the user's saved contexts. As in kubectl, a context is a named set of connection settings, such as URLs and
@@ -33,11 +35,14 @@ func LoadContexts() (*ContextsFile, error) {
 	if dir, err := os.UserConfigDir(); f.path == "" && err == nil {
 		f.path = filepath.Join(dir, "posthouse", "contexts.yaml")
 	}
-	text, err := os.ReadFile(f.path)
+	text, err := textfile.Read(f.path)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) {
 		return f, nil
 	} else if err != nil {
 		return nil, fmt.Errorf("read the contexts: %w; $POSTHOUSE_CONTEXTS selects another file", err)
+	}
+	if err := config.CheckYAML(f.path, text, config.MaxFileMarks); err != nil {
+		return nil, err
 	}
 	parsed := ContextsFile{}
 	if err := yaml.UnmarshalWithOptions(text, &parsed, yaml.Strict()); err != nil {

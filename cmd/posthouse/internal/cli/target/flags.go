@@ -24,6 +24,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // Protocol describes one of the two ways in which commands reach a node.
@@ -305,7 +306,7 @@ func (t *Target) selectLogin(sources []*Settings) error {
 
 // sameContents reports whether two files exist and are equal.
 func sameContents(a, b string) bool {
-	x, errA := os.ReadFile(a)
-	y, errB := os.ReadFile(b)
+	x, errA := textfile.Read(a)
+	y, errB := textfile.Read(b)
 	return errA == nil && errB == nil && bytes.Equal(x, y)
 }

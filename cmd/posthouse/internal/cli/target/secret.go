@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // Secret is a password or a token.
@@ -33,7 +34,7 @@ func readSecretFile(flag, path string) (Secret, error) {
 
 // ReadSecret reads a secret, which is one line with an optional line ending.
 func ReadSecret(flag string, r io.Reader) (Secret, error) {
-	b, err := io.ReadAll(io.LimitReader(r, 64<<10))
+	b, err := textfile.ReadAll("the input", r, 1<<20)
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", flag, err)
 	}

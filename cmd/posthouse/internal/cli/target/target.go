@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -15,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/router/common/textfile"
 )
 
 // Target is the node that a command connects to, together with the login. At most one of Password and Token is set.
@@ -108,7 +108,7 @@ func IsLoopback(host string) bool { return config.IsLoopback(net.JoinHostPort(ho
 func loadTLS(ca, cert, key string) (*tls.Config, error) {
 	c := &tls.Config{MinVersion: tls.VersionTLS12}
 	if ca != "" {
-		pem, err := os.ReadFile(ca)
+		pem, err := textfile.Read(ca)
 		if err != nil {
 			return nil, exit.Usagef("--tls-ca: %w", err)
 		}
@@ -121,7 +121,7 @@ func loadTLS(ca, cert, key string) (*tls.Config, error) {
 		return nil, exit.Usagef("--tls-cert and --tls-key must be used together")
 	}
 	if cert != "" {
-		pair, err := tls.LoadX509KeyPair(cert, key)
+		pair, err := textfile.ReadKeyPair(cert, key)
 		if err != nil {
 			return nil, exit.Usagef("--tls-cert: %w", err)
 		}
