@@ -92,7 +92,7 @@ type ExportRequest struct {
 	SubscriptionRef
 	At     uint64 `json:"-" query:"at" doc:"Sequence number to start at. Default: the oldest message."`
 	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that sequence number."`
-	Count  uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default and upper bound: 100."`
+	Count  uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: as many as fit into 1 MiB."`
 
 	Dropped bool `json:"-" query:"dropped" doc:"Read the recoverable messages instead of the backlog."`
 	DropFilter

@@ -55,6 +55,7 @@ type Publisher struct {
 	// Later links omit the name.
 	anycast     atomic.Bool
 	dedupWindow atomic.Pointer[DedupWindow]
+	maxSize     atomic.Uint64
 }
 
 // Publish sends a message to an address, and waits for the outcome. See [Publisher.Publish] for the meaning of the result.
@@ -246,6 +247,9 @@ type DedupWindow struct {
 // DedupWindow returns the deduplication window that the node has announced. The result is zero if messages are not deduplicated.
 func (p *Publisher) DedupWindow() DedupWindow { return *p.dedupWindow.Load() }
 
+// MaxMessageSize returns the size in bytes of the largest encoded message that the node accepts, or 0 if it has no limit.
+func (p *Publisher) MaxMessageSize() uint64 { return p.maxSize.Load() }
+
 // Link properties of a sender.
 const (
 	propProducer         = "posthouse:producer"
@@ -267,6 +271,7 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 	if err != nil {
 		return nil, err
 	}
+	p.maxSize.Store(l.sender.MaxMessageSize())
 	properties := l.sender.Properties()
 	p.dedupWindow.Store(&DedupWindow{Time: duration(properties[propProducerWindow]), Messages: unsigned(properties[propProducerMessages])})
 	if p.noDedup && p.DedupWindow() != (DedupWindow{}) {

@@ -8212,12 +8212,12 @@ paths:
             format: int64
             minimum: 0
             type: integer
-        - description: "Maximum number of messages. Default and upper bound: 100."
+        - description: "Maximum number of messages. Default: as many as fit into 1 MiB."
           explode: false
           in: query
           name: count
           schema:
-            description: "Maximum number of messages. Default and upper bound: 100."
+            description: "Maximum number of messages. Default: as many as fit into 1 MiB."
             format: int64
             minimum: 1
             type: integer

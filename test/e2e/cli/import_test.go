@@ -7,11 +7,13 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // TestImportReproducesTheExportedMessages imports messages that are easy to damage, and compares a new export with them.
@@ -69,6 +71,22 @@ func TestImportReproducesTheExportedMessages(t *testing.T) {
 		if want := m.Append(nil); !bytes.Equal(got, want) || bytes.Contains(stored[i].Payload(), []byte(amqp.ReservedPrefix)) {
 			t.Errorf("message %d is %.200x, want %.200x", i+1, stored[i].Payload(), want)
 		}
+	}
+}
+
+func TestExportPagesAreBoundedByBytesAndGiveTheExpiry(t *testing.T) {
+	t.Parallel()
+	node := shared.For(t).Nodes[0]
+	queue := unique("jobs")
+	run(t, node, "pub", "/queues/"+queue, "job", "--count", "5000", "--ttl", "1h")
+	page, err := node.API().Export(t.Context(), admin.ExportRequest{Name: queue})
+	if err != nil || len(page.Parts) <= 100 || page.Next == 0 {
+		t.Errorf("the first page has %d of 5,000 messages: %v", len(page.Parts), err)
+	}
+	lines := slices.Collect(strings.Lines(run(t, node, "queue", "export", queue)))
+	var last struct{ Time, Expires time.Time }
+	if decode(t, lines[len(lines)-1], &last); len(lines) != 5000 || last.Expires.Sub(last.Time) != time.Hour {
+		t.Errorf("exported %d messages, and the last has %+v", len(lines), last)
 	}
 }
 

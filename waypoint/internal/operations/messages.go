@@ -80,7 +80,7 @@ func checkSelector(text string) error {
 // next request continues within that message. The caller needs the receive permission on the subscription's address.
 func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.ExportRequest) (page admin.ExportPage, err error) {
 	defer a.translate(ctx, &err)
-	count := min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
+	count := min(cmp.Or(req.Count, math.MaxInt32), math.MaxInt32)
 	peek := &pb.PeekRequest{From: req.At, Count: uint32(count), Whole: true, Offset: req.Offset}
 	if peek.Dropped, err = peekFilter(req.Dropped, req.DropFilter); err != nil {
 		return page, err

@@ -22,7 +22,7 @@ const (
 const UntilResumed = math.MaxInt64
 
 const (
-	// MaxPeekMessages is the maximum number of messages for a pb.PeekRequest.
+	// MaxPeekMessages is the maximum number of messages for a pb.PeekRequest without Whole.
 	MaxPeekMessages = 100
 	// MaxPeekBytes is the length to which the payload of a pb.PeekedMessage is truncated, unless pb.PeekRequest.Whole is set.
 	MaxPeekBytes = 16 << 10

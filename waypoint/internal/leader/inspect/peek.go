@@ -103,11 +103,19 @@ func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
 		offset = p.req.Offset
 	}
 	part, err := readRange(p.reader.machine, p.cur.Feed, m, offset, p.room)
-	p.room -= uint64(len(part))
+	p.room -= min(p.room, uint64(len(part)+len(cmp.Or(m.Address, p.cur.FirstAddress))+describedBytes))
 	return part, err
 }
 
-func pageSize(req *pb.PeekRequest) int { return int(min(max(req.Count, 1), rpc.MaxPeekMessages)) }
+// describedBytes is a generous estimate of what a response needs to describe a message. It bounds the number of tiny messages.
+const describedBytes = 256
+
+func pageSize(req *pb.PeekRequest) int {
+	if req.Whole {
+		return int(max(req.Count, 1)) // peekPage.room bounds the page
+	}
+	return int(min(max(req.Count, 1), rpc.MaxPeekMessages))
+}
 
 // peeked describes a message of a subscription. The result holds a copy of the payload bytes to be shown.
 func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.PeekedMessage {

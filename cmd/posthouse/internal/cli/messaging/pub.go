@@ -1,7 +1,6 @@
 package messaging
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"crypto/rand"
@@ -11,6 +10,7 @@ import (
 	"math"
 	"os"
 	"strings"
+	"sync"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/client"
@@ -43,9 +44,9 @@ type pub struct {
 	producer   string
 	from       int
 
+	maxBytes int64        // the largest message that the node accepts; set before the first message is read
 	dedup    dedupTracker // used with --producer
-	imported []uint64     // with --import, the sequence number of each exported message that has been read
-	expired  int          // with --import, how many of the messages read had already expired
+	importer importer     // used with --import
 }
 
 // messageFlags are the flags that set parts of a message.
@@ -57,8 +58,8 @@ func newPub(env *command.Env) *cobra.Command {
 		Use:     "pub ADDRESS [BODY]",
 		Aliases: []string{"publish"},
 		Short:   "Publish messages",
-		Long: `Publish messages to ADDRESS. The command can publish BODY (once, or --count times), a file, each line of standard input, or
-an exported backlog.
+		Long: `Publish messages to ADDRESS. The command can publish BODY (once, or --count times), a file, each line of standard input that
+is not blank, or an exported backlog.
 
 The command waits for the outcome of every message. "Accepted" means that each queue or durable subscription on ADDRESS has
 stored the message on a quorum of disks. The exit code is 3 if a message was refused or its outcome is unknown.
@@ -76,18 +77,20 @@ address's deduplication window, by default 10 minutes and 100,000 messages. If a
 the command tells you which --from to pass when you rerun it. With --producer, a message's ID is derived from its number and
 content. To publish the same messages again on purpose, use another producer name.
 
---import reads the output of "posthouse subscription export" or "posthouse queue export", and publishes the messages in
-order, with their original content and properties. The import stops at the first line that is invalid or not accepted, and
-tells you how to continue. Up to --window later messages may already have been sent by then. An import is not deduplicated,
-because exported messages can share an ID. A reconnect can therefore duplicate up to --window messages, and the command
-warns you when it resends any.
+--import reads the output of "subscription export", "queue export" or "sub --output json", and publishes the messages in
+order, with their original content and properties, and with the rest of their TTL and delay. A message whose "address" is
+not ADDRESS can go only to a queue, and gets that address in the annotation x-opt-original-address.
+
+The import stops at the first line that is invalid, edited or not accepted, and tells you how to continue. Up to --window
+later messages may already have been sent by then. An import is not deduplicated, because exported messages can share an ID.
+A reconnect can therefore duplicate up to --window messages, and the command warns you when it resends any.
 
 An import also makes these checks:
 
   - Before it sends anything, the import fails if ADDRESS has no queue, subscription or subscriber.
   - Afterwards, it exits with 3 if the counters of the backlogs show that messages were lost to a limit or a selector.
     If selectors divide the messages among several subscriptions, the counters prove nothing, so the command only warns.
-  - It exits with 3 if the absolute-expiry-time of any message has passed.
+  - It leaves out messages that have expired, and then exits with 3.
 
 The first two checks need the admin API and the role monitor. If you lack either, write ADDRESS as /queues/NAME, which
 creates the queue if necessary, and count the imported messages yourself.`,
@@ -107,7 +110,7 @@ creates the queue if necessary, and count the imported messages yourself.`,
 	f.IntVarP(&p.count, "count", "n", 1, "number of times to publish the message")
 	f.StringVar(&p.size, "size", "", "publish random bytes of this size, such as 128B or 1KiB")
 	f.StringVarP(&p.file, "file", "f", "", "publish the content of this file; - reads standard input")
-	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
+	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message, except blank lines")
 	f.StringVar(&p.importFile, "import", "", "publish the messages of this export file; - reads standard input")
 
 	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")
@@ -121,8 +124,8 @@ creates the queue if necessary, and count the imported messages yourself.`,
 
 	f.BoolVar(&p.topic, "topic", false, "ADDRESS is a topic, which may discard the messages if it has no subscriber")
 	f.StringVar(&p.producer, "producer", "", "producer name for deduplication, which makes it safe to rerun the command")
-	f.IntVar(&p.from, "from", 1, "with --producer or --import FILE, the number of the first message to publish")
-	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
+	f.IntVar(&p.from, "from", 1, "the number of the first message (with --producer) or line (with --import FILE) to publish")
+	f.IntVarP(&p.window, "window", "w", 1000, "maximum number of unsettled messages, within 64 MiB")
 	p.frames.addFlags(f)
 	command.GroupFlags(f, "Sending", "topic", "producer", "from", "window", "trace")
 	return cmd
@@ -136,8 +139,8 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		return exit.Usagef("--lines cannot be used with --count, because it publishes each line once")
 	}
 	input := output.Stdin(cmd)
-	if p.isImport() && p.importFile != "-" {
-		file, err := os.Open(p.importFile)
+	if path := cmp.Or(p.importFile, p.file, "-"); path != "-" {
+		file, err := os.Open(path)
 		if err != nil {
 			return err
 		}
@@ -178,9 +181,10 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return explainAttach(err)
 	}
-	var importedTo *destination
+	const noLimit = 1 << 40
+	p.maxBytes = int64(min(cmp.Or(publisher.MaxMessageSize(), noLimit), noLimit))
 	if p.isImport() {
-		if importedTo, err = p.inspectDestination(cmd.Context(), args[0], containerID); err != nil {
+		if p.importer.to, err = p.inspectDestination(cmd.Context(), args[0], containerID); err != nil {
 			return err
 		}
 	}
@@ -201,10 +205,10 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	}
 	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
 	err = p.print(args[0], result, advice, checked || p.isImport())
-	if p.isImport() && result.Accepted > 0 {
+	if p.isImport() {
 		// Verify that the accepted messages were stored, even if the import stopped early. A later run that continues the import
 		// verifies only its own messages.
-		warnings, notStored := importedTo.checkStored(cmd.Context(), uint64(result.Accepted))
+		warnings, notStored := p.importer.to.checkStored(cmd.Context(), uint64(result.Accepted))
 		fmt.Fprint(p.stderr, warnings)
 		if lost := errors.Join(notStored, p.checkExpiry()); lost != nil {
 			err = exit.With(exit.Unsent, errors.Join(err, lost))
@@ -245,7 +249,7 @@ func (p *pub) print(address string, r *pubResult, advice string, receiversChecke
 }
 
 // source returns a function that yields each message and then io.EOF. It also returns the number of messages, or -1 if unknown.
-func (p *pub) source(args []string, stdin io.Reader) (func() (client.Message, error), int, error) {
+func (p *pub) source(args []string, input io.Reader) (func() (client.Message, error), int, error) {
 	template, err := p.template()
 	if err != nil {
 		return nil, 0, err
@@ -260,65 +264,62 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (client.Message, er
 		return nil, 0, exit.Usagef("pass exactly one of BODY, --size, --file, --lines and --import")
 	}
 	if p.isImport() {
-		next, err := p.importSource(stdin)
+		next, err := p.importSource(input)
 		return next, -1, err
 	}
 	if p.lines {
-		return p.lineSource(template, stdin), -1, nil
+		lines := newLineReader(input)
+		return func() (client.Message, error) {
+			body, err := lines.nextBody(p.maxBytes)
+			return template(body), err
+		}, -1, nil
 	}
-	body, err := p.body(args, stdin)
+	size, err := model.ParseSize(cmp.Or(p.size, "0"))
 	if err != nil {
-		return nil, 0, err
+		return nil, 0, exit.Usagef("--size: %w", err)
 	}
 	if p.count < 1 {
 		return nil, 0, exit.Usagef("--count: must be at least 1, got %d", p.count)
 	}
+	body := sync.OnceValues(func() ([]byte, error) { return p.body(args, size, input) })
 	left := p.count
 	return func() (client.Message, error) {
 		if left == 0 {
 			return client.Message{}, io.EOF
 		}
 		left--
-		return template(body), nil
+		content, err := body()
+		return template(content), err
 	}, p.count, nil
 }
 
-func (p *pub) body(args []string, stdin io.Reader) ([]byte, error) {
+// body returns the body that BODY, --size or --file gives. A file is never decoded, because it may be binary.
+func (p *pub) body(args []string, size int64, input io.Reader) ([]byte, error) {
 	switch {
+	case size > p.maxBytes:
+		return nil, tooLarge("--size "+p.size, p.maxBytes)
 	case p.size != "":
-		n, err := model.ParseSize(p.size)
-		if err != nil {
-			return nil, exit.Usagef("--size: %w", err)
-		}
-		body := make([]byte, n)
+		body := make([]byte, size)
 		rand.Read(body)
 		return body, nil
-	case p.file == "-":
-		return io.ReadAll(stdin)
-	case p.file != "":
-		return os.ReadFile(p.file)
+	case p.file == "":
+		return []byte(args[1]), nil
 	}
-	return []byte(args[1]), nil
+	if info, err := os.Stat(p.file); p.file != "-" && err == nil && info.Size() > p.maxBytes {
+		return nil, tooLarge("--file "+p.file, p.maxBytes)
+	}
+	body, err := io.ReadAll(io.LimitReader(input, p.maxBytes+1))
+	if int64(len(body)) > p.maxBytes {
+		return nil, tooLarge("--file "+p.file, p.maxBytes)
+	}
+	return body, err
 }
 
-func (p *pub) lineSource(template func([]byte) client.Message, stdin io.Reader) func() (client.Message, error) {
-	lines := bufio.NewReader(stdin)
-	return func() (client.Message, error) {
-		line, err := readLine(lines)
-		if err != nil {
-			return client.Message{}, err
-		}
-		return template([]byte(strings.TrimRight(string(line), "\r\n"))), nil
-	}
-}
+// errTooLarge is the error for a message that pub does not even read, because the node would refuse it.
+var errTooLarge = errors.New("larger than the node's amqp.max-message-size")
 
-// readLine returns the next line. The last line of the input needs no newline.
-func readLine(lines *bufio.Reader) ([]byte, error) {
-	line, err := lines.ReadBytes('\n')
-	if errors.Is(err, io.EOF) && len(line) > 0 {
-		return line, nil
-	}
-	return line, err
+func tooLarge(what string, maxBytes int64) error {
+	return fmt.Errorf("%s is %w of %s; publish smaller messages", what, errTooLarge, config.FormatSize(maxBytes))
 }
 
 // template returns a function that builds a message from a body and the flags.

@@ -6,11 +6,12 @@ package messaging
 // With deduplication, the node would accept the second such message without storing it.
 
 import (
-	"bufio"
-	"encoding/json"
+	"cmp"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"time"
 
@@ -19,7 +20,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -55,57 +55,69 @@ func (p *pub) checkImportFlags(cmd *cobra.Command) error {
 	return command.AtLeast("from", p.from, 1)
 }
 
+// importer is the state of an import.
+type importer struct {
+	to       *destination
+	lines    *lineReader
+	imported []importedLine // one for each message that has been passed to the pipeline
+	expired  int            // the number of messages that were left out
+}
+
+type importedLine struct {
+	number   int
+	sequence uint64
+}
+
 // importSource skips the lines before --from, and returns a function that yields the message of each further line.
 func (p *pub) importSource(input io.Reader) (func() (client.Message, error), error) {
-	lines := bufio.NewReader(input)
+	in := &p.importer
+	in.lines = newLineReader(input)
 	for skipped := range p.from - 1 {
-		if _, err := readLine(lines); errors.Is(err, io.EOF) {
+		if err := in.lines.next(math.MaxInt64); errors.Is(err, io.EOF) {
 			return nil, exit.Usagef("--from: %d is past the end of the input, which has %s", p.from, human.Plural(skipped, "line"))
 		} else if err != nil {
 			return nil, err
 		}
 	}
-	return func() (client.Message, error) {
-		line, err := readLine(lines)
-		if err != nil {
+	// A line has the message in base64, and again as text, where an escape takes six bytes.
+	return func() (client.Message, error) { return in.next(8*p.maxBytes + 1<<20) }, nil
+}
+
+// next returns the next message that has not expired.
+func (in *importer) next(maxLineBytes int64) (client.Message, error) {
+	for {
+		if err := in.lines.next(maxLineBytes); err != nil {
 			return client.Message{}, err
 		}
-		var exported struct {
-			Sequence uint64
-			Encoded  []byte
-		}
-		if err := json.Unmarshal(line, &exported); err != nil {
-			return client.Message{}, fmt.Errorf("not a line of `posthouse subscription export`: %w", err)
-		}
-		if len(exported.Encoded) == 0 {
+		var line exportedLine
+		switch err := jsonv2.UnmarshalRead(in.lines, &line); {
+		case in.lines.isBlank && errors.Is(err, io.ErrUnexpectedEOF):
+			continue
+		case err != nil:
+			return client.Message{}, fmt.Errorf("not a line of `posthouse subscription export`: %.300s", err)
+		case len(line.Encoded) == 0:
 			return client.Message{}, errors.New("the field \"encoded\" is missing; use the output of `posthouse subscription export`")
 		}
-		p.imported = append(p.imported, exported.Sequence)
-		if hasExpired(exported.Encoded) {
-			p.expired++
+		encoded, err := line.message(in.to, time.Now())
+		if errors.Is(err, errExpired) {
+			in.expired++
+			continue
 		}
-		return client.Message{Verbatim: exported.Encoded}, nil
-	}, nil
-}
-
-// hasExpired reports whether the absolute-expiry-time of an encoded message has passed.
-func hasExpired(encoded []byte) bool {
-	var sections amqp.Sections
-	if _, err := sections.ScanHead(encoded); err != nil {
-		return false // the node rejects a malformed message, and gives the reason
+		if err = cmp.Or(err, line.checkUnedited()); err != nil {
+			return client.Message{}, err
+		}
+		in.imported = append(in.imported, importedLine{in.lines.number, line.Sequence})
+		return client.Message{Verbatim: encoded}, nil
 	}
-	expiry := sections.ExpiryTime()
-	return expiry != 0 && expiry <= time.Now().UnixMilli()
 }
 
-// checkExpiry returns an error if the import has read expired messages. The backlogs' drop counters would show this loss too
-// late, because a backlog first stores an expired message, and drops it a little later.
+// checkExpiry returns an error if the import has left out expired messages.
 func (p *pub) checkExpiry() error {
-	if p.expired == 0 {
+	if p.importer.expired == 0 {
 		return nil
 	}
-	return fmt.Errorf("keep the originals: the absolute-expiry-time of %s has passed, so they will not be delivered; "+
-		"they are dropped, unless the destination has dead-letter-expired: true", human.Plural(p.expired, "message"))
+	return fmt.Errorf("keep the originals: the TTL or absolute-expiry-time of %s has passed, so they were not imported; "+
+		`to restart a TTL, remove the field "expires"`, human.Plural(p.importer.expired, "message"))
 }
 
 // explainStop adds the line number to the error of a failed import, and returns advice on how to continue. inputErr is set if the
@@ -120,14 +132,20 @@ func (p *pub) explainStop(r *pubResult, inputErr error) string {
 		r.acceptedPrefix = int(r.Accepted)
 		r.Unsent++
 	}
-	line := p.from + r.acceptedPrefix
+	in := &p.importer
+	line := in.lines.number
+	if r.acceptedPrefix < len(in.imported) {
+		line = in.imported[r.acceptedPrefix].number
+	} else if in.lines.failed {
+		line++ // the input was interrupted or failed between two lines
+	}
 	r.Error = fmt.Sprintf("line %d: %s", line, r.Error)
 	advice := fmt.Sprintf("\nImported %s before that line.", human.Plural(r.acceptedPrefix, "message"))
 	switch {
 	case !p.importsFromPipe():
 		advice += fmt.Sprintf(" To continue, rerun with --from %d, or --from %d to skip the line.", line, line+1)
 	case r.acceptedPrefix > 0:
-		advice += fmt.Sprintf(" To continue, repeat the export with --at %d, and import its output.", p.imported[r.acceptedPrefix-1]+1)
+		advice += fmt.Sprintf(" To continue, repeat the export with --at %d, and import its output.", in.imported[r.acceptedPrefix-1].sequence+1)
 	}
 	if mayBeStored := int(r.Accepted+r.Unknown) - r.acceptedPrefix; mayBeStored > 0 {
 		advice += fmt.Sprintf(" Up to %s from that line on may already be stored, and would then be stored twice.",

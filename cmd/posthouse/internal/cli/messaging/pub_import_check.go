@@ -25,8 +25,9 @@ import (
 
 // destination is the address of an import, as the admin API describes it.
 type destination struct {
-	api     *admin.Client
+	api     *admin.Client // nil if the admin API cannot be used
 	address string
+	isQueue bool
 	before  map[uint64]admin.Subscription // the queue and durable subscriptions before the import, by ID
 }
 
@@ -34,13 +35,13 @@ type destination struct {
 // finding its link proves that the admin API describes the right cluster and address.
 //
 // It returns an error unless the address is known to have a receiver. An address of the form /queues/NAME always has one, because
-// the queue is created if necessary. For such an address, an unusable admin API gives nil, nil.
+// the queue is created if necessary. For such an address, an unusable admin API is no error.
 func (p *pub) inspectDestination(ctx context.Context, address, containerID string) (*destination, error) {
 	encodedName, isQueue := strings.CutPrefix(address, "/queues/")
 	if isQueue {
 		address, _ = url.PathUnescape(encodedName) // the node has already refused an invalid name
 	}
-	d := &destination{address: address}
+	d := &destination{address: strings.TrimPrefix(address, "/"), isQueue: isQueue}
 	if target := p.Server.AdminTargetFor(p.Target); target != nil {
 		d.api = openAsMonitor(ctx, target, p.Timeout)
 	}
@@ -50,7 +51,7 @@ func (p *pub) inspectDestination(ctx context.Context, address, containerID strin
 	}
 	switch {
 	case err != nil && isQueue:
-		return nil, nil
+		d.api = nil
 	case err != nil:
 		return nil, fmt.Errorf("nothing was imported: cannot check that %q has a queue or a subscriber, because %w; "+
 			"if it is a queue, write it as /queues/NAME, and otherwise pass both --url and --api, and log in as a monitor", address, err)
@@ -60,6 +61,7 @@ func (p *pub) inspectDestination(ctx context.Context, address, containerID strin
 			address, model.HintArgument(address, "ADDRESS"))
 	}
 	for _, backlog := range d.before {
+		d.isQueue = d.isQueue || (backlog.Queue && backlog.Name == d.address)
 		if backlog.Queue && backlog.Overflowing != nil {
 			return nil, fmt.Errorf("nothing was imported: the queue %q has reached a limit, and drops every new message; "+
 				"see `posthouse queue why %s`", address, model.HintArgument(address, "ADDRESS"))
@@ -89,7 +91,8 @@ func (d *destination) hasReceiver(ctx context.Context, containerID string) (bool
 	}
 	// A queue that the policy declares also counts as a receiver, but is not listed until its first use, so ask the policy.
 	policy, err := d.api.Explain(ctx, admin.ExplainRequest{Address: d.address})
-	return err == nil && policy.QueueLimits != nil, nil
+	d.isQueue = d.isQueue || (err == nil && policy.QueueLimits != nil)
+	return d.isQueue, nil
 }
 
 // backlogs returns the current state of the address's queue and durable subscriptions, by ID.
@@ -123,7 +126,7 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 	return backlogs, nil
 }
 
-// checkStored compares the backlogs with their state before the import. d may be nil. The result is:
+// checkStored compares the backlogs with their state before the import. The result is:
 //
 //   - an error, if some accepted messages are in no backlog;
 //   - an error, if a limit has dropped messages and no other backlog has stored the whole import;
@@ -133,7 +136,10 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 // The check can miss a loss, because the counters also include other publishers' messages.
 func (d *destination) checkStored(ctx context.Context, accepted uint64) (warnings string, err error) {
 	const unchecked = "warning: cannot check that every message was stored, because %v; check that before you delete the originals\n"
-	if d == nil {
+	if accepted == 0 {
+		return "", nil
+	}
+	if d.api == nil {
 		return fmt.Sprintf(unchecked, "that needs the destination's admin API and the role monitor"), nil
 	}
 	after, err := d.backlogs(ctx)

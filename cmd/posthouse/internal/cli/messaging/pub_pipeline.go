@@ -52,6 +52,11 @@ func (p *pipeline) run(ctx context.Context, next func() (client.Message, error))
 		if errors.Is(err, io.EOF) || ctx.Err() != nil {
 			break
 		}
+		if errors.Is(err, errTooLarge) {
+			p.collect(0)
+			p.count(err)
+			continue
+		}
 		if err != nil {
 			p.collect(0)
 			return &p.result, err

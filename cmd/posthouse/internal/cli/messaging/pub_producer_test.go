@@ -23,7 +23,7 @@ import (
 func TestMessageIDsAreDeterministic(t *testing.T) {
 	ids := func(p *pub, lines string) (all []any) {
 		t.Helper()
-		p.Env, p.producer, p.lines, p.from = &command.Env{}, "p", true, 1
+		p.Env, p.producer, p.lines, p.from, p.maxBytes = &command.Env{}, "p", true, 1, 100
 		next, _, err := p.source([]string{"orders"}, strings.NewReader(lines))
 		if err == nil {
 			next, err = p.withMessageIDs(next)

@@ -44,8 +44,8 @@ func newSub(env *command.Env) *cobra.Command {
 		Use:     "sub ADDRESS",
 		Aliases: []string{"subscribe"},
 		Short:   "Subscribe and print messages",
-		Long: `Subscribe to ADDRESS, and print and acknowledge each message. If part of a message cannot be decoded, --output json adds the
-complete AMQP message in base64, in the field "encoded".
+		Long: `Subscribe to ADDRESS, and print and acknowledge each message. With --output json, the field "encoded" has the
+complete AMQP message in base64, and "posthouse pub --import" can publish the output again.
 
 ADDRESS may be a wildcard pattern, in which * matches one word and a final # matches any number of words. With a pattern,
 the command prints the address and a tab before each message. With --durable or --since, ADDRESS may also be a list, such as
@@ -251,8 +251,9 @@ func viewOf(d *client.Delivery, stderr io.Writer) output.MessageView {
 			human.Escape(d.DecodeError.Error()))
 		described, _ := output.DecodeMessage(d.Encoded)
 		view = output.NewMessageView(described)
-		view.Encoded = d.Encoded // Include the raw message, because the output may be the only copy once the message is acknowledged.
 	}
+	view.Encoded = d.Encoded                          // Include the raw message, because the output may be the only copy once the message is acknowledged.
+	view.Expires = output.ExpiryOf(d.Raw, time.Now()) // The node has already reduced the TTL by the time that the message was stored for.
 	// NewMessageView read the gap from the message's annotation. Use d.Gap instead, which also accounts for failovers.
 	view.Gap = d.Gap
 	// NewMessageView read Redelivered from the message's header. Use d.Redelivered instead, because a direct message's header is

@@ -3,6 +3,7 @@ package output
 // Message content is untrusted input from publishers, so no message may cause a panic in decoding or an error in printing.
 
 import (
+	"cmp"
 	"encoding/base64"
 	"encoding/hex"
 	"encoding/json"
@@ -15,6 +16,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp/transcript"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -29,14 +31,16 @@ func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
-// MessageView is the printed form of a message, and the format of each line of sub --output json.
+// MessageView is the printed form of a message, and the format of each line of sub --output json and of an export.
 type MessageView struct {
-	// Address is the address that the message was published to. It is set for a pattern, an exchange or an export.
+	// Address is the address that the message was published to. It is set for a pattern or an exchange and, in JSON, for a
+	// dead letter.
 	Address string `json:"address,omitempty"`
 	// For a message forwarded from another cluster (a site), Site is the user that the site logged in as.
 	Site          string         `json:"site,omitempty"`
 	Sequence      uint64         `json:"sequence,omitempty"` // set only for a stored message, as is Time
 	Time          time.Time      `json:"time,omitzero"`
+	Expires       time.Time      `json:"expires,omitzero"` // when the TTL ends
 	Body          string         `json:"body"`
 	BodyEncoding  string         `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
 	Subject       string         `json:"subject,omitempty"`
@@ -45,7 +49,10 @@ type MessageView struct {
 	DeliveryCount uint32         `json:"deliveryCount,omitempty"`
 	Redelivered   bool           `json:"redelivered,omitempty"`
 	Gap           *client.Gap    `json:"gap,omitempty"`
-	Encoded       []byte         `json:"encoded,omitempty"` // the whole AMQP message; sub sets it only if it cannot decode a part
+	Encoded       []byte         `json:"encoded,omitempty"` // the whole AMQP message
+	admin.DropInfo
+
+	deadLetterOf string // the original address of a dead letter
 }
 
 // NewMessageView returns the view of m. The view's Properties is m.ApplicationProperties itself, not a copy.
@@ -63,6 +70,9 @@ func NewMessageView(m *goamqp.Message) MessageView {
 	if stored, ok := m.Annotations["x-opt-posthouse-time"].(time.Time); ok {
 		view.Time = stored.UTC()
 	}
+	view.CopyOf, _ = m.Annotations["x-opt-posthouse-copy-of"].(uint64)
+	origin, _ := m.Annotations["x-opt-posthouse-dead-letter"].(map[string]any)
+	view.deadLetterOf, _ = origin["address"].(string)
 	if m.Header != nil {
 		view.DeliveryCount = m.Header.DeliveryCount
 		view.Redelivered = !m.Header.FirstAcquirer
@@ -70,8 +80,17 @@ func NewMessageView(m *goamqp.Message) MessageView {
 	return view
 }
 
+// ExpiryOf returns when the TTL of m ends if it counts from start, or the zero time if m has no TTL.
+func ExpiryOf(m *goamqp.Message, start time.Time) time.Time {
+	if m.Header == nil || m.Header.TTL == 0 {
+		return time.Time{}
+	}
+	return start.Add(m.Header.TTL).Truncate(time.Millisecond).UTC()
+}
+
 // ForJSON converts the values that JSON cannot represent. It modifies Properties in place.
 func (view MessageView) ForJSON() MessageView {
+	view.Address = cmp.Or(view.Address, view.deadLetterOf)
 	if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
 		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
 		view.BodyEncoding = "base64"
@@ -103,6 +122,8 @@ func normalizeForJSON(v any) any {
 	switch v := v.(type) {
 	case goamqp.UUID:
 		return v.String() // JSON would show an array of 16 numbers, which no command accepts as a message ID.
+	case time.Time:
+		return v.UTC() // An import compares the text, perhaps in another time zone.
 	case []goamqp.UUID:
 		return normalizeList(v)
 	case []any:
@@ -141,7 +162,8 @@ func BodyText(m *goamqp.Message) string {
 	if m.Sequence != nil {
 		value = slices.Concat(m.Sequence...)
 	}
-	switch v := normalizeForJSON(value).(type) {
+	value = normalizeForJSON(value)
+	switch v := value.(type) {
 	case nil:
 		return string(slices.Concat(m.Data...))
 	case []byte:

@@ -1,6 +1,8 @@
 package subscription
 
 import (
+	"bufio"
+	"cmp"
 	"context"
 	"encoding/base64"
 	"fmt"
@@ -14,12 +16,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// exportedMessage is one line of subscription export.
-type exportedMessage struct {
-	output.MessageView
-	admin.DropInfo
-}
-
 func newExport(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.ExportRequest
 	cmd := &cobra.Command{
@@ -28,15 +24,16 @@ func newExport(env *command.Env, sel *selection) *cobra.Command {
 		Long: `Print every message in the backlog of a subscription or queue, including those that are delayed or in flight.
 Deliveries are not affected. Messages that are published after the export has begun are left out.
 
-Each line has the fields of "posthouse sub --output json", and in "encoded" the complete AMQP message in base64. To continue
+Each line has the fields of "posthouse sub --output json", where "encoded" is the complete AMQP message in base64. To continue
 an interrupted export, pass the last line's "sequence" plus one to --at. "posthouse pub --import" publishes the
 exported messages again.`,
 		Example: "  posthouse subscription export billing > billing.jsonl",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.SubscriptionRef = sel.ref(args[0])
-			exported, err := export(cmd.Context(), env, req, cmd.OutOrStdout(), cmd.ErrOrStderr())
-			if err != nil {
+			out := bufio.NewWriterSize(cmd.OutOrStdout(), 64<<10)
+			exported, err := export(cmd.Context(), env, req, out, cmd.ErrOrStderr())
+			if err = cmp.Or(out.Flush(), err); err != nil {
 				return fmt.Errorf("after %s: %w", human.Plural(exported, "message"), err)
 			}
 			fmt.Fprintln(cmd.ErrOrStderr(), human.Plural(exported, "message"))
@@ -103,8 +100,10 @@ func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer
 	view.Address = last.Address
 	view.Sequence = last.Seq
 	view.Time = last.Stored
+	view.Expires = output.ExpiryOf(decoded, last.Stored)
 	view.Encoded = encoded
+	view.DropInfo = last.DropInfo
 	// NewMessageView read Redelivered from the stored header, which the publisher set, and which says nothing about deliveries.
 	view.Redelivered = false
-	return output.JSONLine(out, exportedMessage{view.ForJSON(), last.DropInfo})
+	return output.JSONLine(out, view.ForJSON())
 }
