@@ -115,6 +115,9 @@ func (m *Mesh) SetCost(l Link, cost uint32) {
 	m.updateNeighbors()
 }
 
+// Resync asks the neighbor on a connection that is up for the updates that this router has missed.
+func (m *Mesh) Resync(l Link, now time.Time) { m.hello(l, now) }
+
 // Down removes a connection.
 func (m *Mesh) Down(l Link, now time.Time) {
 	if m.links[l] != nil {

@@ -222,6 +222,10 @@ func (p *peer) setSource(in *inbound) bool {
 		return false
 	}
 	p.source = in
+	if p.meshLink != 0 {
+		// Routing messages may have been lost with the previous connection.
+		p.peers.routing.resync(p.meshLink)
+	}
 	p.mu.Unlock()
 	p.updateNeighbor()
 	p.redial() // the peer is evidently up, so skip any backoff in dialing it
@@ -260,12 +264,12 @@ func (p *peer) updateRoute() {
 }
 
 // tryRemove marks the peer as removed and deletes the peer's link from the address table. It returns false, and removes nothing,
-// if there is a connection in either direction.
+// if there is a connection in either direction, or the peer is a neighbor.
 func (p *peer) tryRemove() bool {
 	p.peers.routeMu.Lock()
 	defer p.peers.routeMu.Unlock()
 	p.mu.Lock()
-	p.removed = p.source == nil && p.control == nil && !p.packets.HasLink() && p.direct == nil
+	p.removed = p.source == nil && p.control == nil && !p.packets.HasLink() && p.direct == nil && p.meshLink == 0
 	removed := p.removed
 	p.mu.Unlock()
 	if removed {

@@ -96,11 +96,11 @@ func meshBatch(messages []*mesh.Message) []*mesh.Message {
 	return messages
 }
 
-// sendMesh queues a routing message for a neighbor.
+// sendMesh queues a routing message for a neighbor, even if the neighbor is being redialed.
 func (p *peer) sendMesh(l mesh.Link, x *mesh.Message) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.meshLink != l || p.control == nil || len(p.meshMessages) == maxMeshMessages {
+	if p.meshLink != l || len(p.meshMessages) == maxMeshMessages {
 		return
 	}
 	p.meshMessages = append(p.meshMessages, x)

@@ -281,9 +281,9 @@ func TestG03ConnectionsMoveToTheCheapestPath(t *testing.T) {
 }
 
 // startPlant starts router d with a main link to a, and a slower fallback to the named router. Routers a, b and c are all neighbors.
-func startPlant(t *testing.T, fallbackTo string) (n *costedNetwork, main *costedLink) {
+func startPlant(t *testing.T, fallbackTo string, delay time.Duration) (n *costedNetwork, main *costedLink) {
 	main = &costedLink{from: "d", to: "a", cost: 1}
-	fallback := &costedLink{from: "d", to: fallbackTo, cost: 100, delay: 30 * time.Millisecond}
+	fallback := &costedLink{from: "d", to: fallbackTo, cost: 100, delay: delay}
 	return startCosted(t, 4, main, fallback, &costedLink{from: "b", to: "a", cost: 1}, &costedLink{from: "c", to: "a", cost: 1},
 		&costedLink{from: "c", to: "b", cost: 1}), main
 }
@@ -292,7 +292,7 @@ func startPlant(t *testing.T, fallbackTo string) (n *costedNetwork, main *costed
 func TestConnectionsAvoidAFlappingLink(t *testing.T) {
 	for _, fallbackTo := range []string{"a", "b"} {
 		SimulateSubtest(t, "fallback to "+fallbackTo, func(t *testing.T) {
-			n, main := startPlant(t, fallbackTo)
+			n, main := startPlant(t, fallbackTo, 30*time.Millisecond)
 			c, d := n.routers[2], n.routers[3]
 			main.disconnect()
 			n.settle()
@@ -325,7 +325,7 @@ func TestConnectionsAvoidAFlappingLink(t *testing.T) {
 // If the main link is only reset, connections are redialed on the fallback before the topology shows any change. They still return.
 func TestConnectionsReturnAfterAResetOfTheMainLink(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		n, main := startPlant(t, "a")
+		n, main := startPlant(t, "a", 30*time.Millisecond)
 		for range 3 {
 			(*main.conn.Load()).Close()
 			n.settle()
@@ -335,29 +335,46 @@ func TestConnectionsReturnAfterAResetOfTheMainLink(t *testing.T) {
 	})
 }
 
-// When the main link falls silent, all connections are redialed. The routers behind the link must not count as dead meanwhile,
-// because messages for a dead router's subscribers are accepted and dropped.
+// When the main link fails, all connections are redialed, which takes seconds on a slow fallback. The routers behind the link must
+// not count as dead meanwhile, because messages for a dead router's subscribers are accepted and dropped.
 func TestFailoverAcceptsOnlyDeliveredMessages(t *testing.T) {
-	Simulate(t, func(t *testing.T) {
-		n, main := startPlant(t, "b")
-		c, d := n.routers[2], n.routers[3]
-		subscriber := StartWorker(t, Receiver(t, c, "news", 1000), 0)
-		Reaches(t, d, "news", 1)
-		s := Sender(t, d, "news", nil)
-		main.silent.Store(true)
-		var accepted []string
-		for i := 0; len(accepted) < 10; i++ {
-			if i == 1000 {
-				t.Fatal("the fallback has not taken over")
+	const c, d = 2, 3
+	silence := func(l *costedLink) { l.silent.Store(true) }
+	for name, x := range map[string]struct {
+		fail     func(*costedLink)
+		delay    time.Duration
+		from, to int
+	}{
+		"silence":                        {silence, 30 * time.Millisecond, d, c},
+		"silence, slow fallback":         {silence, 400 * time.Millisecond, d, c},
+		"reset, slow fallback":           {(*costedLink).disconnect, 400 * time.Millisecond, d, c},
+		"reset, slow fallback, to plant": {(*costedLink).disconnect, 400 * time.Millisecond, c, d},
+	} {
+		SimulateSubtest(t, name, func(t *testing.T) {
+			n, main := startPlant(t, "b", x.delay)
+			from, to := n.routers[x.from], n.routers[x.to]
+			subscriber := StartWorker(t, Receiver(t, to, "news", 1000), 0)
+			Reaches(t, from, "news", 1)
+			s := Sender(t, from, "news", nil)
+			fallback := PeerOf(n.routers[d], "b").MeshLink
+			x.fail(main)
+			var accepted []string
+			for i := 0; len(accepted) < 10; i++ {
+				if i == 1000 {
+					t.Fatal("the fallback has not taken over")
+				}
+				if Is[*goamqp.StateAccepted](Send(t, s, strconv.Itoa(i))) {
+					accepted = append(accepted, strconv.Itoa(i))
+				}
+				time.Sleep(20 * time.Millisecond)
 			}
-			if Is[*goamqp.StateAccepted](Send(t, s, strconv.Itoa(i))) {
-				accepted = append(accepted, strconv.Itoa(i))
+			time.Sleep(time.Second)
+			if got := subscriber.Received(); !slices.Equal(got, accepted) {
+				t.Errorf("received %v, but accepted %v", got, accepted)
 			}
-			time.Sleep(20 * time.Millisecond)
-		}
-		time.Sleep(time.Second)
-		if got := subscriber.Received(); !slices.Equal(got, accepted) {
-			t.Errorf("received %v, but accepted %v", got, accepted)
-		}
-	})
+			if PeerOf(n.routers[d], "b").MeshLink != fallback {
+				t.Error("the fallback has left the topology")
+			}
+		})
+	}
 }

@@ -31,6 +31,10 @@ import (
 // redialInterval is the average time between checks for a cheaper path.
 const redialInterval = time.Second
 
+// maxDraining bounds the replaced connections to one peer, each of which a consumer can keep open by not settling a message. At the
+// bound, the current connection stays on its path until that path breaks.
+const maxDraining = 4
+
 // runOutbound waits until x and every connection that replaces x have ended, and returns the last connection's error.
 func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGroup) error {
 	// No path costs less than 1.
@@ -42,12 +46,13 @@ func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGro
 		if !p.handOver(x, next) {
 			continue
 		}
-		if p.draining != nil {
-			p.draining.conn.Close(nil) // keep at most one old connection
-		}
 		// x takes no new messages, but still carries outcomes and large messages.
-		p.draining = x
-		conns.Go(x.closeWhenIdle)
+		old := x
+		p.draining.Add(1)
+		conns.Go(func() {
+			defer p.draining.Add(-1)
+			old.closeWhenIdle()
+		})
 		x = next
 	}
 	<-x.done
@@ -69,6 +74,10 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 		p.mu.Unlock()
 		if !using {
 			// x is not active yet or is ending, so there is nothing to hand over.
+			continue
+		}
+		if p.draining.Load() >= maxDraining {
+			best = candidate{} // Nothing watches the route meanwhile, so its hold-down starts again.
 			continue
 		}
 		nc, r := p.dialCheaper(x, &best)

@@ -61,7 +61,7 @@ func TestCopiesDoNotExpireDuringHandover(t *testing.T) {
 	})
 }
 
-// Repeated handovers keep only the most recently retired connection open for its unsettled messages.
+// Every retired connection stays open for its unsettled messages. Handovers pause while there are four such connections.
 func TestRetiredConnectionsDoNotAccumulate(t *testing.T) {
 	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
@@ -72,18 +72,32 @@ func TestRetiredConnectionsDoNotAccumulate(t *testing.T) {
 		r := TemporaryReceiver(t, Session(t, b))
 		s := Sender(t, a, r.Address(), nil)
 		var done []*peering.TestingConn
-		for range 2 {
+		var held []*goamqp.Message
+		for range 4 {
 			done = append(done, x.reroute(t, routers, true))
 			if _, err := s.SendWithReceipt(Background(t), goamqp.NewMessage([]byte("hello")), nil); err != nil {
 				t.Fatal(err)
 			}
-			Receive(t, r)
+			held = append(held, Receive(t, r))
 			x.reroute(t, routers, false)
 		}
-		Eventually(t, "the first retired connection is closed", func() bool { return done[0].TestingClosed() })
-		if done[1].TestingClosed() || !done[1].TestingBusy() {
-			t.Error("the last retired connection closed with unsettled messages")
+		detour := x.reroute(t, routers, true)
+		x.set(false)
+		time.Sleep(10 * time.Second)
+		if PeerOf(a, "b").Out != detour {
+			t.Error("a fifth connection was retired")
 		}
+		for i, out := range done {
+			if out.TestingClosed() || !out.TestingBusy() {
+				t.Errorf("retired connection %d closed with unsettled messages", i)
+			}
+		}
+
+		if err := r.AcceptMessage(Background(t), held[0]); err != nil {
+			t.Fatal(err)
+		}
+		Eventually(t, "the first retired connection is closed", done[0].TestingClosed)
+		x.reroute(t, routers, false)
 	})
 }
 

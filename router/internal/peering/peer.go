@@ -39,9 +39,8 @@ type peer struct {
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 
-	// Owned by peer.dial.
-	draining  *outbound // the last connection that was replaced in a handover
-	hasFailed bool      // an outbound connection has ended other than by a handover
+	draining  atomic.Int32 // counts the connections that a handover has replaced, and that are still open
+	hasFailed bool         // an outbound connection has ended other than by a handover; owned by peer.dial
 
 	mu      sync.Mutex
 	removed bool // the peer has been forgotten, and never connects again
@@ -149,13 +148,20 @@ func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn
 // redial skips the current backoff if the peer is disconnected, and otherwise looks for a cheaper path.
 func (p *peer) redial() { p.wake.Notify() }
 
-// updateNeighbor tells the routing protocol whether the peer is a neighbor, and at which cost. A peer is a neighbor if there is a
-// link to it, and the peer's state has been received.
+// updateNeighbor tells the routing protocol whether the peer is a neighbor, and at which cost. A peer becomes a neighbor when there
+// is a link to it and its state has been received, and then stays a neighbor for as long as it has an open tunnel.
 func (p *peer) updateNeighbor() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	cost := p.linkCostLocked()
-	switch isNeighbor := cost > 0 && p.source != nil; {
+	isNeighbor := cost > 0 && p.source != nil
+	if tunnelCost := p.peers.tunnels.Cost(p.name); !isNeighbor && p.meshLink != 0 && tunnelCost > 0 {
+		// A connection has broken on another path, and is being redialed through the tunnel. Without the link, the routers behind
+		// it would be presumed dead meanwhile, and their messages dropped. A cheaper tunnel still has to wait (peer.holdDown).
+		isNeighbor = true
+		cost = max(p.cost, tunnelCost)
+	}
+	switch {
 	case isNeighbor && p.meshLink == 0:
 		p.meshMessages = nil
 		p.meshLink = p.peers.routing.up(p, cost)

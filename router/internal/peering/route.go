@@ -83,11 +83,7 @@ func (p *peer) dialCheaper(x *outbound, best *candidate) (net.Conn, route) {
 
 // holdDown returns how long r must have been the cheapest before the connection moves to it.
 func (p *peer) holdDown(r route) time.Duration {
-	switch {
-	case p.draining != nil && p.draining.ctx.Err() == nil:
-		// Another handover would close the previous connection, on which outcomes may still be outstanding.
-		return time.Minute
-	case r.isDirect() && p.hasFailed:
+	if r.isDirect() && p.hasFailed {
 		// A link that keeps failing must not break connections each time. The link enters the topology only after this move, so
 		// the wait also protects topics, and the connections of other routers.
 		return 5 * time.Second

@@ -97,6 +97,10 @@ func (r *routing) setCost(l mesh.Link, cost uint32) {
 	r.post(func(m *mesh.Mesh, _ time.Time) { m.SetCost(l, cost) })
 }
 
+func (r *routing) resync(l mesh.Link) {
+	r.post(func(m *mesh.Mesh, now time.Time) { m.Resync(l, now) })
+}
+
 func (r *routing) down(l mesh.Link) {
 	r.post(func(m *mesh.Mesh, now time.Time) {
 		delete(r.links, l)
