@@ -16,6 +16,7 @@ import (
 
 	"github.com/libp2p/go-yamux/v5"
 
+	"github.com/posthouse/posthouse/storage/logrepeat"
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
@@ -81,7 +82,7 @@ type tunnel struct {
 	streams     sync.Map // *stream by ID
 	queue       writeQueue
 	timedOut    atomic.Bool // set before tunnel.watch closes the session because the neighbor is silent
-	limitLogged time.Time   // when the stream limit was last logged
+	limitLog    logrepeat.Limiter
 }
 
 // bytesAcked returns the number of bytes that the neighbor has acknowledged or, if that is unknown, the number of bytes written.
@@ -193,8 +194,7 @@ func (c *Manager) serve(ctx context.Context, k *tunnel) error {
 
 // logStreamLimit logs at most once a minute that a tunnel is at its stream limit.
 func (c *Manager) logStreamLimit(k *tunnel) {
-	if now := time.Now(); now.Sub(k.limitLogged) >= time.Minute {
-		k.limitLogged = now
+	if k.limitLog.Allow("streams", time.Minute) {
 		c.cfg.Logger.Warn("a tunnel has reached its stream limit because too many routers connect through it. "+remedy,
 			"neighbor", k.neighbor, "streams", c.cfg.MaxStreams)
 	}
