@@ -30,6 +30,32 @@ func (s *State) testedClaims(issuer string) []string {
 
 func (t *signedToken) lacks(claim string) bool { return findClaim(t.claims, claim) == nil }
 
+// accessClaims describe an access token and its client, as the logins of services test them. UserInfo describes only a person.
+var accessClaims = []string{"appid", "azp", "cid", "client_id", "scope", "scp"}
+
+// needsUserInfo reports whether UserInfo could let the token log in as a further user. named is the requested user, or empty.
+//
+// If the named user does not match, all users count, so that a refusal does not reveal whether that user exists.
+func (t *signedToken) needsUserInfo(s *State, named string) bool {
+	if t.isBoundTo(s.Users[named]) {
+		return false
+	}
+	for _, u := range s.Users {
+		if !t.isBoundTo(u) && slices.ContainsFunc(u.Logins, t.mayMatchWithUserInfo) {
+			return true
+		}
+	}
+	return false
+}
+
+func (t *signedToken) mayMatchWithUserInfo(b Binding) bool {
+	if b.Issuer != t.issuerName || slices.Contains(accessClaims, b.Claim) {
+		return false
+	}
+	lacksVerification := b.Claim == "email" && t.text("email") == b.Value && t.lacks("email_verified")
+	return t.lacks(b.Claim) || lacksVerification
+}
+
 // addUserInfo adds the claims that only UserInfo has. The token must have been checked, because UserInfo is not signed.
 func (t *signedToken) addUserInfo(fetch UserInfoFunc) error {
 	info, err := fetch()
@@ -46,6 +72,7 @@ func (t *signedToken) addUserInfo(fetch UserInfoFunc) error {
 	case email != t.text("email"):
 		delete(info, "email_verified")
 	}
+	maps.DeleteFunc(t.claims, func(_ string, value any) bool { return value == nil }) // A null claim counts as missing.
 	maps.Copy(info, t.claims)
 	t.claims = info
 	return nil

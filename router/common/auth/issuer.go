@@ -2,12 +2,14 @@ package auth
 
 import (
 	"cmp"
+	"context"
 	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/url"
@@ -77,6 +79,40 @@ func IssuerTransport(ca string) *http.Transport {
 		transport.TLSClientConfig.RootCAs.AppendCertsFromPEM([]byte(ca))
 	}
 	return transport
+}
+
+// DiscoveryURL returns the location of an issuer's discovery document (OpenID Connect Discovery 1.0, section 4).
+func DiscoveryURL(issuerURL string) string {
+	return strings.TrimSuffix(issuerURL, "/") + "/.well-known/openid-configuration"
+}
+
+// GetFromIssuer returns the body of a successful response of at most maxBytes. token is a bearer token, or empty. It uses the
+// transport directly, because an http.Client would follow redirects.
+func GetFromIssuer(ctx context.Context, transport *http.Transport, location, token string, maxBytes int) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, location, nil)
+	if err != nil {
+		return nil, err
+	}
+	if token != "" {
+		req.Header.Set("Authorization", "Bearer "+token)
+	}
+	resp, err := transport.RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	wantsLogin := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
+	if wantsLogin && token == "" {
+		return nil, fmt.Errorf("status %d (for Kubernetes, set auth.service-account-dir on the members)", resp.StatusCode)
+	}
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("status %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
+	}
+	body, err := io.ReadAll(io.LimitReader(resp.Body, int64(maxBytes)+1))
+	if len(body) > maxBytes {
+		return nil, fmt.Errorf("the response exceeds %d bytes", maxBytes)
+	}
+	return body, err
 }
 
 // Check validates an issuer and its name.

@@ -183,12 +183,14 @@ func TestG13UserInfoAddsOnlyWhatTheIDTokenLacks(t *testing.T) {
 		{"another verified email", claims{"email": ann}, userInfo(claims{"sub": "17", "email": bob, "email_verified": true}), "", ""},
 		{"an unverified email", claims{"email_verified": true}, userInfo(claims{"sub": "17", "email": ann}), "", ""},
 		{"a failure", claims{"groups": "sre"}, down, "on-call", "status 503"},
-		{"not needed", claims{"groups": "sre", "email": bob, "email_verified": false}, nil, "on-call", ""},
+		{"a null claim", claims{"groups": json.RawMessage("null")}, userInfo(claims{"sub": "17", "groups": "sre"}), "on-call", ""},
+		{"not needed", claims{"groups": "sre", "email": bob}, nil, "on-call", ""},
 	} {
 		var log bytes.Buffer
 		g := guardWith(t, Config{Audit: slog.New(slog.NewTextHandler(&log, nil))}, func(s *State) {
 			trusting(t, corp)(s)
 			s.Users["ann"] = &User{Logins: []Binding{{"corp", "email", ann}}}
+			s.Users["service"] = &User{Logins: []Binding{{"corp", "client_id", "billing"}}}
 		})
 		token := claims{"sub": "17", "aud": "console", "nonce": "n"}
 		maps.Copy(token, x.token)
@@ -197,6 +199,19 @@ func TestG13UserInfoAddsOnlyWhatTheIDTokenLacks(t *testing.T) {
 		if l.Actor().User != x.wantUser || (err == nil) != (x.wantUser != "") || !strings.Contains(log.String(), x.wantLog) {
 			t.Errorf("%s: got user %q, %v; want user %q, and %q in the log:\n%s", x.name, l.Actor().User, err, x.wantUser, x.wantLog, &log)
 		}
+	}
+}
+
+func TestUserInfoIsNotFetchedIfTheNamedUserMatches(t *testing.T) {
+	corp := issuer.New(t)
+	g := guardWith(t, Config{}, trusting(t, corp))
+	withoutGroups := corp.Sign(issuer.Claims{"sub": "pod", "aud": "console", "nonce": "n"})
+	err := g.Login(ViaAdmin, "").IDToken("billing", withoutGroups, "n", func() (map[string]any, error) {
+		t.Error("UserInfo was fetched")
+		return nil, errors.New("status 503")
+	})
+	if err != nil {
+		t.Error(err)
 	}
 }
 

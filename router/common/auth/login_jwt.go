@@ -51,7 +51,7 @@ func (l *Login) JWT(user, token string) error {
 // IDToken is like JWT, but checks the ID token that the console has received from its issuer. The token must have the console's
 // client ID as its audience, and must carry the nonce of the console's sign-in request.
 //
-// If the token is valid, but lacks a claim that the users' logins test, IDToken calls userInfo. If that fails, IDToken logs a
+// If the token is valid, but lacks a claim that could change the result, IDToken calls userInfo. If that fails, IDToken logs a
 // warning, and the token's own claims decide.
 func (l *Login) IDToken(user, token, nonce string, userInfo UserInfoFunc) error {
 	if err := l.begin(user); err != nil {
@@ -71,7 +71,7 @@ func (l *Login) IDToken(user, token, nonce string, userInfo UserInfoFunc) error 
 	if err := l.jwt.checkIDToken(nonce); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(s.testedClaims(name), l.jwt.lacks) {
+	if l.jwt.needsUserInfo(s, user) {
 		if err := l.jwt.addUserInfo(userInfo); err != nil {
 			l.guard.auditFor(l.actor).Warn("cannot use the issuer's UserInfo, so only the ID token's claims count", "error", err)
 		}

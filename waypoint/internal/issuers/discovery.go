@@ -4,8 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -92,8 +90,8 @@ func discover(ctx context.Context, from Source, token string) (p Published, _ er
 	transport := auth.IssuerTransport(from.CA)
 	defer transport.CloseIdleConnections()
 
-	location := strings.TrimSuffix(from.URL, "/") + "/.well-known/openid-configuration"
-	body, err := get(ctx, transport, location, token)
+	location := auth.DiscoveryURL(from.URL)
+	body, err := auth.GetFromIssuer(ctx, transport, location, token, maxResponseBytes)
 	if err != nil {
 		return p, fmt.Errorf("get %s: %w; check the issuer's url and ca", location, err)
 	}
@@ -114,7 +112,7 @@ func discover(ctx context.Context, from Source, token string) (p Published, _ er
 
 	// Send the token to the keys' URL too, even if the URL is on another host, because Kubernetes serves its keys under another
 	// host name. This is safe because the issuer itself has named the URL.
-	if body, err = get(ctx, transport, document.Keys, token); err != nil {
+	if body, err = auth.GetFromIssuer(ctx, transport, document.Keys, token, maxResponseBytes); err != nil {
 		return p, fmt.Errorf("get %.200q: %w", document.Keys, err)
 	}
 	if p.Keys, err = auth.ParseKeySet(body); err != nil {
@@ -128,31 +126,3 @@ func discover(ctx context.Context, from Source, token string) (p Published, _ er
 }
 
 func isHTTPS(url string) bool { return strings.HasPrefix(url, "https://") && len(url) <= maxURLBytes }
-
-// get returns the body of a successful response. It uses the transport directly, because an http.Client would follow redirects.
-func get(ctx context.Context, transport *http.Transport, url, token string) ([]byte, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		return nil, err
-	}
-	if token != "" {
-		req.Header.Set("Authorization", "Bearer "+token)
-	}
-	resp, err := transport.RoundTrip(req)
-	if err != nil {
-		return nil, err
-	}
-	defer resp.Body.Close()
-	wantsLogin := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
-	if wantsLogin && token == "" {
-		return nil, fmt.Errorf("status %d (for Kubernetes, set auth.service-account-dir on the members)", resp.StatusCode)
-	}
-	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("status %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
-	}
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
-	if len(body) > maxResponseBytes {
-		return nil, fmt.Errorf("the response exceeds %d bytes", maxResponseBytes)
-	}
-	return body, err
-}

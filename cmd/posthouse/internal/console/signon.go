@@ -193,7 +193,11 @@ func (c *console) redeemCode(r *request, a attempt) (string, auth.UserInfoFunc, 
 		return "", nil, loginError(auth.ErrBusy)
 	}
 	defer release()
-	client := issuerClient(issuer)
+	client := &http.Client{
+		Transport: auth.IssuerTransport(issuer.CA),
+		// Follow no redirects, which could send the client secret to another host.
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
 	defer client.CloseIdleConnections()
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, client)
 	tokens, err := oauthConfig(issuer).Exchange(ctx, r.Query("code"), oauth2.VerifierOption(a.verifier))
@@ -212,13 +216,4 @@ func (c *console) redeemCode(r *request, a attempt) (string, auth.UserInfoFunc, 
 		return "", nil, fmt.Errorf("issuer %s sent no ID token; allow the scope openid for the console's client", issuer.URL)
 	}
 	return token, func() (map[string]any, error) { return fetchUserInfo(r.ctx, issuer, tokens.AccessToken) }, nil
-}
-
-// issuerClient returns a client for requests to an issuer. The caller must call CloseIdleConnections afterward.
-func issuerClient(issuer *auth.Issuer) *http.Client {
-	return &http.Client{
-		Transport: auth.IssuerTransport(issuer.CA),
-		// Follow no redirects, which could send the client secret or an access token to another host.
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
 }
