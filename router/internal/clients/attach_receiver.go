@@ -1,6 +1,7 @@
 package clients
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -16,6 +17,14 @@ import (
 // propConsumerTimeout is RabbitMQ's ack timeout for one consumer. Here all consumers of a queue have the same ack-timeout.
 const propConsumerTimeout amqp.Symbol = "rabbitmq:consumer-timeout"
 
+// propConsumerPriority is RabbitMQ's consumer priority. Here all consumers are equal, as they are at RabbitMQ's default of 0.
+const propConsumerPriority amqp.Symbol = "rabbitmq:priority"
+
+func hasConsumerPriority(a *amqp.Attach) bool {
+	priority := a.Properties[propConsumerPriority]
+	return priority != nil && fmt.Sprint(priority) != "0" // of any integer type
+}
+
 // attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue is true if the address is
 // known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
@@ -30,6 +39,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	case remote.Properties[propConsumerTimeout] != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "link property %s: a consumer cannot have a timeout of its own; remove the "+
 			"property, and set ack-timeout in the policy or with `posthouse queue set`", propConsumerTimeout)
+	case hasConsumerPriority(remote):
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "link property %s: consumers cannot have priorities; remove the property, "+
+			"and use a single active consumer if you need a standby", propConsumerPriority)
 	case remote.OtherSource != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")
 	case remote.Source == nil:

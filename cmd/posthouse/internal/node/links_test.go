@@ -157,6 +157,12 @@ func TestG19NoFilterIsSilentlyKeptOrIgnored(t *testing.T) {
 			_, err := c.newSession().NewReceiver(c.ctx, "/queues/"+p+"jobs", o)
 			wantCondition(t, "a consumer with a timeout", err, goamqp.ErrCondNotImplemented)
 		},
+		"RabbitMQ's consumer priority": func(t *testing.T, _ *testNode, c amqpClient, p string) {
+			o := &goamqp.ReceiverOptions{Properties: map[string]any{"rabbitmq:priority": int32(5)}}
+			_, err := c.newSession().NewReceiver(c.ctx, p+"news", o)
+			wantCondition(t, "a consumer with a priority", err, goamqp.ErrCondNotImplemented)
+			c.attach(p+"news", &goamqp.ReceiverOptions{Properties: map[string]any{"rabbitmq:priority": int32(0)}})
+		},
 		"unknown filter": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			sql := goamqp.NewLinkFilter("amqp:sql-filter", 0, "place = 'EBBR'")
 			for kind, o := range map[string]*goamqp.ReceiverOptions{"durable": named(p, sql), "non-durable": {Filters: []goamqp.LinkFilter{sql}}} {
