@@ -172,6 +172,7 @@ func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 		Reaches(t, a, "news", 1)
 		Reaches(t, a, "alarms", 1)
 		s, alarms := Sender(t, a, "news", nil), Sender(t, a, "alarms", nil)
+		time.Sleep(3 * time.Second) // for the broken connections to be redialed before the backlog can delay them
 		const before, after = 400, 50
 		big := make([]byte, 10_000)
 		for i := range before {
