@@ -78,8 +78,8 @@ type Publish struct {
 	// TailRead may be set with Tail. The store may call it once it has read all of Tail, and before Receipt.Done. The caller can
 	// then publish its next large message to the address at once, with the argument as After.
 	TailRead func(Predecessor)
-	// After, if set, is a large message that must be stored before this one. If an outage (IsOutage) keeps the store from
-	// uploading that message, this one is rejected too, so that the publisher can resend both in order (G3).
+	// After, if set, is a large message that must be stored before this one. If that message's result is an outage (IsOutage) or
+	// Unknown, this one is rejected, so that the publisher can resend both in order (G3).
 	After Predecessor
 	// Key, if set, identifies the message for deduplication.
 	Key *model.DedupKey

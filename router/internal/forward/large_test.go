@@ -134,6 +134,31 @@ func TestG03NoMessageFollowsALargeOneThatEndsItsConnection(t *testing.T) {
 			}
 			AwaitIdle(t, r)
 		})
+		// The store rejects a large follower that it already has (store.Publish.After), and gets no further one.
+		SimulateSubtest(t, name+" with large followers", func(t *testing.T) {
+			st, kept := ReadingStore()
+			r := Start(t, WithStore(st))[0]
+			pub := DialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+			pub.AwaitCredit()
+			pub.Part(pub.SendAllBut(Large(2<<20), 1000), false)
+			first := <-kept
+			first.TailRead("first")
+			pub.Part(pub.SendAllBut(Large(2<<20), 1000), false)
+			second := <-kept
+			if second.After != "first" {
+				t.Errorf("the second message follows %v, want the first", second.After)
+			}
+			pub.SendAllBut(Large(delivery.MaxInline+100<<10), 1000)
+			time.Sleep(time.Second)
+			first.Receipt.Done(result)
+			second.TailRead("second")
+			second.Receipt.Done(store.Result{Kind: store.Rejected, Err: admitDiskFull.Err})
+			time.Sleep(time.Minute)
+			if n := st.Len(); n != 2 {
+				t.Errorf("the store has got %d messages, want only the first two", n)
+			}
+			AwaitIdle(t, r)
+		})
 	}
 }
 

@@ -166,7 +166,7 @@ const (
 	noView
 	lost           // neither committed nor acknowledged
 	keepSilent     // committed, but not acknowledged
-	keepUnanswered // only for a part: like keepSilent, but the leader goes on answering other messages
+	keepUnanswered // like keepSilent, but the leader goes on answering other messages
 )
 
 func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {
@@ -269,7 +269,7 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 		}
 		stream.last++
 		switch f {
-		case keep, keepSilent:
+		case keep, keepSilent, keepUnanswered:
 			sh.log = append(sh.log, fakeMessage{l.deferralBuffer, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
 			r := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit),
@@ -290,7 +290,9 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 			l.silent = true
 			break
 		}
-		a.Through = item.StreamSeq
+		if f != keepUnanswered {
+			a.Through = item.StreamSeq
+		}
 	}
 	if a.Through > 0 {
 		l.session.Send(&a)

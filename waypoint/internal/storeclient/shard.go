@@ -496,6 +496,9 @@ func (s *shard) close() {
 func (s *shard) complete(results []completion) {
 	for i := range results {
 		s.client.counters.record(&results[i])
+		if r, ok := results[i].receipt.(predecessorReceipt); ok {
+			s.uploadAnswered(r.upload, &results[i])
+		}
 		results[i].receipt.Done(results[i].result)
 	}
 }

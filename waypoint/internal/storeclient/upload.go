@@ -23,7 +23,7 @@ import (
 // publish. Until then the publish has no sequence number, so a failure always means that the message is not stored.
 //
 // A publisher's next large message may begin its upload as soon as this tail is read (store.Publish.TailRead), so that the leader
-// always has parts to fill its commands with. The heads still enter the stream in order; see awaitsPredecessor.
+// always has parts to fill its commands with. Its head waits for this message's result; see awaitsPredecessor.
 //
 // For a message in a transaction, the head travels with the transaction instead. The finished upload waits in shard.uploaded
 // until the transaction ends.
@@ -52,8 +52,16 @@ type upload struct {
 
 	shard    *shard                  // never changes
 	tailRead func(store.Predecessor) // nil once called; owned by the shard's goroutine
-	after    *upload                 // the upload whose head must enter the stream first, or nil
-	outage   *completion             // the upload's rejection, if an outage caused it
+	after    *upload                 // the upload whose result this one's head must wait for, or nil
+	answered bool                    // the message has its result; set only if tailRead was
+	outage   *completion             // the rejection for later messages, if the result was an outage or store.Unknown
+}
+
+// predecessorReceipt is the receipt of a large message that others may follow. shard.complete passes its result to
+// shard.uploadAnswered.
+type predecessorReceipt struct {
+	store.Receipt
+	upload *upload
 }
 
 // uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
@@ -75,6 +83,9 @@ const (
 // newUpload returns the upload for a publish with a tail.
 func (s *shard) newUpload(p *store.Publish, noLease bool) *upload {
 	u := &upload{entry: newEntry(p, noLease), tail: p.Tail, shard: s, tailRead: p.TailRead}
+	if p.TailRead != nil {
+		u.receipt = predecessorReceipt{p.Receipt, u}
+	}
 	// The shards differ only if a router without a lease has chosen the wrong one, which refuses the message.
 	if after, ok := p.After.(*upload); ok && after.shard == s {
 		u.after = after
@@ -259,11 +270,28 @@ func (p *uploadPart) free(budget *uploadBudget) {
 	budget.release()
 }
 
-// awaitsPredecessor reports whether an earlier message of the publisher has yet to enter the stream. That message's tail is
-// completely read, so only the leader can prolong the wait. If an outage has rejected the earlier message, its rejection is
-// returned too.
+// uploadAnswered records the result of a large message for those that follow it. The caller must not hold s.mu.
+func (s *shard) uploadAnswered(u *upload, c *completion) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	u.answered = true
+	switch {
+	case c.result.Kind == store.Unknown:
+		// The later messages have no number yet, so they are certainly not stored.
+		err := localRefusal(s.id, model.ReasonNoQuorum, retryAfter)
+		u.outage = &completion{result: store.Result{Err: err}, reason: model.ReasonNoQuorum}
+	case store.IsOutage(c.result.Err):
+		u.outage = &completion{result: c.result, reason: c.reason}
+	}
+	s.wakeUp()
+}
+
+// awaitsPredecessor reports whether u's head must stay out of the stream because of an earlier message of the publisher. The head
+// waits for that message's result, because after an outage or store.Unknown the publisher resends the message, which u must not
+// overtake (G3). In that case the rejection for u is returned too. The earlier tail is completely read, so only the leader can
+// prolong the wait.
 func (u *upload) awaitsPredecessor() (waits bool, outage *completion) {
-	for u.after != nil && u.after.ended && u.after.outage == nil {
+	for u.after != nil && u.after.answered && u.after.outage == nil {
 		u.after = u.after.after // a message that was refused for good may have had a predecessor of its own
 	}
 	if u.after == nil {
@@ -407,9 +435,6 @@ func (s *shard) rejectUpload(u *upload) {
 
 // refuseUpload rejects an upload with err. The caller holds s.mu.
 func (s *shard) refuseUpload(u *upload, err *amqp.Error, reason model.Reason) {
-	if store.IsOutage(err) {
-		u.outage = &completion{result: store.Result{Err: err}, reason: reason}
-	}
 	s.stream.reject(&u.entry, err, reason)
 	s.abortUpload(u)
 }

@@ -274,6 +274,45 @@ func TestG03LargePublishesThatOverlapStayInOrder(t *testing.T) {
 	}
 }
 
+func TestG03LargePublishWaitsForTheResultOfThePreviousHead(t *testing.T) {
+	refuseFirst := func(reason model.Reason) func(*fakeLeader) {
+		return func(l *fakeLeader) {
+			refusal := rpc.PublishException{StreamSeq: 1, Refusal: &pb.Refusal{Reason: uint32(reason)}}
+			l.session.Send(&rpc.PublishAck{Through: 1, Exceptions: []rpc.PublishException{refusal}})
+			l.session.Flush()
+		}
+	}
+	for _, test := range []struct {
+		name   string
+		answer func(*fakeLeader)
+		want   []string
+	}{
+		{"at a limit", refuseFirst(model.ReasonLimit), []string{"1 rejected", "2 stored", "3 stored"}},
+		{"in an outage", refuseFirst(model.ReasonMemory), []string{"1 rejected", "2 rejected", "3 rejected"}},
+		{"unknown", func(*fakeLeader) { time.Sleep(publishTimeout + time.Second) }, []string{"1 unknown", "2 rejected", "3 rejected"}},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				// The first head gets no answer for now, but the leader goes on with the other messages.
+				l := w.startLeaders()
+				l.publish = func(_ uint64, item *rpc.PublishItem) publishAction {
+					if item.StreamSeq == 1 {
+						return keepUnanswered
+					}
+					return keep
+				}
+				r := newReceipts()
+				w.publishInSequence(r, 1000, 1000, 1000)
+				want(t, r.names())
+
+				test.answer(l)
+				synctest.Wait()
+				want(t, r.names(), test.want...)
+			})
+		})
+	}
+}
+
 // An aborted message gets no result, and the shard discards its parts.
 func TestLargePublishIsAborted(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
