@@ -24,7 +24,7 @@ const MaxRequeueScan = 10_000
 // the next request should continue, or 0 if the scan is complete.
 func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
 	messages []message.Message, denied []*pb.RequeueFailure, next uint64, err error) {
-	limit := int(min(max(req.Count, 1), MaxRequeueScan))
+	limit := int(max(req.Count, 1))
 	var step Step
 	scanned := 0
 	needsPayload := req.Subscription != "" || req.Selector != "" || req.CheckOrigins
