@@ -242,7 +242,10 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 			}
 		}
 	}
-	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Recoverable.Messages == 0 }
+	isEmpty := func(cur *shard.Cursor) bool {
+		// If the batch was held, it already has acknowledgements.
+		return b.Remaining(cur.Sub, cur.Backlog).Messages == 0 && cur.Recoverable.Messages == 0
+	}
 	isIdle := func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 }
 	// EndUnbound lists ordinary queues that are each being replaced by a bound queue (a queue with bindings to exchanges) of the
 	// same name. If the old queue has never had a message, it may be deleted even while links are attached: no delivery is in

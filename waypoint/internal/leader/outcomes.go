@@ -109,8 +109,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	if core.Queued() > 0 {
 		q.schedule(c)
 	}
-	// While a backlog is full, new messages are refused or dropped until committed outcomes have made room.
-	if isFull := c.end != noEnd || q.isRefusing(c.sub, c.feed.id); isFull || !l.acksMayWait {
+	if !l.acksMayWait {
 		q.dispatcher.hold.Release()
 	}
 	q.dispatcher.wake(c)
@@ -268,6 +267,11 @@ func (q *outcomeQueue) hasRoom(b *batch.Batch) bool { return b.Size < q.cfg.Comm
 func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 	if c.core.Queued() == 0 && !c.gaps.HasAck() {
 		return
+	}
+	// While a backlog is full, new messages are refused or dropped until committed outcomes have made room. The backlog may have
+	// become full after the outcomes arrived, through the command that was then in flight.
+	if isFull := c.end != noEnd || q.isRefusing(c.sub, c.feed.id); isFull {
+		q.dispatcher.hold.Release()
 	}
 	var rejected, exhausted []shard.Range
 	change := b.Change(c.sub)

@@ -22,8 +22,14 @@ func (l *Leader) Handle(_ string, req proto.Message, reply replyFunc) {
 	}, func(err error) { reply(nil, err) })
 }
 
+// heldRequest is a read-only request that waits until the held batch is applied.
+type heldRequest struct {
+	request proto.Message
+	reply   replyFunc
+}
+
 func (s *leaderState) serve(req proto.Message, reply replyFunc) {
-	s.dispatcher.hold.Release() // so that an operator does not see messages that consumers have already acknowledged
+	s.dispatcher.hold.Release()
 	switch req := req.(type) {
 	case *pb.UpdateCursorsRequest:
 		s.control.updateCursors(req, reply)
@@ -41,16 +47,37 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.deadLetters.requeue(req, reply)
 	case *pb.RedeliverRequest:
 		s.redeliverer.Redeliver(req, reply)
+	case *pb.FinishTransactionRequest:
+		s.transactions.Finish(req, reply)
+	case *pb.ResolveTransactionRequest:
+		s.transactions.Resolve(req, reply)
+	default:
+		s.serveRead(req, reply)
+	}
+}
+
+// serveHeldRequests is called when a batch has been applied.
+func (s *leaderState) serveHeldRequests() {
+	reads := s.heldRequests
+	s.heldRequests = nil
+	for _, r := range reads {
+		s.serveRead(r.request, r.reply)
+	}
+}
+
+func (s *leaderState) serveRead(req proto.Message, reply replyFunc) {
+	if s.dispatcher.hold.IsHolding() {
+		// The applied state still has messages that consumers have acknowledged, which the answer must not show.
+		s.heldRequests = append(s.heldRequests, heldRequest{req, reply})
+		return
+	}
+	switch req := req.(type) {
 	case *pb.ListDropsRequest:
 		s.inspector.listDrops(req, reply)
 	case *pb.DiskUseRequest:
 		s.inspector.answer(reply, func() proto.Message { return s.inspector.stored.DiskUse(req) })
 	case *pb.LossesRequest:
 		s.inspector.answer(reply, func() proto.Message { return s.inspector.stored.Losses(req) })
-	case *pb.FinishTransactionRequest:
-		s.transactions.Finish(req, reply)
-	case *pb.ResolveTransactionRequest:
-		s.transactions.Resolve(req, reply)
 	case *pb.GetAccountRequest:
 		reply(s.usageOf(req.User), nil)
 	case *pb.StatsRequest:

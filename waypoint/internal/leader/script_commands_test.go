@@ -76,6 +76,7 @@ var scriptCommands = map[string]func(*script, *command){
 	"unsubscribe":         func(s *script, c *command) { s.ts.unsubscribe(s.sub(c)) },
 	"delete":              func(s *script, c *command) { s.setRemoved(s.sub(c), true) },
 	"undelete":            func(s *script, c *command) { s.setRemoved(s.sub(c), false) },
+	"unsubscribe-empty":   (*script).unsubscribeEmpty,
 	"dead-letter-address": (*script).setDeadLetterAddress,
 
 	"publish":    (*script).publish,
@@ -184,6 +185,12 @@ func (s *script) subscribe(c *command) {
 		c.check(fmt.Errorf("refused: %v", response.Refused))
 	}
 	s.subs[start.Name] = start.Sub
+}
+
+func (s *script) unsubscribeEmpty(c *command) {
+	response := new(pb.UpdateCursorsResponse)
+	s.ts.request(&pb.UpdateCursorsRequest{EndEmpty: []uint64{s.sub(c)}}, response)
+	s.printf("refusals: %d", len(response.Refused))
 }
 
 func (s *script) setDeadLetterAddress(c *command) {

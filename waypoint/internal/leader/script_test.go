@@ -31,7 +31,7 @@ import (
 //
 //	subscribe sub=NAME [address=news] [owner=me] [shared] [LIMIT=VALUE...]
 //	set-limits [sub=NAME] [LIMIT=VALUE...]      replaces all limits
-//	unsubscribe [sub=NAME]
+//	unsubscribe [sub=NAME] | unsubscribe-empty [sub=NAME]      the second is refused if there is a backlog
 //	delete [sub=NAME] | undelete [sub=NAME]      keeps the backlog meanwhile
 //	dead-letter-address [name=ADDRESS] [fails=ERROR]
 //

@@ -67,6 +67,8 @@ type leaderState struct {
 	nextTick    time.Time
 	nextScan    time.Time
 	stopServing func()
+
+	heldRequests []heldRequest
 }
 
 // newLeaderState builds the state from the applied state machine and starts accepting sessions.
@@ -215,6 +217,9 @@ func (s *leaderState) End(reason string) {
 	s.redeliverer.FailAll(unknown)
 	s.deadLetters.failAll(unknown)
 	s.transactions.FailAll(unknown)
+	for _, r := range s.heldRequests {
+		r.reply(nil, s.epoch.NotLeader())
+	}
 }
 
 // Step implements loop.State. It runs the periodic work, proposes the next batch if possible, and sends deliveries. The result is
@@ -356,6 +361,7 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.diskLimits.Applied(b)
 	s.control.applied(b, res)
 	s.backpressure.Update()
+	s.serveHeldRequests()
 }
 
 // propose builds a batch or extends the held one, and proposes the batch unless it is empty or is still held.
