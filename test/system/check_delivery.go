@@ -72,7 +72,8 @@ func (c checker) acknowledgementsAreCommitted(b *backlog) {
 	committing := func(d *delivery) period { return period{d.at, d.settled}.extended(maxAckDelay + c.propagationTime()) }
 	for _, d := range c.deliveriesAt[b] {
 		first := committed[d.sequence]
-		if first != nil && d.at > committing(first).ended && !c.allows(c.turnException(d, period{d.at, d.at})) {
+		// No fault was under way at the commit, so a later one cannot have held up a delivery from before it.
+		if first != nil && d.at > committing(first).ended && !c.allows(c.repeatException(b, first, d)) {
 			c.violation(fmt.Sprintf("G4: %s has repeated a message that was accepted well before", b.name), d.message)
 		}
 		if d.outcome != accepted || d.txn != nil {
